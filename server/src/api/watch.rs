@@ -114,7 +114,8 @@ impl LockWatch {
             };
             tokio::time::sleep_until(machine.turn_to_watch(listed.max(changed.len()))).await;
             let response = match listing {
-                // A large backlog of changes takes priority, so that the watcher does not fall behind during a long listing.
+                // Continue the listing, unless enough changes are waiting to fill a message. Those are sent first, so that the
+                // watcher does not fall behind during a long listing.
                 Listing::After(after) if changed.len() < LOCKS_MAX => {
                     let (response, last) =
                         machine.read_at(|table, revision| list(table, revision, locks, after)).await;
@@ -137,7 +138,8 @@ impl LockWatch {
     }
 }
 
-/// Counts the locks in the next page of the listing. Watches are throttled by this count, so a short listing causes little delay.
+/// Counts the locks in the next page of the listing. Watches are rate limited by the number of locks that they read, and a short
+/// page must not be charged as a full one.
 fn to_list(table: MidBatchView<'_>, locks: &WatchedLocks, after: &Option<Name>) -> usize {
     match locks {
         WatchedLocks::Name(_) => 1,

@@ -1,9 +1,12 @@
 //! Enforces permissions and the `rate` and `streams` quotas, as defined in `policy.rs`, on the server that the client is
 //! connected to.
 //!
-//! Some operations need no permission if the caller already holds the lock. This server checks that exemption in its own lock
-//! table. A quota error is instead passed to the leader in the request's `unless_repeated` field, and applies unless the request
-//! is a retry. That would be unsafe for permissions, because a 0.1.0 leader ignores the field and would grant the lock.
+//! There are two exemptions:
+//!
+//! - Quotas do not apply to retries, which only the leader can reliably recognize. So this server puts a quota error in the
+//!   request's `unless_repeated` field, and the leader returns that error unless the request is a retry.
+//! - Some operations need no permission if the caller already holds the lock. This server checks that in its own lock table. It
+//!   cannot leave the check to the leader, because a leader of release 0.1.0 ignores `unless_repeated` and would grant the lock.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -56,8 +59,8 @@ impl Access {
         self.0.as_ref().map_or(Ok(()), |client| check_permission(&client.principal, request))
     }
 
-    /// Checks the permission and the rate limit, and binds the request's owner names and session secrets to the principal.
-    /// Without `table`, the exemption for holders does not apply.
+    /// Checks the permission and the rate limit. Also rewrites the request's owner names and session secrets, so that no other
+    /// principal can use them. Without `table`, the exemption for holders does not apply.
     pub fn admit(
         &self,
         request: &mut impl Guarded,
@@ -84,8 +87,8 @@ impl Access {
         Ok(Admitted::Permitted)
     }
 
-    /// Removes the operations that the requester is not permitted to perform, and returns their error responses. `slot` is the
-    /// stream's slot in the `streams` quota, which it takes with its first session.
+    /// Removes the operations that the requester may not perform from a session stream's message, and returns their error
+    /// responses. `slot` is the stream's slot in the `streams` quota. It is filled when the stream gets its first session.
     pub fn admit_all(
         &self,
         message: &mut SessionRequest,
@@ -101,7 +104,8 @@ impl Access {
                 return true;
             };
             errors.extend(denial_event(op, &denial));
-            // If this is the retry of a waiting request, `api/stream/wait_gate.rs` cancels that request.
+            // The denied operation may be the retry of an acquire that is still queued. `api/stream/wait_gate.rs` cancels such an
+            // acquire.
             false
         });
         errors
@@ -140,7 +144,7 @@ impl Access {
         principal.refused.fetch_add(1, Ordering::Relaxed);
         if let Some(left_out) = principal.refusals.pass() {
             let address = address.map(tracing::field::display);
-            // Do not reword: log pipelines match the wording that released versions use for a denial.
+            // Log the denial in the wording of earlier releases, because users' log pipelines match that text.
             let problem =
                 denial.to_string().replacen(" does not have permission to ", " has no right to ", 1);
             tracing::warn!(target: AUDIT, address, left_out, %problem, "refused");

@@ -194,8 +194,9 @@ impl AclFile {
         ends
     }
 
-    /// Returns a warning for each `jwt` entry that contains `*`, which is matched literally. Treating it as a wildcard would
-    /// grant permissions that earlier releases do not grant, and rejecting it would keep upgraded servers from starting.
+    /// Returns a warning for each `jwt` entry that contains `*`, which looks like a wildcard but is matched literally. Existing
+    /// files may have such entries. After an upgrade, a wildcard would widen their permissions, and an error would keep the
+    /// server from starting.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.principals().flat_map(|principal| {
             let claims = principal.table().jwt.iter().flat_map(|rule| {

@@ -102,7 +102,7 @@ async fn each_key_type_works_with_or_without_a_key_id_and_is_verified_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_expired_token_is_retryable_during_the_grace_period_and_then_final() {
+async fn the_error_for_an_expired_token_is_retryable_only_during_the_grace_period() {
     let key = SigningKey::ed25519();
     let (server, token) = (Verifying::with(&[&key]), key.sign(&claims(ISSUER, EXP)));
     server.set_time(EXP - 1);

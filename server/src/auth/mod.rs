@@ -47,7 +47,7 @@ pub use redact::Redact;
 pub use requester::Requester;
 pub use requests::{Guarded, LockScope};
 pub use stream_quota::QuotaSlot;
-// Former names, which released programs may use.
+// Former names, kept so that code written for earlier releases still compiles.
 pub use {
     AccessDenied as AccessRefused, Acl as Rights, AclFile as RightsFile, AclUsage as RightsUsage,
     QuotaSlot as Place,
@@ -62,7 +62,8 @@ use stream_quota::QuotaSlots;
 /// How often the ACL file and the JWKS files are reread.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a client should wait for a key that is not in the JWKS file yet. Each of its attempts causes a read of the file.
+/// How long a client should wait before it retries a JWT whose key is not in the JWKS file yet. Each attempt makes the server
+/// reread the file.
 const NEW_KEY_RETRY: Duration = Duration::from_millis(500);
 
 /// How long a changed ACL file must stay unchanged before it takes effect.
@@ -205,8 +206,8 @@ impl Acl {
         self.is_file_wrong.load(Ordering::Relaxed)
     }
 
-    /// Whether this ACL is more restrictive than having no ACL file. If so, followers without an ACL file must not forward
-    /// requests to this server.
+    /// Whether this ACL is more restrictive than having no ACL file. If so, this server accepts no forwarded requests from
+    /// followers without an ACL file, because their clients would bypass the restrictions.
     pub fn is_strict(&self) -> bool {
         self.path.is_some() && !self.current().allows_strangers_all(!self.needs_certificate)
     }

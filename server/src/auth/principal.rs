@@ -1,4 +1,5 @@
-//! A principal of the ACL file: its permission checks and rate limit, and the binding of owner names and sessions to it.
+//! A principal of the ACL file, with its permission checks and rate limit. A principal also *binds* the owner names and session
+//! secrets in its requests: it rewrites them, so that no other principal can use its locks or sessions.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -172,8 +173,9 @@ impl Principal {
         }
     }
 
-    /// Converts a client's session secret to the form that the lock table stores. For a named principal, the secret is hashed
-    /// with the name, so that no other principal can use the session, and the value on disk cannot be used to resume it.
+    /// Converts a client's session secret to the form that the lock table stores. For a named principal, that is a hash of the
+    /// name and the secret. Another principal with the same secret gets a different hash, so it cannot use the session. Nor can
+    /// someone who reads the stored hash from disk and sends it as a secret.
     pub fn bind_secret(&self, secret: &Bytes) -> Result<Bytes, AccessDenied> {
         match &self.others {
             None if secret.len() == SECRET_BYTES => {

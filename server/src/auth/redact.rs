@@ -1,5 +1,5 @@
-//! Removes information about other holders from responses to a principal that lacks the `read` permission. Such a principal may
-//! have been admitted because it already held the lock, or may have lost the permission while it was waiting.
+//! Removes information about other holders from responses to a principal that lacks the `read` permission. Such a principal can
+//! still get a response in two cases: it already held the lock, or it lost the permission while it was waiting.
 
 use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::ticket_outcome::Outcome;

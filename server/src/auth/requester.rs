@@ -35,7 +35,7 @@ pub struct ClientCredentials {
 }
 
 impl Requester {
-    /// Authenticates the client at `remote`. `authorization` is the value of that header, if the client sent it.
+    /// Authenticates the client at `remote`. `authorization` is the request's `authorization` header, if any.
     ///
     /// # Errors
     /// The credentials match no principal, or have expired. After [`AccessDenied::UnknownKey`], call
@@ -122,7 +122,7 @@ impl Requester {
         })
     }
 
-    /// Calls [`Access::admit`] for a request that has no exemption for holders.
+    /// Calls [`Access::admit`] for a request that needs its permission even if the caller holds the lock.
     pub fn admit(&self, request: &mut impl Guarded) -> Result<(), AccessDenied> {
         self.access()?.admit(request, None).map(drop)
     }
@@ -201,7 +201,8 @@ impl Requester {
     }
 }
 
-/// The audit log line for a change to the cluster. It is written on drop, because the change continues if its caller disconnects.
+/// The audit log line for a change to the cluster. If the caller disconnects, its handler is dropped but the change continues.
+/// The line is written on drop, so that such a change is logged too.
 pub struct AuditLine {
     address: Option<IpAddr>,
     principal: String,
@@ -233,7 +234,7 @@ impl ClientCredentials {
         match (&self.token, self.remote.certificate.get()) {
             (Some(token), _) => file.by_token(token),
             (None, Some(Some(names))) => file.by_certificate(names).or_else(|| file.anonymous()),
-            // With TLS, even anonymous clients need a certificate, just as they do without an ACL file.
+            // A TLS client with neither a certificate nor an auth token is rejected, even if there is an anonymous principal.
             (None, Some(None)) => None,
             (None, None) => file.anonymous(),
         }

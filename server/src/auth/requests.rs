@@ -41,7 +41,8 @@ pub trait Guarded {
         Ok(())
     }
 
-    /// Converts the request to a command, to look it up in the lock table. Required if the operation's policy exempts holders.
+    /// Converts the request to a command, with which the lock table can tell whether the caller is already the holder. Must be
+    /// implemented if holders need no permission for the operation.
     fn command(&self) -> Option<Command> {
         None
     }
@@ -145,7 +146,8 @@ without_owner! {
     SetLogLevelRequest: SetLogLevel, |_| LockScope::NONE;
 }
 
-/// An operation on a session stream. Its session must also be attached to the stream, which requires the session's secret.
+/// An operation on a session stream. Only `Open` and `Resume` carry a session secret. The other operations work only on sessions
+/// that one of these two has attached to the stream.
 impl Guarded for Op {
     fn operation(&self) -> Operation {
         match self {

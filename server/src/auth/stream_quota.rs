@@ -13,8 +13,8 @@ use super::principal::Principal;
 use super::{AccessDenied, Acl};
 use crate::system::mutex::lock;
 
-/// The maximum number of open calls that share a slot, since a client may leave an attempt open while it retries. Any further
-/// call needs its own slot.
+/// The maximum number of open calls that share a slot. One request can have several calls, because a client may leave an attempt
+/// open while it retries. Any further call needs its own slot.
 const SHARERS_MAX: u32 = 4;
 
 /// How long a slot stays reserved for the next poll, which a client sends immediately.
@@ -62,7 +62,7 @@ pub struct QuotaSlot {
     acl: Arc<Acl>,
     name: String,
     request: Option<u64>,
-    /// Set if the slot was taken in excess of the quota, and has not fit within it since.
+    /// Set if `force_slot` took this slot although the quota was full. Cleared once `check` finds the principal within its quota.
     is_unchecked: bool,
     is_reserved: bool,
 }

@@ -71,7 +71,7 @@ pub struct PrincipalTable {
 }
 
 impl PrincipalTable {
-    /// Whether the table sets a quota, which servers that predate quotas reject as an unknown key.
+    /// Whether the table sets a quota. Releases that predate quotas reject such a file, because they do not know these keys.
     pub fn has_newer_keys(&self) -> bool {
         self.locks.is_some() || self.memory.is_some() || self.streams.is_some()
     }

@@ -11,7 +11,8 @@ use crate::system::mutex::lock;
 /// A server with more unapplied entries than this is catching up. Its cluster time jumps, so it is not measured.
 const BEHIND_MAX: u64 = 64;
 
-/// The length of one measurement span. Cluster time advances in steps of up to two ticks, which is less than a tenth of a span.
+/// The length of one measurement span. Cluster time advances in steps of up to 400 ms, which cause an error of less than 10% over
+/// this span.
 const PACE_SPAN: Duration = Duration::from_secs(5);
 
 /// How far the rate of cluster time may differ from this server's clock, in percent. Healthy clocks differ by up to 0.5%, and a
@@ -41,8 +42,8 @@ struct PaceGauge {
 
 impl PaceGauge {
     /// Takes a measurement, and returns the pace at the end of each span. `cluster` is `None` while the cluster is idle or no
-    /// leader is known, which ends the span without a result. A single fast span has no result either, because a server that has
-    /// just started applies its backlog in a burst.
+    /// leader is known, which ends the span without a result. `Fast` requires two fast spans in a row, because cluster time also
+    /// jumps once when a restarted server applies its backlog.
     fn observe(&mut self, own: Duration, cluster: Option<Duration>) -> Option<Pace> {
         let Some(cluster) = cluster else {
             (self.began, self.was_fast) = (None, false);

@@ -128,9 +128,9 @@ impl UnaryCalls {
         self.write(request, options, local).await
     }
 
-    /// Serves the retry of a granted `Lock` whose principal has since lost the permission. If the lock expires or is released
-    /// just before the retry is applied, the retry acquires it again. That is not permitted, so this function then releases the
-    /// lock.
+    /// Serves a retried `Lock` from a client that already holds the lock, but has since lost the permission to acquire it. If the
+    /// lock expires or is released just before the retry is applied, the retry acquires it again. That new grant is not
+    /// permitted, so this function releases the lock and returns `denial`.
     async fn retry_as_holder(
         &self,
         request: v1::LockRequest,
@@ -166,16 +166,17 @@ pub(crate) async fn route<Q, A>(
         Route::There(relay) if options.forwarding != Forwarding::Allowed => {
             Err(status::not_leader(Some(&relay.leader)))
         }
-        // Boxed, because this future is large, and even calls that are not forwarded would copy it several times.
+        // Boxed, because this future is large. Unboxed, it would enlarge the future of every call, forwarded or not.
         Route::There(relay) => Box::pin(remote(relay, request)).await,
         Route::Nowhere(why) => Err(why.status()),
     }
 }
 
-/// Awaits `response`, unless the requester's credentials are removed from the ACL file first. `response` is passed pinned,
-/// because this future would otherwise store it twice.
+/// Awaits `response`, unless the requester's credentials are removed from the ACL file first. `response` is a pinned reference to
+/// save memory: an async function stores a future that it takes by value twice.
 ///
-/// The expiry of a JWT does not cancel the call, which may already be committed. It only interrupts waiting: see `wait.rs`.
+/// An expiring JWT does not cancel the call, because the call may already be committed. Expiry ends only a wait in a lock's
+/// queue: see `wait.rs`.
 pub(crate) async fn while_known<A>(
     requester: &Requester,
     response: Pin<&mut impl Future<Output = Result<A, Status>>>,

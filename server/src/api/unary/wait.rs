@@ -30,8 +30,8 @@ use crate::leader::{OUTCOME_WAIT, status};
 use crate::raft::Machine;
 use crate::responses::{convert, schedule};
 
-/// How long to look for the next leader. Longer than several elections, but short enough that the client can still reclaim its
-/// queue position through another server, which may be able to reach the leader.
+/// How long this server looks for the next leader before it fails the call. That allows for several elections. If this server is
+/// partitioned, the client still has time to reclaim its queue position through another server.
 const SEARCH_LIMIT: Duration = Duration::from_secs(3);
 
 /// An attempt that lasted this long must have reached a leader. If it then fails, [`SEARCH_LIMIT`] starts over.
@@ -40,8 +40,8 @@ const SERVED: Duration = Duration::from_secs(1);
 /// Pause before the next attempt: the route may still name the old leader.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a call whose JWT has expired may take to secure its queue position. Shorter than the margin that clients add to the
-/// timeout of a long poll.
+/// The timeout of the last poll, which [`send_until_expiry`] sends to keep the queue position. It is short, so that the client
+/// gets a response before it gives up on its own call.
 const KEEP_POSITION_LIMIT: Duration = Duration::from_secs(1);
 
 /// A `Lock` call that may wait, on the server that its client is connected to.
@@ -87,9 +87,11 @@ impl Guarded for WaitingCall {
 
 /// Serves a `Lock` call with a positive `wait_ms`.
 ///
-/// Only a call that actually waits counts toward its principal's `streams` quota. So if such a quota is set, and either the lock
-/// seems available or the quota is exhausted, the call first tries to acquire the lock without waiting. That attempt also lets
-/// the retry of a granted request succeed when the quota is exhausted.
+/// A call needs a slot in its principal's `streams` quota only if it actually waits. So if that quota is set, the call first
+/// tries to acquire the lock without waiting in two cases:
+///
+/// - The lock seems available, so that no slot is likely to be needed.
+/// - No slot is free. The call must still succeed if it is a retry and the client already holds the lock.
 ///
 /// Cancel safe: dropping the future gives up the queue position.
 pub async fn lock(
@@ -99,7 +101,8 @@ pub async fn lock(
     call: WaitingCall,
     mut options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
-    // With an older state machine version, the leader may not know `answer_ms`, and a client could not cancel a long-polled wait.
+    // Reject long polls before state machine version 2. The leader might not know `answer_ms`, and a client could not cancel its
+    // wait between two polls.
     if options.forwarding == Forwarding::Allowed
         && call.is_long_poll_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
     {
@@ -173,9 +176,10 @@ async fn send_while_permitted(
 
 /// Like [`send`], but stops waiting when `jwt` expires. In that case it also returns the error for the client.
 ///
-/// A call that is simply dropped loses its queue position within two seconds, which is too soon for a client that must reconnect.
-/// So the request is first resent as a long poll that returns immediately. That gives the queue position a full lease, and makes
-/// the lock table ignore the cancellation of the first call. If the lock is granted in the meantime, the client gets it.
+/// The client needs time to reconnect with a new JWT, but a dropped call loses its queue position within two seconds. So before
+/// the call is dropped, the request is sent once more, as a long poll that returns immediately. This last poll renews the lease
+/// of the queue position. It also supersedes the first call, so the lock table ignores that call's cancellation. If the last poll
+/// is granted the lock, the client gets the grant instead of the error.
 async fn send_until_expiry(
     edge: &Edge,
     jwt: &VerifiedJwt,
@@ -190,7 +194,7 @@ async fn send_until_expiry(
         response = &mut waiting => return Ok((response?, None)),
         denial = jwt.expired() => denial,
     };
-    // Without a request ID, a retry would be indistinguishable from another call by the same owner.
+    // Without a request ID, the lock table could not tell that the last poll continues the first call.
     if last_poll.request_id.is_empty() {
         return Err(status::access_denied(&denial));
     }
@@ -207,8 +211,8 @@ async fn send_until_expiry(
     }
 }
 
-/// Sends the request to the leader. The request is borrowed, because every async function that owns it adds two copies to a
-/// future that is allocated for each call.
+/// Sends the request to the leader. The request is borrowed to keep the future small: each nested async function that took it by
+/// value would store two more copies.
 async fn send(
     edge: &Edge,
     request: &mut LockRequest,
@@ -255,13 +259,14 @@ async fn follow_leaders(
                 let found = timeout_at(find_by.min(end), edge.wait_for_leader()).await;
                 route = found.map_err(|_| status)?;
             }
-            // The table treats the resent request as a second call by the holder, but the client made only one call.
+            // An earlier attempt acquired the lock, so the resent request reports "already held". The client knows nothing of
+            // these attempts, and expects "acquired".
             Ok(response) if find_by.is_some() && response.message == convert::ALREADY_HELD => {
                 return Ok(LockResponse { message: convert::ACQUIRED.to_owned(), ..response });
             }
             response => return response,
         }
-        // Keep `wait_ms` positive. With 0, the call would return immediately, and leave its queue position behind.
+        // Keep `wait_ms` positive. With 0, the call would return immediately, while the earlier attempt stayed in the queue.
         if !wait.is_zero() {
             request.wait_ms = wait.saturating_sub(began.elapsed()).as_millis().max(1) as i64;
         }

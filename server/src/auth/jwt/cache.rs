@@ -1,7 +1,7 @@
 //! Caches accepted JWTs by their hash, so that each signature is verified only once.
 //!
-//! When the cache is full, it evicts a token of the principal that has the most. A principal with many tokens therefore cannot
-//! displace those of other principals.
+//! When the cache is full, it evicts from the principal with the most cached tokens. So one principal with many tokens cannot
+//! displace the tokens of the others.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

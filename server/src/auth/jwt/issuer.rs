@@ -24,7 +24,8 @@ const READ_PAUSE: Duration = Duration::from_millis(200);
 /// How long a request waits for the JWKS file to be reread. The file system may hang.
 const READ_LIMIT: Duration = Duration::from_secs(1);
 
-/// A public key. It stays the same object across reloads for as long as the file lists it.
+/// A public key. Verified tokens refer to this object to learn of the key's removal, so reloads reuse it for as long as the file
+/// lists the key.
 pub(super) struct IssuerKey {
     pub algorithm: Algorithm,
     pub decoding: DecodingKey,
@@ -61,12 +62,12 @@ pub(super) struct Issuer {
 
 #[derive(Default)]
 struct IssuerState {
-    /// Each key with its ID. The keys in the file come first, followed by those that were removed within about the last
-    /// [`GRACE`].
+    /// Each key with its ID. The keys in the file come first. Removed keys follow, and are kept for about [`GRACE`] so that their
+    /// tokens get a retryable error.
     keys: Vec<(Option<String>, Arc<IssuerKey>)>,
     /// Why the last read failed.
     error: Option<String>,
-    /// Describes the first malformed key of the file that is in use.
+    /// Describes the first malformed key in the last version of the file that was loaded.
     malformed: Option<String>,
     unknown: UnknownKeys,
 }
@@ -95,7 +96,7 @@ impl Issuer {
         matching.map(|(_, key)| key.clone()).collect()
     }
 
-    /// Whether a key that the file lacks may just have been published.
+    /// Whether this unknown key ID was first seen recently, so that the file may just not have been updated yet.
     pub fn may_be_new(&self, id: &str) -> bool {
         lock(&self.state).unknown.may_be_new(id)
     }
@@ -118,8 +119,10 @@ impl Issuer {
         timeout(READ_LIMIT, finished.wait_for(|finished| *finished > started)).await.is_ok()
     }
 
-    /// Reads the file periodically and on demand. Never returns. Changes can safely take effect immediately, because a partly
-    /// written file is not valid JSON.
+    /// Reads the file periodically and on demand. Never returns. With `inline`, reads on the caller's thread.
+    ///
+    /// There is no need to wait for a writer to finish: a partly written file is not valid JSON, so the previous keys stay in
+    /// use.
     pub async fn keep_current(&self, inline: bool) {
         loop {
             let _ = timeout(READ_INTERVAL, self.read_wanted.notified()).await;
@@ -168,8 +171,8 @@ impl Issuer {
 }
 
 impl IssuerState {
-    /// Replaces the keys with `published`, and returns whether any was added or removed. An existing key is kept if the file
-    /// still lists its ID, but only in a malformed entry.
+    /// Replaces the keys with `published`, and returns whether any was added or removed. If the entry of an existing key has
+    /// become malformed, the key does not count as removed, and its previous version stays in use.
     fn replace(&mut self, published: Vec<PublishedKey>, malformed_ids: &[String]) -> bool {
         let old = std::mem::take(&mut self.keys);
         let mut has_changed = false;

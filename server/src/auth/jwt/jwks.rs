@@ -109,8 +109,8 @@ impl KeySet {
 }
 
 impl JwkJson {
-    /// Parses one key. A `kid` of the wrong type is an error. Ignoring it would leave a key without an ID, which matches every
-    /// token.
+    /// Parses one key. A key ID (`kid`) that is not a string is an error. Ignoring it would leave the key without an ID, and such
+    /// a key is tried for every token.
     fn read(jwk: &Value) -> Result<JwkJson, UnusableKey> {
         let read = JwkJson::deserialize(jwk).ok().filter(|_| jwk.is_object());
         read.ok_or_else(|| {

@@ -62,8 +62,8 @@ pub struct JwtVerifier {
 
 impl JwtVerifier {
     pub(super) fn open(issuers: &[IssuerKeys], clock: Arc<dyn Clock>) -> JwtVerifier {
-        // `jsonwebtoken` panics without a crypto provider, and selects none by itself if an embedding application enables a
-        // second one.
+        // `jsonwebtoken` panics without a crypto provider, and selects one by itself only if exactly one is compiled in. An
+        // application that embeds this server may compile in a second one, so select it explicitly.
         if !issuers.is_empty() && CryptoProvider::try_get_default().is_none() {
             let _ = aws_lc::DEFAULT_PROVIDER.install_default();
         }
@@ -107,7 +107,8 @@ impl JwtVerifier {
         let unverified = UnverifiedJwt::parse(token).map_err(AccessDenied::Unknown)?;
         let keys = self.keys_for(&unverified)?;
         self.verifications.fetch_add(1, Ordering::Relaxed);
-        // A bad signature may come from a key that is not loaded yet, because key IDs are optional and some issuers reuse them.
+        // Report a bad signature as `UnknownKey`, so that the JWKS file is reread. The token may be signed with a new key, and
+        // have either no key ID or the ID of an old key.
         let (claims, key) = unverified.verify(keys).map_err(|problem| AccessDenied::UnknownKey {
             issuer: unverified.issuer.clone(),
             problem,
@@ -168,7 +169,7 @@ impl JwtVerifier {
             all => all.iter().map(|audience| jwt_identity(issuer, audience, subject)).collect(),
         };
         let now = self.clock.unix_ms() / 1000;
-        // Casts from floats saturate.
+        // An extreme `nbf` cannot overflow, because casts from floats saturate.
         if let Some(nbf) = claims.nbf.map(|nbf| nbf as i64)
             && nbf > now.saturating_add_unsigned(CLOCK_SKEW_MAX.as_secs())
         {

@@ -13,7 +13,8 @@ use crate::auth::table::{Sha256, sha256};
 /// file every minute.
 pub(in crate::auth) const NEW_KEY_GRACE: Duration = Duration::from_secs(120);
 
-/// The maximum number of tracked IDs. Anyone can invent key IDs, so a full map is cleared, which only prolongs grace periods.
+/// The maximum number of tracked IDs, since anyone can send invented ones. A full map is cleared, which merely restarts the grace
+/// periods.
 const IDS_MAX: usize = 1_024;
 
 /// When the grace period of each key ID ends.

@@ -14,7 +14,7 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the server remembers of a JWT. It contains neither the token nor its claims.
 pub struct VerifiedJwt {
-    /// One hash of issuer, audience and subject for each audience.
+    /// The keys for looking up the token's principal: a hash of (issuer, audience, subject) for each of its audiences.
     pub(super) identities: Vec<Sha256>,
     /// The `exp` claim, in Unix milliseconds.
     pub(super) expires_ms: i64,

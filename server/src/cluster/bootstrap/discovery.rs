@@ -1,5 +1,6 @@
 //! One round of discovery: sends `Hello` to every seed, and summarizes the responses. No state is carried over between rounds.
-//! The parent module explains proposals and promises.
+//! To bootstrap a cluster, one server *proposes* it, and each proposed member *promises* to join it. The parent module describes
+//! the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::peers::identity::ClusterId;
 use crate::peers::links::{Lane, PeerCallError, PeerLinks};
 use crate::raft::Member;
 
-/// The timeout for a `Hello` call. It also bounds how old the first promise of a round can be when the last one arrives.
+/// The timeout for a `Hello` call. A round's calls run concurrently, so its responses are at most this far apart.
 pub(super) const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// The result of one round of `Hello` calls.
@@ -46,19 +47,19 @@ pub struct MemberSeen {
     pub cluster: ClusterId,
     /// The IDs of all members of the server's cluster, including its own.
     pub ids: BTreeSet<u64>,
-    /// Whether the server is serving requests. An older server does not report this, and is assumed to be serving.
+    /// Whether the server is serving requests. A server of an older release does not report this, and is assumed to be serving.
     pub serves: bool,
 }
 
 impl Seen {
-    /// Whether any two sets of `expect` initial members overlap. Such a set is drawn from the seeds plus the proposer, which need
-    /// not be a seed itself.
+    /// Whether `expect` servers are a majority of the possible initial members, so that two disjoint groups cannot both
+    /// bootstrap. The possible members are the seeds plus this server, which need not be a seed itself.
     pub fn is_majority(&self, expect: usize) -> bool {
         expect * 2 > self.seeds + usize::from(!self.among_seeds)
     }
 
-    /// Ignores the surviving servers of a lost cluster, which this server is meant to replace (`--grant-after`): joining them
-    /// would mean waiting forever. If this server has made no promise and none of `members` is serving, clears `members` and
+    /// With `--grant-after`, this server is meant to replace a lost cluster. It must not join the survivors of that cluster,
+    /// which will never serve again. So if none of `members` is serving and this server has made no promise, clears `members` and
     /// returns the name of one of them.
     pub fn leave_out_lost_cluster(&mut self) -> Option<String> {
         if self.promise.is_some() || self.members.iter().any(|member| member.serves) {
@@ -69,8 +70,8 @@ impl Seen {
 }
 
 impl Bootstrap {
-    /// Sends `Hello` to the seeds, and to the members of the proposal that this server has promised to join, which know its
-    /// outcome.
+    /// Sends `Hello` to the seeds. If this server has promised to join a proposed cluster, also asks the proposed members, to
+    /// learn whether that cluster was created.
     pub(super) async fn ask(&self, plan: &BootstrapPlan, links: &PeerLinks) -> Seen {
         let mut seen = Seen { promise: self.active_promise(), ..Seen::default() };
         let mut names = plan.seeds.clone();
@@ -174,8 +175,9 @@ pub async fn hello(
         .await
 }
 
-/// The number of servers behind one seed. An unresponsive address counts as a server. IPv4 and IPv6 addresses are counted
-/// separately, because a server that has both may listen on only one.
+/// The number of servers behind one seed. An unresponsive address counts as a server. But a server with an IPv4 and an IPv6
+/// address may listen on only one, and must not count twice. So each address family is counted separately, and the larger count
+/// is used.
 fn count_servers(responses: &[SeedResponse]) -> usize {
     let (mut ids, mut servers) = (BTreeSet::new(), [BTreeSet::new(), BTreeSet::new()]);
     for (address, response) in responses {

@@ -1,10 +1,12 @@
 //! Bootstrap: how new servers form exactly one cluster.
 //!
-//! A *pristine* server, one with an empty data directory, asks its seeds to identify themselves. If none of them belongs to a
-//! cluster or knows of one, and N pristine servers see each other (`--bootstrap-expect`), the one with the smallest (name,
-//! storage id) becomes the *proposer*. It generates a cluster id, and asks all N for a *promise* to join that cluster. A server
-//! has at most one active promise, writes it to disk before it responds, and reports it to later callers. The proposer
-//! initializes the cluster only after all N have confirmed their promises within a single round.
+//! A server is identified by its *storage id*, the ID of its data directory. It is *pristine* while that directory is empty.
+//!
+//! A pristine server asks its seeds to identify themselves. Suppose that none of them belongs to a cluster or knows of one, and
+//! that N pristine servers see each other (`--bootstrap-expect`). Then the one with the smallest (name, storage id) becomes the
+//! *proposer*. It generates a cluster id, and asks all N for a *promise* to join that cluster. A server has at most one active
+//! promise, writes it to disk before it responds, and reports it to later callers. The proposer repeats its requests in rounds,
+//! and initializes the cluster only after all N have confirmed their promises within a single round.
 //!
 //! ```text
 //! A, B, C are new, and three servers are expected. A has the smallest name.
@@ -16,10 +18,10 @@
 //! B, C       receive the first Raft message of 5f, and become members
 //! ```
 //!
-//! A proposer can abandon its proposal. It writes that decision to disk before announcing it, and only then are the promises
-//! void. It notifies the other servers once, by resending the proposal with proposer 0, and later tells any server that asks. A
-//! proposer abandons when another proposer's (name, storage id) is smaller, when a proposed member belongs to another cluster or
-//! has lost its data directory, or when it cannot collect the promises in time.
+//! A proposer abandons its proposal when another proposer's (name, storage id) is smaller, when a proposed member belongs to
+//! another cluster or has lost its data directory, or when it cannot collect the promises in time. It first writes that decision
+//! to disk, which voids the promises. It then notifies the other servers once, by resending the proposal with the `proposer`
+//! field set to 0. Later, it tells any server that asks.
 //!
 //! A server that has made a promise polls the members of that proposal for the outcome. It becomes a member when it receives the
 //! cluster's first Raft message, or when it sees a member of the cluster. A server without a promise that sees a running cluster
@@ -32,15 +34,15 @@
 //!    anything depends on it, so a crash between any two steps is harmless.
 //! 2. *A promise stays active until some disk proves that it can never be used.* Either the proposer has abandoned the proposal,
 //!    or the promise is void by (3).
-//! 3. *A promise for C is void once a proposed member of C belongs to another cluster D.* Consider the first such member. It
-//!    entered D with a promise for D or with no promise, so it had no active promise for C at that time, and a member of a
-//!    cluster makes no new promises. Had C been initialized earlier, its promise for C would still have been active (1, 2). So C
-//!    was never initialized, and never will be.
-//! 4. No storage id is therefore an initial member of two clusters. But N is a majority of the servers that a proposer can see,
-//!    so any two sets of initial members would have a server in common.
+//! 3. *A promise for cluster C is void once a proposed member of C belongs to another cluster D.* Let S be the first such member.
+//!    S had no active promise for C when it joined D, because that promise would have kept it from joining. So C had not been
+//!    initialized, or the promise would still have been active (1, 2). Nor can C be initialized later: that needs a promise from
+//!    S, and a member of a cluster makes no new promises.
+//! 4. No server is therefore an initial member of two clusters. But two clusters would need an initial member in common, because
+//!    N must be a majority of the seeds, counting the proposer.
 //!
-//! Every server that a membership lists belongs to that cluster: the initial members promised to join, and later members record
-//! the cluster on their own disks before they ask to join. An uncommitted membership is therefore sufficient proof for (3).
+//! For (3), it is enough that a Raft membership of D lists S, even an uncommitted one. A server is never listed before it has
+//! bound itself to the cluster: initial members have promised to join, and later members have recorded the cluster on disk.
 //!
 //! Delayed or duplicated responses are harmless. "Belongs to D", "abandoned C" and "promised C, unless its proposer has abandoned
 //! it" stay true for as long as the disk exists.
@@ -51,7 +53,7 @@
 //! pristine servers and no member of its former cluster, they may bootstrap a second cluster. Three measures reduce this risk: a
 //! server makes no promise before it has asked all its seeds; a server that has seen a running cluster never bootstraps; and a
 //! proposer reconfirms all promises in one round, and gives up if any of those servers has a new storage id. If N is the number
-//! of seeds, the other servers' promises eliminate the risk.
+//! of seeds, there is no risk: a second cluster would need all the other seeds, which are still bound to the first.
 
 mod discovery;
 mod promise;

@@ -56,7 +56,7 @@ struct PromiseState {
     asked: bool,
     /// How much of `--grant-after` remains. The server makes no promise until this is zero.
     waits_for: Duration,
-    /// A server that still has the data of a lost cluster.
+    /// The name of a surviving server of the lost cluster that this server is to replace (`--grant-after`).
     has_lost_data: Option<String>,
     /// A member of a running cluster has responded since startup. That cluster may still be serving even if it becomes
     /// unreachable.
@@ -64,21 +64,21 @@ struct PromiseState {
     disclosure: Disclosure,
     /// During a split brain, the seed address and member name of the other cluster. Set only in a single-server cluster.
     other_cluster: Option<String>,
-    /// Why this server has not taken over yet, if `other_cluster` is gone.
+    /// If `other_cluster` is gone, the reason why this server has not started serving in its place yet.
     takeover: Option<String>,
 }
 
-/// How much a restarted member reveals about its cluster in `Hello` responses. It hides the cluster id until it is sure that it
-/// may participate, because new servers would join that cluster permanently, even if it never serves.
+/// How much a restarted member reveals about its cluster in `Hello` responses. A new server that sees a cluster id joins that
+/// cluster permanently. But this member may yet find a split brain and never serve, so it hides the id until it has checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Disclosure {
     /// Reveals everything. Also the state of a server without a cluster.
     #[default]
     Open,
-    /// Reveals only its log length and that it intends to serve. It is still loading its data, or probing its seeds
-    /// (`sole_member.rs`).
+    /// Reveals only that the server intends to serve, and its log length, which decides between competing servers. The server is
+    /// still loading its data, or probing its seeds for another cluster (`sole_member.rs`).
     Probing,
-    /// Reveals only that a cluster exists. The server has yielded to another cluster.
+    /// Reveals only that a cluster exists. The server does not serve, because it has found a competing cluster.
     Yielded,
 }
 
@@ -161,7 +161,7 @@ impl Bootstrap {
         if let Some(proposal) = proposal {
             let given = self.promise_to_another().filter(|given| given.cluster_id == proposal.cluster_id);
             match given {
-                // Proposer 0 announces that the proposal was abandoned.
+                // The proposer announces that it has abandoned a proposal by resending it with `proposer` set to 0.
                 Some(given) if proposal.proposer == 0 => self.drop_promise(&given).await?,
                 _ => self.promise(proposal).await?,
             }
@@ -209,7 +209,8 @@ impl Bootstrap {
             && ids.contains(&proposal.proposer)
     }
 
-    /// Drops a promise to another server that has become void, see point 2 in the parent module's documentation.
+    /// Drops this server's promise to join another server's proposal, once that proposal can no longer succeed. See point 2 in
+    /// the parent module's documentation.
     pub(super) async fn drop_promise(&self, void: &Proposal) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
         if self.cluster().is_none() && self.active_promise().as_ref() == Some(void) {
@@ -260,7 +261,8 @@ impl Bootstrap {
         state.knows_cluster |= found_cluster;
     }
 
-    /// Blocks promises while `left` is not zero. `has_lost_data` names a server that still has the data of a lost cluster.
+    /// Records how much of `--grant-after` is `left`. This server makes no promise until that is zero. `has_lost_data` names a
+    /// surviving server of the lost cluster, if any.
     pub(super) fn waits_for(&self, left: Duration, has_lost_data: Option<String>) {
         let mut state = lock(&self.state);
         (state.waits_for, state.has_lost_data) = (left, has_lost_data);

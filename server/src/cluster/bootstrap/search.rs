@@ -1,5 +1,7 @@
-//! Searches for an existing cluster, and bootstraps a new one if there is none. Each round contacts every seed once
-//! (`discovery.rs`), and `promise.rs` persists the resulting decisions. The parent module describes the protocol.
+//! Searches for an existing cluster, and bootstraps a new one if there is none. To bootstrap, one server *proposes* a cluster,
+//! and each proposed member *promises* to join it. The parent module describes the protocol.
+//!
+//! Each round of the search contacts every seed once (`discovery.rs`), and `promise.rs` persists the resulting decisions.
 
 use std::time::Duration;
 
@@ -119,13 +121,14 @@ impl Bootstrap {
         };
         self.abandon(&proposal).await?;
         tracing::info!(why, "abandoned this server's bootstrap proposal");
-        // Notify the others. They poll too, but cannot reach this server if its address has changed since it proposed.
+        // Notify the others: `proposer: 0` marks the proposal as abandoned. They also poll this server, but that fails if its
+        // address has changed since it proposed.
         self.ask_for_promises(&Proposal { proposer: 0, ..proposal }, links).await;
         Ok(())
     }
 
-    /// Creates a proposal if no seed belongs to a cluster or knows of one, there are enough pristine servers, and this server has
-    /// the smallest (name, storage id) among them.
+    /// Creates a proposal if no seed belongs to a cluster or knows of one, enough new servers are free to join (`pristine`), and
+    /// this server has the smallest (name, ID) among them.
     fn proposal(&self, plan: &BootstrapPlan, seen: &Seen) -> Option<Proposal> {
         let expect = plan.expect?;
         let (me, server) = self.me();
@@ -174,10 +177,11 @@ impl Bootstrap {
         if all { Round::All } else { Round::NotYet }
     }
 
-    /// Warns the operator while this initial member has received nothing from its new cluster. If the proposer fails permanently
-    /// right after creating the cluster, it may have been the only server with the membership, and then no server can lead.
-    /// Wiping the data is safe in that case: any other server with the membership would become leader and contact this one, so if
-    /// none does, the cluster has never acknowledged a write.
+    /// Warns the operator while this initial member has received nothing from its new cluster. The proposer may have failed
+    /// permanently before it replicated the first log entry, which holds the membership. Without that entry, no server can lead.
+    ///
+    /// The warning advises emptying the data directory. That is safe if all other servers are running: any of them that had the
+    /// entry would become leader and contact this server. If none does, the cluster has never committed a write.
     pub async fn report_unheard(&self, raft: &RaftHandle) {
         loop {
             tokio::time::sleep(LOG_EVERY).await;
@@ -258,7 +262,7 @@ enum Round {
     Hopeless(String),
 }
 
-/// Whether `theirs` takes precedence over `ours`, because its proposer has the smaller (name, storage id).
+/// Whether `theirs` takes precedence over `ours`, because its proposer has the smaller (name, ID).
 fn yields_to(theirs: &Proposal, ours: &Proposal) -> bool {
     let key = |proposal: &Proposal| (proposer_of(proposal).name, proposal.proposer);
     key(ours) > key(theirs)
@@ -469,7 +473,7 @@ mod tests {
         let proposal = proposer.proposal(1, &[&one, &other]);
         one.promises(&proposal).await;
         other.bootstrap.belong_to(cluster(9)).await.expect("no disk error");
-        proposer.end().await; // permanently, so it never reports the proposal as abandoned
+        proposer.end().await; // It never restarts, so it cannot report the proposal as abandoned.
         one.search(&[], 3, |server| server.active_promise().is_none()).await;
         one.search(&[&other], 3, |server| server.cluster() == Some(cluster(9))).await;
     }

@@ -6,15 +6,15 @@
 //! it does not serve, and tells the operator what to do. If several sole members start together, the one with the longest log
 //! serves. A sole member keeps probing while it serves.
 //!
-//! A server that yields records the other cluster on disk. An unresponsive seed may only be restarting, and serving in the
-//! meantime would grant locks that are held in the other cluster. So this server waits until the other cluster has lost its data,
-//! or until the operator removes that seed.
+//! A server that yields records the other cluster on disk, and keeps yielding even if that cluster stops responding. The cluster
+//! may only be restarting, with its locks still held. It counts as *gone* only when its server responds with an empty data
+//! directory, or when the operator removes its address from the seeds.
 //!
-//! Even then, the other cluster's clients may hold leases and fencing tokens that this server does not know. The server therefore
-//! takes over only after `--grant-after`, counted from when it found the other cluster gone. `takeover.rs` then raises the
-//! fencing tokens and erases the record.
+//! Even then, the other cluster's clients may hold leases and fencing tokens that this server does not know. So the server first
+//! waits for `--grant-after`, which lets those leases expire. Then it *takes over*: `takeover.rs` raises its fencing tokens above
+//! the other cluster's and erases the record, and the server starts serving.
 //!
-//! A cluster with several members never probes. Otherwise it would stop if another cluster took over the address of one of its
+//! A cluster with several members never probes. Otherwise it would stop if another cluster reused the address of one of its
 //! seeds.
 //!
 //! # Why two sole members never both serve
@@ -54,7 +54,8 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 /// How often a serving sole member probes its seeds. It logs a warning each time that it finds another cluster.
 const PROBE_EVERY: Duration = Duration::from_secs(15);
 
-/// The last log index, with the server's nonce as a tiebreaker. Of several probing servers, the one with the highest rank serves.
+/// The last log index, with the server's nonce (a random number chosen at startup) as a tiebreaker. Of several probing servers,
+/// the one with the highest rank serves.
 type Rank = (u64, Reverse<u64>);
 
 /// The store key for the cluster to which this server has yielded. The value has two lines, the seed and the name of the member
@@ -123,7 +124,7 @@ impl SoleMember {
                 ProbeResult::Empty(name) => is_gone |= self.other == Some((seed, name)),
                 ProbeResult::Probing(theirs) => {
                     yields |= theirs > self.rank;
-                    // A server with a lower rank will find this one in its next round, and yield.
+                    // Wait even if the other server has a lower rank. It will find this server in its next round, and yield.
                     others_probe = true;
                 }
                 ProbeResult::Unclear => is_unclear = true,
@@ -135,15 +136,16 @@ impl SoleMember {
         } else if is_gone {
             self.gone_since.get_or_insert(round.end);
         }
-        // During a takeover, the server announces that it is probing only once `--grant-after` has passed. It then needs one more
-        // round, so only one of several waiting servers takes over.
+        // Keep yielding until the other cluster's leases have expired. Then probe for one more full round before serving, so that
+        // servers that are about to take over at the same time find each other.
         let has_leases = self.other.is_some() && self.wait_left(round.end) != Some(Duration::ZERO);
         let probed_since = self.probing_since;
         self.probing_since = match yields || has_leases {
             true => None,
             false => probed_since.filter(|_| !others_probe).or(Some(round.end)),
         };
-        // A slow DNS lookup of one seed prolongs the round, but the other seeds were probed at its start.
+        // A slow DNS lookup of one seed can prolong the round. The other seeds were probed only at its start, so the extra time
+        // must not count toward `SILENCE_MAX`.
         let heard_until = round.end.min(round.start + RESPONSE_LIMIT);
         let is_patient = probed_since.is_none_or(|since| heard_until - since < SILENCE_MAX);
         probed_since.is_some() && self.probing_since.is_some() && !others_probe && !(is_unclear && is_patient)
@@ -247,7 +249,8 @@ impl Bootstrap {
                     _ => None,
                 });
             } else if members > 1 && self.split_brain().is_some() {
-                // Early 0.1.1 builds left the record behind when its seed was removed. A disk error stops the server anyway.
+                // A cluster with several members needs no record of a split brain, but early 0.1.1 builds could leave one behind.
+                // The result can be ignored, because a disk error stops the server anyway.
                 let _ = self.forget_split_brain().await;
             }
             if let Some(other) = &other {
@@ -286,9 +289,9 @@ impl Bootstrap {
         let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) else {
             return if hello.knows_cluster { ProbeResult::Nobody } else { ProbeResult::Empty(name) };
         };
-        // A seed that runs an older release sends no nonce, and does not report whether it serves. Assume that such a seed serves
-        // if it belongs to another cluster, or is a clone with this server's id. Any other seed was removed from this cluster, or
-        // is waiting to join.
+        // A seed that runs an older release sends no nonce, and does not report whether it serves. Assume that it serves if it
+        // belongs to another cluster, or is a clone with this server's id. Otherwise it is no competitor: it was removed from
+        // this server's cluster, or is waiting to join it.
         let says_nothing = hello.nonce == 0;
         let is_other = Some(cluster) != self.cluster() || me.id == self.me().0;
         let serves = hello.serves || (says_nothing && is_other && !hello.members.is_empty());
@@ -297,7 +300,8 @@ impl Bootstrap {
         }
         match hello.members.iter().filter(|member| member.id != me.id).count() {
             0 => ProbeResult::Serves(name),
-            // The other members keep serving if this one loses its data, so record a name that no `ProbeResult::Empty` can match.
+            // A cluster counts as gone when a server with the recorded name responds with an empty data directory. A cluster with
+            // several members survives that, so record a name that no server has.
             others => ProbeResult::Serves(format!("{name} and {others} more")),
         }
     }
@@ -348,13 +352,13 @@ mod tests {
         assert!(!server.round(start, at("a:1", ProbeResult::Unclear)));
         assert!(!server.round(start + SILENCE_MAX - MS, at("a:1", ProbeResult::Unclear)));
         assert!(server.clone().round(start + SILENCE_MAX, at("a:1", ProbeResult::Unclear)));
-        // The other server has only just loaded its data, and then holds an election. The timeout starts over.
+        // The other server starts probing late, and is then leaderless during its election. `SILENCE_MAX` starts over.
         let later = start + 2 * SILENCE_MAX;
         assert!(!server.round(later, at("a:1", ProbeResult::Probing(worse))));
         assert!(!server.round(later + SILENCE_MAX - MS, at("a:1", ProbeResult::Unclear)));
         assert!(server.clone().round(later + SILENCE_MAX, at("a:1", ProbeResult::Unclear)));
-        // After yielding to a server with a higher rank, this server must probe for another full round. That server may have
-        // yielded in turn, to a cluster that this one has not seen yet.
+        // This server yields to one with a higher rank, which then stops competing. The reason may be a third cluster that this
+        // server has not seen yet, so it must probe for another full round.
         assert!(!server.round(later, at("a:1", ProbeResult::Probing(better))));
         assert_eq!(server.probing_since, None);
         assert!(!server.round(later, at("a:1", ProbeResult::Nobody)));
@@ -381,7 +385,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_never_starts_a_takeover() {
+    async fn no_takeover_starts_until_the_other_cluster_is_known_to_be_gone() {
         let mut now = Instant::now();
         let mut server = yielded(GRANT_AFTER, now);
         for found in [
@@ -407,11 +411,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_wait_counts_from_when_the_other_cluster_was_last_found_gone() {
+    async fn grant_after_counts_from_when_the_other_cluster_was_last_found_gone() {
         let start = Instant::now();
         let mut server = yielded(GRANT_AFTER, start);
         assert!(!server.round(start, emptied()));
-        // n1 has its volume back. Another server with the same name, behind the same seed, is still empty.
+        // n1 gets its data back and serves again. The wait starts over, although the same seed also resolves to an empty server
+        // named n1.
         let later = start + 10 * GRANT_AFTER;
         let serves = at("a:1", ProbeResult::Serves("n1".to_owned()));
         assert!(!server.round(later, serves.into_iter().chain(emptied())));
@@ -468,7 +473,7 @@ mod tests {
         );
         let another = HelloReply { cluster_name: "d".into(), serves: true, ..hello(8, 80, Some(theirs)) };
         assert_eq!(read(another), ProbeResult::Nobody);
-        // An older server sends none of these fields, and lists members only if its cluster is running.
+        // A server of an older release sends no `nonce`, `serves` or `asks`, and lists members only if its cluster is running.
         let older = |id, cluster| HelloReply { members: vec![member(id)], ..hello(id, 0, Some(cluster)) };
         assert_eq!(read(older(8, theirs)), serves());
         assert_eq!(read(older(7, ours)), serves(), "a copy");
@@ -524,7 +529,7 @@ mod tests {
                 if !is_calm && below(40) == 0 {
                     let Host { log, noted, .. } = std::mem::take(&mut hosts[me]);
                     hosts[me] = Host { log, noted, ..Host::default() };
-                    // One host keeps its data.
+                    // Host 0 never loses its data, so that some server can serve in the end.
                     if me > 0 && below(4) == 0 {
                         hosts[me].reported = Reported::Empty;
                     }

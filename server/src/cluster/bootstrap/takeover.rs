@@ -1,9 +1,14 @@
-//! The log entries that the only member of a cluster commits before it serves. They raise the floor for fencing tokens and, in a
-//! takeover after a split brain, advance cluster time so that this server's old leases expire.
+//! The log entries that the only member of a cluster commits before it serves. `sole_member.rs` decides when it may serve.
 //!
-//! `sole_member.rs` decides when the server may serve. No requests or new members are accepted during these steps, so no grant
-//! precedes the floor, and no older server joins while the state machine version is being upgraded. The record of the split brain
-//! is erased last, so after a crash at any step the takeover runs again.
+//! An ordinary start applies `--token-floor`, the value that all new fencing tokens must exceed. A *takeover* follows a split
+//! brain: this server had stopped serving in favor of another cluster, which is now gone. It takes three steps:
+//!
+//! 1. Raise the token floor above the other cluster's fencing tokens.
+//! 2. Advance cluster time, so that the leases that this server granted earlier expire.
+//! 3. Erase the record of the split brain from disk. This comes last, so that the takeover runs again after a crash.
+//!
+//! Meanwhile, the server accepts no requests, so no lock is granted below the floor. It accepts no new members either: committing
+//! the floor can upgrade the state machine to a version that they might not support.
 
 use std::time::Duration;
 
@@ -27,7 +32,7 @@ impl Bootstrap {
         token_floor: u64,
         clock: &dyn Clock,
     ) -> Result<(), StoreError> {
-        // False only where `Environment::rules` simulates an older server.
+        // False only in tests that simulate an older release with `Environment::rules`.
         let has_floor = self.me().1.rules >= RULES_OF_TOKEN_FLOOR;
         let grant_after = if has_floor { plan.grant_after } else { Duration::ZERO };
         match self.wait_until_may_serve(&plan.seeds, grant_after, links).await? {
@@ -46,8 +51,8 @@ impl Bootstrap {
     }
 }
 
-/// Commits `floor` if it is above the last fencing token. Only that commit upgrades the state machine version, so an obsolete
-/// `--token-floor` in the settings does not prevent a downgrade.
+/// Commits `floor` if it is above the last fencing token. The commit can upgrade the state machine version, which rules out a
+/// downgrade. So nothing is committed for an obsolete `--token-floor` that was left in the settings.
 async fn raise_floor(raft: &RaftHandle, floor: Token) {
     loop {
         let serving = lead(raft).await;
@@ -59,8 +64,8 @@ async fn raise_floor(raft: &RaftHandle, floor: Token) {
     }
 }
 
-/// Advances cluster time, which has stalled since this server last served, by `waited`. Otherwise a retried `Lock` could get back
-/// a lock from before the split brain, with a fencing token below those of the other cluster.
+/// Advances cluster time by `waited`. Cluster time stopped when this server stopped serving, so its old leases have not expired.
+/// A retried `Lock` could otherwise get such a lock back, with a fencing token below those of the other cluster.
 async fn expire_own_leases(raft: &RaftHandle, waited: Duration) {
     let machine = raft.machine();
     lead(raft).await;

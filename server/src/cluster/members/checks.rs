@@ -4,8 +4,8 @@ use lock_table::Limits;
 
 use crate::raft::{ChangeRejected, Member, MembershipState};
 
-/// Rejects a request limit that is looser than its default. Servers and clients check requests against the defaults before they
-/// are proposed, so the cluster's limits can only be stricter.
+/// Rejects an attempt to set a limit on requests, such as `ttl_ms_max`, to a looser value than its default. That would have no
+/// effect, because servers and clients check each request against the defaults first.
 pub fn check_limit(name: &str, value: u64) -> Result<(), ChangeRejected> {
     const NARROWER: [&str; 7] = [
         "name_bytes_max",
@@ -110,8 +110,8 @@ pub fn find(membership: &MembershipState, who: &str) -> Result<Named, ChangeReje
     }
 }
 
-/// Finds two members by name or id. A server that came back with an empty disk keeps its name, so both names may be the same: then
-/// the live member is the new one.
+/// Finds the old and the new member of a replacement, by name or id. A server that comes back with an empty disk joins as a new
+/// member under its old name. So if both names are the same, the live member is taken as the new one.
 pub fn find_pair(
     membership: &MembershipState,
     old: &str,

@@ -1,7 +1,7 @@
 //! Derives the liveness of each member from the time of its last response. Pure: the time is an argument.
 //!
-//! Each call of [`Contacts::look`] advances the time by at most [`STEP_MAX`], so a server that was frozen does not report the
-//! others as dead when it resumes.
+//! Silence is measured on an internal clock, which each call of [`Contacts::look`] advances by at most [`STEP_MAX`]. Time in
+//! which this server was frozen therefore barely counts, and the server does not report the others as dead when it resumes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -45,7 +45,7 @@ const NEAR_FOR: Duration = Duration::from_secs(1);
 /// How long an operator's call without a deadline waits for the previous change to finish, or for a learner to catch up.
 const OPERATOR_WAIT: Duration = Duration::from_secs(60);
 
-/// The timeout of one change. A change cannot complete without a quorum, but a leader without one stops serving sooner than this.
+/// The timeout of one change. It is only a backstop: a leader that loses its quorum stops serving sooner than this.
 const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Makes the membership changes while this server leads.
@@ -62,7 +62,7 @@ struct ControllerShared {
     election_max: Duration,
     /// Held by the task that changes the membership.
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// Since when each member's log has been near the leader's, in this serving term.
+    /// Since when each member's log has been near the leader's. Reset whenever this server starts serving as leader.
     near: Mutex<Near>,
     recent_voters: Mutex<RecentVoters>,
 }
@@ -130,7 +130,8 @@ impl Controller {
     }
 
     /// Upgrades the state machine version once all members have supported a newer one for a day. All must be alive, because an
-    /// unreachable member may come back downgraded. The caller holds `turn`, so no older server can join in the meantime.
+    /// unreachable member may come back downgraded. The caller holds the `turn` mutex, so no server of an older release can join
+    /// in the meantime.
     async fn upgrade_version(&self, membership: &MembershipState) -> Result<(), ChangeRejected> {
         let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
         let Some(rules) = membership.rules().filter(|rules| *rules > used) else { return Ok(()) };
@@ -190,7 +191,8 @@ impl Controller {
         let (serving, membership) = self.settled().await?;
         if let Some(known) = membership.members.get(&id) {
             if known.peer_address != member.peer_address {
-                // The server moved before it received any log, so it knows no member to notify. Ping it at the new address.
+                // The server's address changed before it received the membership, so it knows no peers to announce the change to.
+                // Ping it at the new address, which is accepted once it responds there.
                 self.ask_at([(id, member)]);
             }
             return Ok(());
@@ -278,9 +280,9 @@ impl Controller {
         Ok(format!("{name} was removed from the cluster; its data directory cannot be reused. {voters}"))
     }
 
-    /// If this server is to be removed, transfers the leadership and returns `NotLeader`: the next leader removes it. Otherwise
-    /// this server would have to commit its own removal, and a crash in between leaves no server that may lead (openraft issue
-    /// 2091).
+    /// If this server is the one to be removed, transfers the leadership and returns `NotLeader`, so that the request is retried
+    /// on the next leader. A leader must not remove itself: if it crashed partway through, the cluster could be left unable to
+    /// elect a leader (openraft issue 2091).
     async fn hand_over_before_removal(
         &self,
         removed: u64,
@@ -293,7 +295,7 @@ impl Controller {
             return Ok(());
         }
         if membership.voters.len() == 1 {
-            // The transfer temporarily needs a second voter. The next leader then removes this server.
+            // Only a voter can become leader, so promote another member first.
             check_only_voter(membership, removed, force)?;
             let view = self.view(membership);
             let others =
@@ -305,7 +307,7 @@ impl Controller {
             let voters = [removed, successor.id].into();
             self.0.raft.set_voters(serving, membership, voters, BTreeSet::new()).await?;
         } else if let Change::Voters { voters, .. } = change {
-            // A change that the next leader would reject must not cause a transfer.
+            // Check the change first, so that leadership is not transferred for a removal that the next leader would reject.
             self.check_quorum(membership, voters)?;
         }
         self.hand_over(None).await?;
@@ -476,7 +478,7 @@ impl Controller {
         )))
     }
 
-    /// The serving term, and the membership once the previous change is committed and finished.
+    /// Waits until the previous change is committed and has left joint consensus. Returns the term and the resulting membership.
     async fn settled(&self) -> Result<(ServingTerm, MembershipState), ChangeRejected> {
         loop {
             let membership = self.0.raft.membership();
@@ -535,7 +537,8 @@ impl Controller {
         self.0.roster.contact(id).map_or(Liveness::Alive, |contact| contact.liveness)
     }
 
-    /// The serving term, but only once the table has its settings, which contain the number of voters.
+    /// The term in which this server is serving as leader, if any. Also `None` until the lock table has its settings, because
+    /// changes depend on the configured number of voters.
     fn serving(&self) -> Option<ServingTerm> {
         let serving = self.0.raft.leadership().borrow().serving;
         serving.filter(|_| self.settings().is_ok())

@@ -1,7 +1,7 @@
-//! Membership events, computed as the difference between two views of the members.
+//! Membership events, computed as the difference between two views. A *view* is the list of members and their states at one time.
 //!
-//! Each listener keeps the last view that it saw, so nothing is queued for a slow listener. It gets the difference from that
-//! view, and misses a member that joined and left in between.
+//! Each listener keeps the last view that it saw, and compares it with the current one. So nothing is queued for a slow listener,
+//! but it misses a member that joined and left in between.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,9 +1,11 @@
 //! How a new server joins a running cluster: it asks a member, follows the redirect to the leader, and retries until a committed
 //! membership lists it.
 //!
-//! The server stores the cluster id on its own disk before it asks (see `bootstrap`), so every server in a membership belongs to
-//! that cluster. The request is idempotent, and is retried after a lost response. A server that was removed in the meantime gets
-//! the same response, but is not readmitted. It then learns of its removal from its pings (`roster.rs`).
+//! The server stores the cluster id on its own disk before it asks. `bootstrap` relies on this: a server that a membership lists
+//! can no longer join another cluster.
+//!
+//! The request is idempotent, and is retried after a lost response. If the server was removed in the meantime, the retry reports
+//! success but does not readmit it. The server then learns of its removal when it pings the leader (`roster.rs`).
 
 use std::time::Duration;
 
@@ -31,8 +33,8 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 /// Rounds between two warnings that the server has not joined yet: at least five seconds.
 const LOG_EVERY_ROUNDS: u32 = 20;
 
-/// An older leader does not confirm the cluster id, so the server waits this long for its log entries before asking again. A
-/// snapshot of a large table takes seconds.
+/// A leader of an older release does not say which cluster has admitted this server, so only the replicated membership can
+/// confirm the join. The server waits this long for it before asking again, since a large snapshot takes seconds to arrive.
 const ENTRIES_WAIT: Duration = Duration::from_secs(2);
 
 /// Key in the store. It exists once a committed membership has listed this server.
@@ -96,7 +98,7 @@ pub async fn run(
 }
 
 /// Asks the member at `address`, then the leader that it names. Returns the id of the cluster that admitted this server, or
-/// `None` if the leader is too old to report it. An error explains why the server was not admitted.
+/// `None` if the leader's release does not report it. An error explains why the server was not admitted.
 async fn ask(
     links: &PeerLinks,
     request: &JoinRequest,
