@@ -59,7 +59,8 @@ async fn the_membership_is_updated_when_a_server_restarts_at_a_new_address() {
     cluster.restart(other).await;
     wait_for_current_addresses(&cluster).await;
 
-    // Both remaining servers have moved, so whichever becomes the leader must be reported to clients with its new address.
+    // Stop the leader, and move the third server too. The next leader is then certain to have moved, and clients must be given
+    // its new address.
     cluster.restart(moved).await;
     cluster.kill(leader).await;
     cluster.kill(other).await;

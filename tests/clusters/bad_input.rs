@@ -244,7 +244,7 @@ async fn resuming_an_unknown_session_reports_it_as_lost() {
 }
 
 #[tokio::test]
-async fn old_and_foreign_tokens_have_no_effect() {
+async fn a_release_or_renewal_with_the_wrong_fencing_token_or_owner_has_no_effect() {
     let cluster = single_server().await;
     let mut client = cluster.client(0).await;
     let granted = client.lock(good("k")).await.expect("granted").into_inner();

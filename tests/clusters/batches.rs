@@ -1,5 +1,8 @@
-//! Throughput optimizations for unary clients: the `Batch` call, and lock handovers and renewals that share a commit. A command
-//! "lingers" when the leader delays it briefly so that it can share a commit with later ones.
+//! Throughput optimizations for unary clients: the `Batch` call, and commands that share a commit.
+//!
+//! A *handover* is a release together with the grant to the next waiter. A command *lingers* when the leader delays it briefly so
+//! that it can share a commit with later ones. A *routine* renewal arrives on schedule, after a third of the TTL. A *tick* is a
+//! log entry that the leader commits periodically to advance cluster time.
 
 use std::time::Duration;
 
@@ -183,8 +186,8 @@ async fn an_acquire_that_joins_a_long_queue_lingers_to_share_a_commit() {
     let cluster = TestCluster::start(1).await;
     let (mut client, mut number) = (cluster.client(0).await, 0);
     client.lock(lock("k", "ann")).await.expect("a response");
-    // The measurement is retried, because another commit can cut the lingering short: the leader's periodic tick, or the renewal
-    // that it proposes at the end of the previous long poll.
+    // The measurement is retried, because any other commit takes the lingering command along early. That can be a tick, or the
+    // renewal with which the leader keeps the previous waiter queued after its long poll has returned.
     eventually("one of the later waiters lingers", async || {
         number += 1;
         let before = counters(&cluster).await.queued_us;
@@ -313,8 +316,8 @@ async fn a_periodic_run_keeps_its_start_time_when_the_leader_requeues_it() {
     until_queue_has(&client, "job", 1).await;
     let waiting_ms = async || get(&client, "job").await.waiters.first().map(|waiter| waiter.waiting_ms);
     eventually("the run has waited", async || waiting_ms().await.filter(|ms| *ms >= 2_000)).await;
-    // A retry takes over the queue position and times out, which removes the waiter. The first call is still open, so the leader
-    // queues it again.
+    // Make the leader requeue the run. A retry with the same request ID shares the first call's queue entry. When the retry times
+    // out, that entry is removed. The first call is still open, so the leader queues it again.
     let mut retry = tonic::Request::new(run("host"));
     retry.set_timeout(Duration::from_secs(1));
     client.clone().lock(retry).await.expect_err("it times out");

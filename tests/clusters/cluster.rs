@@ -176,7 +176,7 @@ async fn a_server_without_a_quorum_serves_neither_writes_nor_reads() {
     })
     .await;
     assert!(granted.success);
-    // All servers crash. Only the former leader restarts, which has the newest log and vote.
+    // All servers crash. Only the former leader restarts: although it has the newest log and vote, it must not serve alone.
     let alone = cluster.leader().await;
     for at in 0..3 {
         cluster.kill(at).await;
@@ -233,10 +233,12 @@ async fn a_clock_that_runs_too_fast_is_reported_in_the_status() {
     let cluster = TestCluster::start_on(3, |_| {}, wrong).await;
     let leader = cluster.leader().await;
     assert!(cluster.client(leader).await.lock(lock("k", "a")).await.expect("granted").into_inner().success);
-    // Each server compares its own clock with cluster time, which follows the leader's clock. Cluster time only matters while a
-    // lease exists, hence the lock above. If the server with the fast clock is the leader, the others see cluster time run ahead.
-    // If it is a follower, it sees cluster time lag, and the others see no difference. On a busy machine cluster time can really
-    // lag, but that only delays the result, because the comparison runs every few seconds.
+    // Each server compares its own clock with cluster time, which follows the leader's clock. The lock above keeps cluster time
+    // advancing. If the server with the fast clock is the leader, the others see cluster time run ahead. If that server is a
+    // follower, it sees cluster time lag, and the others see no difference.
+    //
+    // On a busy machine, a stalled leader can distort one comparison. The servers compare every few seconds, so the test waits
+    // until all results are as expected.
     eventually("every server reports its clock comparison", async || {
         let leads = |at| cluster.status(at).node.is_some_and(|server| server.role == "leader");
         let wrong_leads = leads(0);

@@ -29,8 +29,8 @@ async fn a_waiter_that_disconnects_from_any_server_leaves_the_queue() {
         waiting.abort();
         eventually("the waiter has left the queue", waiters(0)).await;
     }
-    // The waits were canceled explicitly. If the server had merely stopped renewing them, they would have expired after ten
-    // seconds.
+    // A waiter also leaves the queue if its server merely stops renewing its 10 s lease. No lease expired, which proves that the
+    // servers actively canceled the waits.
     let port = cluster.node(leader).http_address().expect("the HTTP port is open");
     assert_eq!(metric(port, "raftlock_session_ends_total{cause=\"expired\"}").await, 0);
     cluster.end().await;
@@ -50,7 +50,8 @@ async fn a_waiter_gets_an_error_response_when_its_server_shuts_down() {
     assert_eq!(reason(&rejected), "NOT_SERVING");
 }
 
-/// The caller gets its full TTL, although the lock table initially grants a waiter only a short lease.
+/// The lock table initially grants a waiter only a short lease, in case the caller is gone. The leader must extend that lease
+/// before it responds.
 #[tokio::test]
 async fn a_waiter_that_stays_connected_is_granted_its_full_ttl() {
     let cluster = TestCluster::start(3).await;

@@ -171,7 +171,8 @@ async fn a_lock_delay_postpones_the_next_grant_after_a_loss_but_not_after_a_rele
         (0..3).filter(|at| *at != partitioned).map(|at| cluster.configs[at].listen.clone()).collect();
     let next = Client::connect(others.join(",")).await.expect("the other servers respond");
 
-    // The lock delay must not apply after a normal release. If it did, a delay this long would make the test time out.
+    // A lock delay keeps a lock unavailable for a while after its holder has lost it. It must not apply after a normal release.
+    // If it did, a delay this long would make the test time out.
     let guard = first.lock("k").lock_delay(PATIENCE).await.expect("granted");
     let granted = async || {
         let guard = soon("the next grant", next.lock("k").acquire()).await.expect("granted");

@@ -70,7 +70,7 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
     let ballast = cluster.configs[0].data_dir.join("ballast");
     assert!(ballast.exists());
 
-    disks.set(0, 20 << 20); // below the critical threshold
+    disks.set(0, 20 << 20); // so low that the server also deletes its ballast file, which reserves space for this case
     let mut count = 0;
     let rejected = eventually("a new lock is rejected", async || {
         count += 1;

@@ -242,8 +242,8 @@ async fn a_server_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     cluster.end().await;
 }
 
-/// The copy was made while the server was running, so its boot counter is current. But it lacks the latest log entries, which the
-/// server has already acknowledged to the leader.
+/// A follower's data directory is replaced by a copy that was made since its last start. Comparing boot counters cannot detect
+/// that. But the copy lacks log entries that the follower has already acknowledged to the leader, which reveals the rollback.
 #[tokio::test]
 async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continues() {
     let mut cluster = TestCluster::start(3).await;

@@ -1,4 +1,5 @@
-//! A server that stays unready asks its clients to reconnect, so that a load balancer can send them to another server.
+//! A server that stays unready closes its client connections gracefully, so that a load balancer can send the clients to another
+//! server. A connection with a session stream stays open: that client is told on the stream to switch servers.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::raw::reason;
 
-/// A gRPC client that never reconnects, like the SDK's.
+/// A gRPC client that is bound to one TCP connection, as in the SDK. New calls fail once the server has sent GOAWAY.
 async fn one_connection(address: &str) -> RaftLockClient<Channel> {
     let mut socket = Some(TokioIo::new(TcpStream::connect(address).await.expect("the server listens")));
     let connector = tower::service_fn(move |_| {

@@ -12,7 +12,8 @@ use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_session_with_many_locks_resumes_through_a_follower() {
-    // The response to the resume takes ten messages. That exercises flow control: the leader sends at most eight unread messages.
+    // A client that resumes its session is sent a list of its locks, here in ten messages. That exercises flow control, because
+    // the leader pauses after eight unread messages.
     const LOCKS: u64 = 10_000;
     const PER_MESSAGE: u64 = 1_000;
     let cluster = TestCluster::start(3).await;

@@ -98,7 +98,7 @@ async fn status_shows_round_trips_and_warns_while_the_timeouts_are_too_short() {
 }
 
 #[tokio::test]
-async fn a_leader_without_a_quorum_does_not_keep_five_voters_from_electing_another() {
+async fn a_leader_that_reaches_only_one_of_four_followers_is_replaced() {
     let mut cluster = TestCluster::start_with(5, |config| {
         lively(config);
         config.voters = 5;
@@ -116,8 +116,9 @@ async fn a_leader_without_a_quorum_does_not_keep_five_voters_from_electing_anoth
 #[tokio::test]
 async fn a_forwarded_call_fails_as_soon_as_the_leader_is_silent() {
     let cluster = TestCluster::start_with(3, lively).await;
-    // A keepalive timeout takes at least two seconds, so one faster failure proves that the call does not depend on it. The test
-    // retries, because a busy machine can delay any attempt.
+    // The follower must fail the call when the leader's heartbeats stop, without waiting for its connection's keepalive to time
+    // out. That timeout takes at least two seconds, so one faster failure is proof. The test retries, because a busy machine can
+    // delay any attempt.
     eventually("the call fails before a keepalive does", async || {
         cluster.heal();
         let follower = cluster.follower().await;

@@ -49,8 +49,8 @@ async fn loaded(timers: impl Fn(&mut Config)) -> (TestCluster, usize, usize) {
         "a snapshot covers all locks, and the entries that the follower needs are purged",
         async || {
             load(&client, 50).await;
-            // The leader checks twice a second whether a snapshot is due. The pause keeps the writes between two checks small
-            // compared to the table.
+            // The leader checks only twice a second whether a snapshot is due. Pause, so that the log does not grow much in
+            // between.
             tokio::time::sleep(Duration::from_millis(100)).await;
             let status = cluster.status(leader);
             (status.purged_index > had && status.snapshot_index >= all).then_some(())
@@ -119,8 +119,8 @@ async fn caught_up(cluster: &TestCluster, server: usize, index: u64) {
 /// never finish.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_snapshot_transfer_resumes_where_it_stopped() {
-    /// Every attempt delivers at least two chunks, which bounds the number of cuts. Of the 3 MB between two cuts, about 2 MB is
-    /// spent on log entries and on the four chunks that are in transit at the cut.
+    /// The link carries 3 MB between two cuts. About 2 MB of that goes to log entries and to the four snapshot chunks that are
+    /// lost in transit. The rest delivers at least two of the snapshot's roughly 24 chunks.
     const CUTS_MAX: usize = 12;
     // The test uses short timeouts, because the leader notices a broken link only after an election timeout.
     let (mut cluster, leader, down) = loaded(lively).await;

@@ -1,5 +1,8 @@
 //! Split brain: servers that each ran as a single-server cluster later discover each other through their seeds. A server that
-//! starts and finds another cluster yields to it, which means that it does not serve clients.
+//! starts and finds another cluster *yields* to it, which means that it does not serve clients.
+//!
+//! If the other cluster is later wiped or removed from the seeds, the server can *take over*. It waits for `--grant-after` so
+//! that the other cluster's leases expire, raises its fencing tokens above that cluster's, and starts serving.
 
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -303,8 +306,8 @@ async fn a_single_server_serves_despite_foreign_unreachable_or_silent_seeds() {
         took
     };
     for seeds in responsive {
-        // Waiting for a silent seed always takes 4 s, so one faster start proves that the server does not wait. The test retries,
-        // because a busy machine can delay any start.
+        // These seeds all respond, so the server must not wait out the 4 s timeout for a silent seed. One start in under 4 s
+        // proves that. The test retries, because a busy machine can delay any start.
         let is_prompt = async || (start_with(&seeds).await < Duration::from_secs(4)).then_some(());
         eventually("it does not wait for seeds that have responded", is_prompt).await;
     }

@@ -18,11 +18,13 @@ async fn leadership_can_be_transferred_to_a_server_that_has_just_restarted() {
     for _ in 0..5 {
         let (leader, target) = (cluster.leader().await, cluster.follower().await);
         cluster.stop(target).await;
-        // Let a heartbeat fail, so that the leader backs off before it reconnects for heartbeats and transfers. Log replication
-        // reconnects immediately on the next append.
+        // Let a heartbeat fail. The leader then waits a while before it redials the connection that carries heartbeats and
+        // transfer requests. Log replication has its own connection, so the target can catch up during that wait. A transfer at
+        // that moment must still succeed.
         tokio::time::sleep(3 * cluster.configs[target].heartbeat).await;
         cluster.restart(target).await;
-        // Append one log entry by setting a limit. A lock would cause further entries.
+        // Append exactly one log entry, by setting a limit. With a lock, the leader would keep appending entries to time its
+        // lease.
         change(&cluster, Change::Limit(SetLimit { name: "table_bytes_max".into(), value: 256 << 20 })).await;
         eventually("the log is replicated", async || {
             let status = cluster.status(leader);

@@ -2,9 +2,12 @@
 //!
 //! Leases are measured in cluster time. Each batch (Raft log entry) advances it by `dt`, the time since the previous batch, which
 //! [`LeaderClock`] computes from the leader's monotonic clock. Invariant: over any interval, the sum of the `dt`s is at most the
-//! elapsed time. Cluster time therefore never runs faster than real time, and no lease expires early. Later batches never make up
-//! for time lost in a stall (etcd issue 15247 shows what happens otherwise). Leases do not depend on the wall clock; fencing
-//! tokens use it only for their starting value.
+//! elapsed time. Cluster time therefore never runs faster than real time, and no lease expires early.
+//!
+//! Clients cannot renew while the leader is stalled, so counting a stall could expire the leases of healthy clients (as in etcd
+//! issue 15247). `dt` is therefore capped, and later batches never make up for the lost time.
+//!
+//! Leases do not depend on the wall clock. Fencing tokens use it only for their starting value.
 
 use std::fmt;
 use std::sync::Arc;
@@ -74,7 +77,7 @@ pub(crate) fn yield_thread(limit: Duration) -> bool {
 #[derive(Debug)]
 pub struct LeaderClock {
     clock: Arc<dyn Clock>,
-    /// When this leader closed its previous batch. `None` before the first batch, which adds no time.
+    /// When this leader built its previous batch. `None` before the first batch, which adds no time.
     closed: Option<Duration>,
     /// The remainder from rounding down to milliseconds, which is carried over to the next batch.
     rest: Duration,
@@ -90,8 +93,8 @@ impl LeaderClock {
     /// Returns the `dt` of a new batch, in milliseconds. Call it once per batch, after closing the batch (taking its contents
     /// from the queue), so that the batch includes any renewal that arrived before the clock was read.
     ///
-    /// `ticking` says whether a tick was due since the previous batch, in which case a long gap is a stall rather than idle
-    /// time.
+    /// `ticking` says whether the leader was supposed to propose a batch every [`TICK`] since the previous batch. If so, a long
+    /// gap counts as a stall. If not, the leader was merely idle.
     pub fn close_batch(&mut self, ticking: bool) -> u64 {
         let now = self.clock.monotonic();
         let Some(before) = self.closed.replace(now) else { return 0 };

@@ -15,12 +15,13 @@ use tokio::sync::{Notify, oneshot};
 use super::mutex::lock;
 use super::wakeups;
 
-/// The maximum delay of [`notify_when_idle`] on a busy thread. Far below the 40 ms that renewals wait anyway to share a log
-/// entry.
+/// The maximum delay of [`notify_when_idle`] on a thread that never becomes idle. For comparison, the leader deliberately delays
+/// renewals by up to 40 ms so that they share a log entry.
 const DEFERRAL_MAX: Duration = Duration::from_millis(8);
 
-/// The number of polls after which a busy thread checks tokio's global queue. That queue holds the tasks that other threads wake
-/// without [`wakeups::batched`], such as reads. With tokio's default of 31, such a task can wait for seconds under overload.
+/// The number of polls after which a busy thread checks tokio's global queue. A task lands in that queue when another thread
+/// wakes it directly instead of through [`wakeups::batched`], as happens for read requests. Each check takes only one task, so
+/// with tokio's default of 31 a task can wait there for seconds under overload.
 const REMOTE_WAKE_INTERVAL: u32 = 2;
 
 /// How long `drop` waits for a thread to close its connections, so that a stuck thread cannot block the shutdown.

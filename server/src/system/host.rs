@@ -86,7 +86,9 @@ static BOOT_TIME: LazyLock<Option<f64>> = LazyLock::new(|| {
 });
 
 /// Returns the memory limits of this process's cgroups and all their ancestors. `groups` is the content of `/proc/self/cgroup`.
-/// In a container, its paths may be the host's. Then only the root directory exists, and it describes the container's cgroup.
+///
+/// In a container, that file may list paths that exist only on the host. The container's own cgroup is then mounted as the root
+/// of the hierarchy, so walking up the ancestors still finds its limit.
 fn group_limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in groups.lines() {

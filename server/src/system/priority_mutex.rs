@@ -11,10 +11,11 @@ use super::mutex::lock;
 
 #[derive(Debug, Default)]
 pub struct PriorityMutex<T> {
-    /// A connection thread locks this first and holds it until it unlocks `value`, so that only one of them competes with Raft's
-    /// thread.
+    /// A connection thread locks this first, and holds it until it unlocks `value`. So at most one connection thread at a time
+    /// competes with Raft's thread.
     among_connections: Mutex<()>,
-    /// Held by the thread that waits for `value`, so that no other thread overtakes it.
+    /// Every thread holds this while it waits for `value`. A thread that unlocks `value` and wants it again blocks here, and so
+    /// cannot overtake the waiting thread.
     next: Mutex<()>,
     value: Mutex<T>,
 }

@@ -1,8 +1,9 @@
 //! Coalesces the wakeups that the Raft thread sends to the connection threads, which serve clients.
 //!
-//! tokio makes a system call for each task that another thread wakes. The Raft thread wakes one task per response, so those calls would be
-//! a fifth of its work. Instead, the Raft thread queues the wakers in the connection thread's inbox, and wakes that thread only if
-//! the inbox was empty. The woken tasks run after those that are already ready, as they do on a server with one thread.
+//! tokio makes a system call for each task that another thread wakes. The Raft thread wakes one task per response, so those calls
+//! would be a fifth of its work. To avoid them, each connection thread has an *inbox* of wakers. The Raft thread adds to the
+//! inbox, and wakes the connection thread only if the inbox was empty. That thread then wakes the tasks itself, which needs no
+//! system call. They run after the tasks that are already ready, as they do on a server with one thread.
 
 use std::cell::OnceCell;
 use std::pin::Pin;

@@ -95,7 +95,8 @@ async fn the_liveness_probe_fails_while_raft_hangs() {
     let port = port(cluster.node(follower));
     assert_eq!(get(&port, "/livez").await.0, 200);
 
-    // Wait until the disk is idle. A write in progress would postpone the vote, so the main loop would never block on the disk.
+    // Wait until the disk is idle. If a log write hung first, Raft would postpone storing its vote until that write completed.
+    // Its main loop would keep running in the meantime, and the probe would not fail.
     eventually("nothing is written", async || {
         let before = cluster.status(follower).counters?.flushes;
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -1,5 +1,7 @@
-//! Tests the store against specific power cuts and disk failures. Uses the simulated disk fixture from
-//! `raftlock_sim::crash_points`, which separately tests every crash point of random workloads.
+//! Tests the store against specific power cuts and disk failures, on a simulated disk. A disk error *poisons* the store: it
+//! rejects all further writes.
+//!
+//! The fixture, `Rig`, comes from `raftlock_sim::crash_points`, which tests a crash at every point of random workloads.
 
 use raftlock_server::store::{Store, StoreError, StoreOptions, WriterMode};
 use raftlock_sim::crash_points::rig::*;
@@ -12,7 +14,8 @@ fn a_power_cut_during_a_checkpoint_or_wal_reuse_loses_nothing() {
     let store = rig.open().unwrap();
     let row = |i: u64| vec![(i, bytes::Bytes::from(vec![i as u8; 1 << 20]))];
     (0..7).for_each(|i| append(&store, row(i)));
-    // Everything is synced after a commit, so this crash image is an exact copy of the disk.
+    // `crash` returns what would survive a power cut now. Everything is synced after a commit, so this is an exact copy of the
+    // disk.
     let mut media = rig.disk.lock().unwrap().crash(0, 0);
     rig.disk.lock().unwrap().record();
     for i in 7..10 {
@@ -42,8 +45,9 @@ fn a_power_cut_during_a_checkpoint_or_wal_reuse_loses_nothing() {
     assert!(images > 50);
 }
 
-/// SQLite replays a WAL up to its first corrupt frame, so checkpointed frames must not remain in the WAL. Otherwise a partial
-/// replay would overlay old pages on the newer main file, producing a state that never existed.
+/// After a crash, SQLite replays the WAL up to its first corrupt frame. If a checkpoint has already copied all frames to the main
+/// file, replaying only the earlier ones would mix old pages with new ones. So the store must reset the WAL after each
+/// checkpoint.
 #[test]
 fn a_corrupt_wal_is_never_replayed_over_newer_pages() {
     let copied_at_a_start: fn(&Rig) = |rig| {
@@ -116,7 +120,8 @@ fn a_failed_fsync_is_not_retried() {
     assert_eq!(acks.so_far(), [("a", false)]);
     assert_eq!(rig.ops(), sync, "nothing came after the failed sync");
     assert!(matches!(*store.poisoned().borrow(), Some(StoreError::Io { .. })));
-    // Dropping the store must not fsync again: the frames are in the WAL, and a second fsync would falsely report success.
+    // Dropping the store must not fsync again. The kernel may discard the data of a failed fsync, so a second one could report
+    // success although the data is not on disk.
     drop(store);
     assert_eq!(rig.ops(), sync);
 }

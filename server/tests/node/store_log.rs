@@ -1,5 +1,6 @@
 //! Tests the store's Raft log, vote and key-value entries: when writes become readable, what survives a restart, and the order in
-//! which writes are acknowledged. The *floor* is the last purged log entry.
+//! which writes are acknowledged. The *floor* is the last purged log entry. A *poisoned* store rejects all writes, as it does
+//! after a disk error.
 
 use bytes::Bytes;
 use raftlock_server::store::{Store, StoreError, StoreOptions, WriterMode};
@@ -105,7 +106,7 @@ fn purging_and_setting_the_commit_index_start_no_transaction() {
 }
 
 #[test]
-fn a_read_from_disk_does_not_discard_a_deferred_commit_index() {
+fn the_next_append_persists_the_commit_index_despite_a_disk_read_in_between() {
     let rig = Rig::new();
     let store = Store::open(StoreOptions { cache_bytes: 0, ..rig.options() }).unwrap();
     append(&store, rows(0..5, 10));
@@ -124,7 +125,7 @@ fn purged_rows_are_deleted_incrementally_so_the_file_stays_small() {
     let full = rig.disk.lock().unwrap().file("raft.db").unwrap().len();
     snapshot_up_to(&store, "s", 1999);
     store.purge(floor(1999)).unwrap();
-    // Without deletion the file would grow by the same amount twenty more times.
+    // Append and purge twenty times as many rows again. If purged rows were never deleted, the file would grow twentyfold.
     for i in (2000..42_000).step_by(100) {
         append(&store, rows(i..i + 100, 10));
         snapshot_up_to(&store, &format!("s{i}"), i);

@@ -1,4 +1,7 @@
 //! Tests opening a store: which data directories are rejected and with what error, and what the first start writes.
+//!
+//! A *poisoned* store has hit a disk error or corruption, and rejects all writes. The *ballast* is a file that reserves disk
+//! space, and can be deleted when the disk is full.
 
 use raftlock_server::store::{Space, SpaceGauge, Store, StoreError, StoreOptions, Watermarks};
 use raftlock_sim::crash_points::rig::*;
@@ -31,7 +34,7 @@ fn closed() -> (Rig, Media) {
     (rig, media)
 }
 
-/// Changes one byte at every occurrence of `needle`: the free space of a page may contain old copies.
+/// Corrupts one byte in every occurrence of `needle`. The first occurrence may be only a stale copy in a page's free space.
 fn flip(media: &mut Media, file: &str, needle: &[u8]) {
     let file = media.file_mut(file).unwrap();
     let is_at = |at: &usize| file[*at..].starts_with(needle);
@@ -162,7 +165,8 @@ fn opening_fails_if_wal_mode_cannot_be_enabled() {
             rejected += 1;
             continue;
         };
-        // Whatever fault the store has survived, it must use WAL mode: a rollback journal would lose its last commit.
+        // The store opened despite the I/O error. Check that SQLite did not silently keep its rollback journal, with which a
+        // power cut can lose the last commit.
         append(&store, rows(0..1, 10));
         assert!(rig.disk.lock().unwrap().file("raft.db-journal").is_none(), "call {call}");
         assert!(rig.disk.lock().unwrap().file("raft.db-wal").is_some_and(|f| !f.is_empty()), "call {call}");
@@ -265,7 +269,8 @@ fn the_error_names_a_directory_that_cannot_be_created() {
     assert!(error.to_string().contains("file/data"), "{error}");
 }
 
-/// Without the store's own check, SQLite would open the file read-only, and the first write would look like a disk failure.
+/// The store checks file permissions itself. Otherwise SQLite would open the file read-only, and the first write would look like
+/// a disk failure.
 #[cfg(target_os = "linux")]
 #[test]
 fn the_error_names_a_file_that_is_not_writable() {
@@ -284,8 +289,8 @@ fn the_error_names_a_file_that_is_not_writable() {
         set_mode(&path, 0o444);
         let opened = std::thread::scope(|scope| {
             let opened = scope.spawn(|| {
-                // SAFETY: the raw system call takes no pointers, and changes only this thread's effective user ID. That is needed
-                // only when running as root, which ignores file permissions.
+                // Root ignores file permissions, so switch to the user `nobody`. For any other user, the call fails harmlessly.
+                // SAFETY: the raw system call takes no pointers, and changes only this thread's effective user ID.
                 let _ = unsafe { libc::syscall(libc::SYS_setresuid, -1, 65_534, -1) };
                 Store::open(inline(dir.path())).map(drop)
             });

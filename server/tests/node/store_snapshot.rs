@@ -125,7 +125,7 @@ fn only_a_finished_snapshot_that_covers_the_purged_log_becomes_current() {
 }
 
 #[test]
-fn an_install_switches_the_snapshot_and_drops_the_log_in_one_step() {
+fn installing_a_snapshot_and_purging_the_log_is_atomic() {
     for call in 1.. {
         let mut rig = Rig::new();
         let store = rig.open().unwrap();

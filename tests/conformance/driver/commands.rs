@@ -209,8 +209,8 @@ impl Driver {
     }
 }
 
-/// Prints `lost` when an elected leader loses its lock. It prints on drop, because the SDK cancels the leader's work by dropping
-/// the future.
+/// Lives as long as the work of a `lead` command, and prints `lost` if the lock is lost. The work cannot print that itself,
+/// because the SDK cancels it by dropping its future.
 struct Term<'a> {
     id: &'a str,
     guard: &'a LockGuard,

@@ -37,7 +37,8 @@ pub fn driver(fixture: Option<&Servers>) -> anyhow::Result<Driver> {
         let log = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
         log.with_writer(|| LogLine).init();
     }
-    // The result of `every` does not include the time since a skipped job last ran, so take it from the `Skipped` event.
+    // When the SDK's `every` skips a periodic job, the driver must print how long ago the job last ran. `every` does not return
+    // that, so take it from the `Skipped` event.
     let (skipped, skips) = mpsc::unbounded_channel();
     let builder = builder.on_event(move |event| {
         if let LockEvent::Skipped { name, last_run, .. } = event {

@@ -1,5 +1,5 @@
-//! A chaos workload that acquires locks as the Go, JavaScript and Java clients do. It uses `Batch` calls, and counts each lease
-//! from the time of the request, so that it can use a lock without renewing it first.
+//! A chaos workload that acquires locks as the Go, JavaScript and Java clients do, with `Batch` calls. It counts each lease from
+//! when it sent the request. The lease cannot have begun earlier, so it is safe to use the lock without renewing it first.
 
 use std::slice::from_ref;
 use std::time::Duration;

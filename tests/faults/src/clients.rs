@@ -1,5 +1,5 @@
-//! Manages the client processes of a chaos run: starts them, reads their reports, acts as the fenced resource that they write to,
-//! and records the history.
+//! Manages the client processes of a chaos run: starts them, reads their reports, and acts as the fenced resource that they write
+//! to. The reports form the *history*, which is checked for violations such as two holders of one lock.
 //!
 //! In the history, a hold ends at the client's last successful check of its guard. So a process that is paused, killed or not
 //! scheduled does not count as a holder beyond that check, and the history checks need no special case for it.
@@ -35,11 +35,12 @@ const CALM_LIMIT: Duration = Duration::from_secs(60);
 /// The fraction of a client's reported remaining lease that the cluster must honor. The other 1% allows for clock drift.
 const GUARANTEED_FRACTION: f64 = 0.99;
 
-/// A client's clock rate is measured by comparing its elapsed lease time with real time. Samples in which the two differ by this
-/// many nanoseconds or more are discarded.
+/// The harness measures each client's clock rate. Between two checks of a guard, it compares how much the reported lease shrank
+/// with how much real time passed. A sample is discarded if the two differ by this many nanoseconds or more.
 ///
-/// Between two guard checks 10 ms apart, a drift of 0.5% amounts to only 50 µs. A much larger difference comes from a renewal, or
-/// from a thread that was descheduled between two clock readings. Smaller scheduling errors cancel out in the next sample.
+/// Checks are 10 ms apart, so a drift of 0.5% amounts to only 50 µs. A much larger difference comes from a renewal, or from a
+/// thread that was descheduled between reading the two clocks. Small delays of that kind do no harm: they lengthen one sample and
+/// shorten the next by the same amount.
 const OUTLIER_NS: i64 = 2_000_000;
 
 /// How long a client may take to release everything and exit.

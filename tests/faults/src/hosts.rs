@@ -1,9 +1,9 @@
 //! The hosts of a chaos run. Each server and client runs in a network namespace that is connected only to the namespace of the
 //! test harness.
 //!
-//! Host `h` has the address `10.77.h.2`, and the harness has `10.77.h.1`. Other hosts reach a server at its shared address,
-//! `10.77.0.h`, which belongs to the harness. So all traffic between hosts goes through the harness's proxies, which recognize
-//! the sender by its address.
+//! Host number `h` has the address `10.77.h.2`, and the harness's end of its link has `10.77.h.1`. Each server also has a
+//! *shared* address, `10.77.0.h`, which the other hosts connect to. A proxy of the harness listens there and forwards to the
+//! server. So all traffic between hosts goes through the proxies, which recognize the sender by its address.
 //!
 //! The harness itself runs in its own namespaces for network, mounts and processes. The rest of the machine is not affected,
 //! and the kernel removes everything if the harness is killed.

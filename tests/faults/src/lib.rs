@@ -5,8 +5,8 @@
 //! which can block, delay and cut each direction. Clients report what they observe, with timestamps from a clock that no fault
 //! affects. The harness records this history, and acts as the fenced resource that the clients write to.
 //!
-//! After its faults, each scenario has a calm phase, in which every client must acquire every lock. Then all servers are killed,
-//! and no lock may be lost. Finally all clients close, and no session, lock or waiter may remain.
+//! After its faults, each scenario has a calm phase, in which every client must acquire every lock. Then all servers are killed
+//! and restarted, and no lock may be lost. Finally all clients close, and no session, lock or waiter may remain.
 //!
 //! ```text
 //! hosts         network namespaces, and addresses that route through the harness

@@ -32,7 +32,8 @@ impl ManagedWork<'_> {
     /// Does the work. The caller then releases the lock. Returns the number of the hold.
     pub(super) async fn run(&mut self, guard: &LockGuard) -> u64 {
         self.end_lost().await;
-        // If the lock is lost, the SDK reacquires it without telling the application. So report the next acquire in advance.
+        // The harness must learn of each acquire before it is sent. If this lock is lost, the SDK sends the next acquire without
+        // telling the application, so report that one now.
         let next = self.app.asks(from_ref(&self.lock));
         let ask = std::mem::replace(&mut self.ask, next);
         let hold = self.app.granted(vec![self.lock.clone()], guard.token().get(), ask);
