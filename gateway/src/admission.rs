@@ -29,8 +29,8 @@ impl Admission {
 
     pub async fn admit(&self, work: &Work) -> Result<Admitted<'_>, Rejection> {
         let keys = u32::try_from(work.declared_keys().clamp(1, RUNNING_KEYS_MAX)).expect("it was clamped");
-        // Finding out whether a script is an acquire takes a dry run. To avoid that cost, any command takes permits while they
-        // are available.
+        // While permits are available, every command takes them, acquire or not. That avoids the dry run that is needed to tell
+        // whether a script is an acquire.
         if let Ok(permit) = self.0.try_acquire_many(keys) {
             return Ok(Admitted(Some(permit)));
         }
@@ -48,7 +48,8 @@ impl Admitted<'_> {
         self.0 = None;
     }
 
-    /// Returns all permits but one: keys are read concurrently, but changed one at a time.
+    /// Returns all permits but one, once the keys have been read. The reads run concurrently, but the changes that follow need
+    /// only one call at a time.
     pub fn finish_reading(&mut self) {
         if let Some(permit) = self.0.as_mut().filter(|permit| permit.num_permits() > 1) {
             drop(permit.split(permit.num_permits() - 1));

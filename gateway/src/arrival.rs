@@ -1,7 +1,8 @@
-//! Computes the earliest time at which a request can have arrived. A release must not free a lock that was granted after the
-//! release arrived.
+//! Computes the earliest time at which a request can have arrived. The gateway needs this for delayed releases: the client may
+//! have given up on the release and acquired the lock again, so a lock granted after the release arrived must not be freed.
 //!
-//! The time of the read is not enough: while the gateway is frozen or overloaded, requests wait in the sockets, and their clients give up.
+//! The time at which a request is read can be much too late, because requests wait in their sockets while the gateway is frozen
+//! or overloaded. So the gateway keeps a [`Watermark`]: a time such that all input that arrived before it has been read.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,9 +14,11 @@ use tokio::time::{Instant, sleep};
 /// How often an idle gateway advances the watermark. A request can seem this much older than it is.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The number of event loop turns within which every readable socket is read. After the process was frozen, the first poll is
-/// interrupted, the second returns at most 1,024 sockets, and the third returns the rest. The fourth turn is for a connection
-/// whose task has just yielded.
+/// The number of event loop turns within which every readable socket is read. The watermark trails by this many turns.
+///
+/// Each turn polls the operating system once. In the worst case, after the process was frozen, the first poll fails with `EINTR`,
+/// the second returns tokio's maximum of 1,024 sockets, and the third returns the rest. The fourth turn is for a connection whose
+/// task has just yielded.
 const TURNS: usize = 4;
 
 /// The sleep that replaces a yield on a multithreaded runtime, where yielding does not wait for the tasks of other threads.
@@ -55,7 +58,8 @@ impl Watermark {
     }
 }
 
-/// Bounds the arrival time of one socket's input. The watermark applies to a socket only while the gateway is reading from it.
+/// Bounds the arrival time of one socket's input. The bound is normally the watermark. But while the gateway has paused reading
+/// from this socket, older input may be waiting in it, so the bound stays at the start of the pause.
 #[derive(Clone)]
 pub struct ArrivalClock {
     watermark: Watermark,

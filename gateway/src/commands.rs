@@ -81,7 +81,8 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
         ("keys" | "scan" | "dbsize", _) => {
             return Err(Rejection::NotALock("to list locks, use `raftlock list`".to_owned()).into());
         }
-        // Typical cache commands. They are not rejected with `ERR`, because phpredis would ignore that failure.
+        // Typical cache commands. An unknown command gets the code `ERR`, which the PHP client phpredis does not raise as an
+        // exception. These get `NOTALOCK`, so that the application notices.
         ("incr" | "incrby" | "decr" | "decrby" | "flushdb" | "flushall", _) => {
             let why = format!("'{command}' is not a lock command; keep your cache in Redis");
             return Err(Rejection::NotALock(why).into());
@@ -90,7 +91,8 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
     })
 }
 
-/// The key of a `SET NX` whose reply does not depend on the current value, so that a `Lock` call alone can execute it.
+/// Returns the key if the command is a `SET NX` without `GET`. Its reply does not depend on the current value, so the gateway can
+/// call `Lock` without reading the lock first.
 pub fn blind_acquire<'a>(command: &str, arguments: &'a [Word]) -> Option<&'a Word> {
     let ("set", [key, _, options @ ..]) = (command, arguments) else { return None };
     let options = SetOptions::parse(options).ok()?;
@@ -154,7 +156,8 @@ impl<'a> SetOptions<'a> {
 }
 
 fn set(draft: &mut Draft, key: &[u8], value: &[u8], options: &SetOptions<'_>) -> Result<Reply, Stop> {
-    // Allow an unconditional write only after a read of the key, as in a lock library's script. Otherwise it is a cache write.
+    // A lock library's script checks a key before it writes it. An unconditional write without such a check comes from an
+    // application that uses Redis as a cache.
     if options.condition == Condition::Always && !draft.has_used(key)? {
         let why = "unconditional writes are not supported, because RaftLock stores only locks; use SET NX for locks, and keep your cache in Redis";
         return Err(Rejection::NotALock(why.to_owned()).into());

@@ -40,15 +40,15 @@ struct ClientLoop<'a> {
 
 enum NextRequest {
     Concurrent(KeyCommand),
-    /// A request that may change the session's state, and therefore waits until all earlier replies are written. `Err` closes the
-    /// connection.
+    /// A request such as `AUTH` or `SELECT`, which may change the connection's state. It waits until all earlier replies are
+    /// written. `Err` is sent to the client, and then the connection is closed.
     Serial(Result<RedisRequest, Rejection>),
 }
 
 /// Serves one client until it disconnects or `stop` is canceled. A command that has started always runs to completion.
 ///
-/// A client may send a release and close the connection without waiting. So buffered commands, except acquires, still start for
-/// [`PATIENCE`] after a reply could not be written.
+/// A client may send a release and disconnect without waiting for the reply. That release must still run. So after a write to the
+/// client fails, buffered commands keep starting for up to [`PATIENCE`]. Only acquires are canceled.
 pub async fn serve(stream: Connection, clock: ArrivalClock, session: Session, stop: &CancellationToken) {
     let (input, output) = tokio::io::split(stream);
     let mut client = ClientLoop {

@@ -130,8 +130,9 @@ impl Draft {
 
     /// Translates the writes into lock operations.
     ///
-    /// Changes to several locks are applied one at a time, not atomically. That is safe only if the run acquires all keys that it
-    /// used, renews all of them, or only releases.
+    /// Changes to several locks are applied one at a time, not atomically, so a run can fail halfway. Three kinds of runs
+    /// tolerate that: those that acquire every key they used, renew every key they used, or only release. Any other mix of
+    /// changes is rejected.
     pub fn into_changes(self, ttl_if_missing: Option<Duration>) -> Result<Changes, Rejection> {
         let (used, mut acquisitions, mut updates) = (self.keys.len(), Vec::new(), Vec::new());
         for (name, key) in self.keys {
@@ -151,8 +152,8 @@ impl Draft {
                 (Some(hold), None) => updates.push((name, hold, HoldUpdate::Release)),
                 (Some(hold), Some(value)) if value == hold.value => {
                     let update = match key.expiry {
-                        // PTTL understates the lease by up to `CLOCK_LAG`. A script that adds to the PTTL must not get a shorter
-                        // lease than it would from Redis.
+                        // The script has read the PTTL, and may have computed the new TTL from it. The gateway's PTTL is up to
+                        // `CLOCK_LAG` too low, so add that back. Otherwise the lease could be shorter than in Redis.
                         _ if key.has_shown_lease => HoldUpdate::Extend((ttl()? + CLOCK_LAG).min(TTL_MAX)),
                         Expiry::After(_) => HoldUpdate::SetTtl(ttl()?),
                         Expiry::Never | Expiry::Unchanged => HoldUpdate::Extend(ttl()?),

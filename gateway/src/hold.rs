@@ -10,8 +10,8 @@ use tokio::time::Instant;
 /// The maximum size of a value. Even in base64, it fits into a lock's 4 KiB of metadata together with the other entries.
 pub const VALUE_BYTES_MAX: usize = 3_000;
 
-/// How much a read can overstate the remaining lease. The cluster's clock advances only with each log entry: at least every 200
-/// ms, and by at most 400 ms.
+/// How much a read can overstate the remaining lease, because the cluster's clock lags behind real time. That clock advances only
+/// when a log entry is applied. Entries are written at least every 200 ms, and each adds at most 400 ms.
 pub const CLOCK_LAG: Duration = Duration::from_millis(400);
 
 // Gateways of different versions serve the same locks, so these metadata keys never change.
@@ -19,8 +19,9 @@ const TEXT_VALUE: &str = "redis-value";
 const BINARY_VALUE: &str = "redis-value-base64";
 /// The TTL in milliseconds that `--ttl-if-missing` gave the lock.
 const DEFAULT_TTL: &str = "redis-default-ttl";
-/// Older clusters can extend a lease only through a resent `Lock` call. This entry is the fencing token that such a call was
-/// meant to renew. If the holder has another token, the call acquired the lock again by accident, and no client knows about it.
+/// Before state machine version 3, the gateway extends a lease by resending its `Lock` call. If the lease has just expired, that
+/// call acquires the lock again, and no client knows about the new grant. To detect this, the call stores the fencing token that
+/// it means to renew under this key. A holder with a different token is such an accidental grant.
 const RENEWED_TOKEN: &str = "redis-token";
 
 /// One grant of a lock, seen as a Redis key. The value never changes while the fencing token stays the same.
@@ -97,7 +98,8 @@ impl Hold {
         })
     }
 
-    /// A hold with a placeholder value and no claim, for example for a lock that a native client holds.
+    /// A hold that Redis clients can see but not change, such as one that was not acquired through a gateway. Its value is a
+    /// placeholder.
     pub fn opaque(owner: &str, token: u64) -> Hold {
         let value = format!("raftlock:{owner}:{token}").into_bytes();
         let now = Instant::now();

@@ -33,8 +33,8 @@ pub struct Inbox {
     clock: ArrivalClock,
     /// How many bytes were read so far.
     read_bytes: u64,
-    /// For each chunk of buffered input, the value of `read_bytes` at its end and its arrival time. The last entry covers the
-    /// last byte.
+    /// One entry for each chunk of buffered input: the stream offset at which it ends, and its arrival time. Every buffered byte
+    /// belongs to a chunk.
     arrivals: VecDeque<(u64, Instant)>,
     /// The buffered input is known to be less than one request.
     is_incomplete: bool,

@@ -1,9 +1,11 @@
 //! A cache of the locks that were acquired through this gateway. Releasing such a lock needs no read, and its age is known
 //! exactly.
 //!
-//! The cache also stores the last known lease version, which is needed to shorten a lease safely. This lets a command shorten
-//! the lease even if the cluster is too slow to return a version in time. Entries are only hints: the calls are still conditional
-//! on the fencing token and the version.
+//! The cache also stores each lock's last known *lease version*, a number that every renewal changes. A command that shortens a
+//! lease must not undo a later renewal, so it passes the cluster a version that was known when the command arrived. Without the
+//! cache, it would first have to fetch one, and a slow cluster would return it too late to qualify.
+//!
+//! Stale entries are harmless, because the cluster still checks the fencing token and the version.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -15,8 +15,8 @@ const LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// Why a command failed.
 ///
-/// `ERR` is only for unknown commands and for what Redis rejects too. phpredis turns `ERR` into `false`, which Laravel reads as
-/// "someone else holds the lock".
+/// The code `ERR` is only for unknown commands and for what Redis rejects too, because applications can miss it. The PHP client
+/// phpredis returns `false` for `ERR` instead of throwing, and Laravel takes that to mean "someone else holds the lock".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// Redis would reject the command with the same message.
@@ -71,7 +71,8 @@ pub fn quoted(text: &[u8]) -> String {
     text.chars().take(QUOTED_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-/// Logs rejections, because Redlock libraries report every error as "the lock is taken".
+/// Logs rejections for the operator. Applications may never see them, because Redlock libraries report every error as "the lock
+/// is taken".
 #[derive(Default)]
 pub struct RejectionLog(Mutex<LogPeriod>);
 

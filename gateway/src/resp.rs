@@ -1,9 +1,11 @@
 //! The Redis protocol: requests are arrays of bulk strings, and replies are RESP2 or RESP3.
 //!
-//! The decoder of the redis-protocol crate recurses into nested arrays, trusts declared lengths and rescans incomplete input. So
-//! [`Framer`] first finds the end of a request in one pass, and the decoder sees only complete, flat requests. Inline commands
-//! (plain lines of text) are accepted only for health checks. Any other line closes the connection, so that a web page cannot
-//! send commands to the port in an HTTP request.
+//! The decoder of the redis-protocol crate is not suited to untrusted input: it recurses into nested arrays, trusts declared
+//! lengths and rescans incomplete input. So [`Framer`] first finds the end of a request in one pass, and the decoder sees only
+//! complete, flat requests.
+//!
+//! Inline commands (plain lines of text) are accepted only for health checks. Any other line closes the connection. Otherwise a
+//! web page could make a browser send an HTTP request to this port, with commands in its body.
 
 use bytes::{Buf, BytesMut};
 use redis_protocol::resp2::types::{BorrowedFrame, OwnedFrame};
@@ -121,7 +123,7 @@ pub fn keyword(word: &[u8]) -> String {
 #[derive(Default)]
 pub struct Framer {
     scanned: usize,
-    /// The words of the current request that are not scanned yet. `None` before its header.
+    /// How many words of the current request remain to be scanned. `None` until its `*COUNT` line has been read.
     missing: Option<usize>,
 }
 
@@ -190,7 +192,7 @@ impl Framer {
     }
 }
 
-/// Reads a line such as `$12\r\n`. Returns its number and its length, or `None` if it is incomplete.
+/// Reads a line such as `$12\r\n`. Returns the number in it and the line's size in bytes, or `None` if it is incomplete.
 fn header(input: &[u8], marker: u8) -> Result<Option<(usize, usize)>, Rejection> {
     let Some((first, rest)) = input.split_first() else { return Ok(None) };
     let digits = rest.iter().take(DIGITS_MAX).take_while(|byte| byte.is_ascii_digit()).count();

@@ -43,8 +43,9 @@ impl Primary {
     }
 }
 
-/// The host that a client should connect to: the name that it used for TLS, which the certificate covers, or else the IP address. A client
-/// can send any name, so the name must resolve to the address that the client has reached.
+/// The host to report as the primary. Prefers the name that the client sent in its TLS handshake (SNI), because the client will
+/// check the certificate against the reported host. That name is untrusted, so it must resolve to `reached`, the address that the
+/// client connected to. The fallback is the IP address.
 pub async fn own_host(reached: SocketAddr, tls_name: Option<&str>, deadline: Instant) -> String {
     let ip = reached.ip().to_canonical();
     if let Some(name) = tls_name

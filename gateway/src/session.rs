@@ -21,8 +21,8 @@ use crate::transaction::{CommandOrigin, Transaction};
 use crate::window::{Executed, Scope, Vacancy, Window};
 use crate::work::{Program, Work};
 
-/// The Redis version that the gateway reports. Below 8.4, StackExchange.Redis uses a transaction instead of `DELEX` and `SET
-/// IFEQ`.
+/// The Redis version that the gateway reports. From 8.4 on, the .NET client StackExchange.Redis uses `DELEX` and `SET IFEQ` for
+/// locks. With a lower version it would use `MULTI`, which the gateway does not support.
 const REDIS_VERSION: &str = "8.4.0";
 
 /// A client's name is truncated to this length, because it becomes part of the lock owner, which is limited to 256 bytes.
@@ -180,7 +180,7 @@ impl Session {
         if self.has_timed_out
             && let Some(credentials) = &self.credentials
         {
-            // Sentinel clients look for another primary only when their connection closes.
+            // If this gateway is partitioned, close the connection. Only that makes a Sentinel client look for another gateway.
             let is_partitioned = self.shared.health.check(credentials, PATIENCE).is_err();
             self.is_over |= is_partitioned && self.shared.is_sentinel.load(Ordering::Relaxed);
         }
@@ -197,9 +197,9 @@ impl Session {
         }
     }
 
-    /// The deadline of a command. If the previous command timed out, the time counts from the request's arrival, so that
-    /// pipelined commands fail together in an outage. Otherwise it counts from now, which excludes time spent waiting in a long
-    /// pipeline.
+    /// The deadline of a command. The timeout normally starts now, so that waiting in a long pipeline does not count. But in an
+    /// outage, each pipelined command would then wait for a full timeout, one after another. So if the previous command timed
+    /// out, the timeout starts at the request's arrival.
     fn deadline(&self, arrived: Instant) -> Instant {
         let start = if self.has_timed_out { arrived } else { Instant::now() };
         start + PATIENCE

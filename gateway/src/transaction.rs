@@ -1,16 +1,16 @@
 //! Executes a command or script optimistically: runs it on copies of the locks, then commits on condition that they have not
 //! changed. A [`Hold`] is one grant of a lock, identified by its fencing token.
 //!
-//! - A run that needs an unread lock stops, and starts over once the lock is read. So no script ever waits for the cluster.
+//! - A run that needs an unread lock stops, and starts over once the lock is read. So a running script never blocks on I/O.
 //! - If an acquire finds its lock taken, the locks are read again and the run starts over.
 //! - A release or renewal is bound to the fencing token that it first read. If that hold is gone, the run starts over as if the
 //!   key had expired. The lock is not read again, because the command could then release the next holder's lock.
-//! - A release frees only a hold that was granted before the command arrived. Redlock libraries use one value for all attempts,
-//!   and release after each failed attempt. A delayed release must not free the hold of the next attempt.
+//! - A release frees only a hold that was granted before the command arrived. Redlock libraries release after each failed attempt
+//!   to acquire, and then try again with the same value. A delayed release would therefore match the next attempt's hold.
 //! - Likewise, a command that shortens a TTL must not undo a renewal that happened after the command arrived.
-//! - Success is reported only while the leases involved are still running, because most libraries do not check how long a call
-//!   took. A reply can wait behind others on its connection, so the leases are checked at the command's turn: when its reply is
-//!   the next to be written.
+//! - Success is reported only if the leases involved have not expired yet, because most libraries do not check how long a call
+//!   took. A reply can wait behind others on its connection. So the leases are checked at the command's *turn*, the moment when
+//!   its reply is the next to be written.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,9 +35,9 @@ use crate::work::{Plan, Work};
 /// How many times a command may start over because a lock changed after it was read.
 const CONFLICTS_MAX: u32 = 16;
 
-/// A grant or renewal up to this long after a command's arrival still counts as older than the command. Neither time is known
-/// exactly, and a client can release right after the grant. The tolerance is shorter than the time that a library takes to give
-/// up on a release, pause, and acquire again.
+/// A grant or renewal up to this long after a command's arrival still counts as older than the command. Both times are estimates,
+/// so without a tolerance, a release sent right after its grant could be rejected. The tolerance is safe because a library takes
+/// longer than this to give up on a release, pause, and acquire again.
 const RELEASE_TOLERANCE: Duration = Duration::from_millis(100);
 
 /// What the commands of one connection share.
@@ -136,8 +136,9 @@ impl Transaction<'_> {
             let is_committed = match changes {
                 Changes::Nothing => self.confirm_reads(has_shown_lease, &mut known).await,
                 Changes::Acquire(locks) => {
-                    // On a hot lock, the last attempt reports "taken" without another read, if the reply does not depend on the
-                    // holder.
+                    // A contended lock can be free at every read, and yet taken at every acquire. So if this last attempt fails
+                    // too, do not read again, and let the command see the lock as taken. The holder's value is then unknown, so
+                    // this works only if the reply does not depend on that value.
                     if conflicts + 1 == CONFLICTS_MAX
                         && !Box::pin(self.work.is_reentrant(&locks, &reply, known.snapshot.clone())).await
                     {
@@ -181,8 +182,8 @@ impl Transaction<'_> {
 
     /// Keeps renewing the leases until the command's turn. If a hold is gone, returns the name of its lock.
     ///
-    /// Renewing only at the turn would cascade after a stall: each renewal would delay the later commands until they had to renew
-    /// too.
+    /// Renewing only at the turn would be simpler, but slow after a stall. Each renewal would hold up the replies behind it,
+    /// whose leases would then run low and need renewals too, one after another.
     async fn confirm_until_turn(&mut self, leases: &mut [Lease]) -> Result<Option<String>, Rejection> {
         loop {
             let lost = self.caller.confirm(leases).await?;
@@ -198,8 +199,9 @@ impl Transaction<'_> {
         }
     }
 
-    /// Waits for the command's turn, and checks that its reads are still valid. A library may treat its own value in a reply as
-    /// proof of a running lease, or rely on a `PTTL`. Returns false if the command must run again.
+    /// For a command that changes nothing: waits for its turn, and checks that its reads are still valid. A client that reads its
+    /// own value concludes that it still holds the lock, so the lease must not have expired during the wait. A `PTTL`
+    /// (`has_shown_lease`) must be reduced by the wait. Returns false if the command must run again.
     async fn confirm_reads(&mut self, has_shown_lease: bool, known: &mut Knowledge) -> bool {
         if !self.turn().await {
             return true;
@@ -234,8 +236,9 @@ impl Transaction<'_> {
         if self.update(holds, known).await? {
             return Ok(Some(reply));
         }
-        // The lock may have changed hands through another gateway, so start over with a read. But an earlier attempt of this
-        // release may itself have freed the lock for a new holder, so `RELEASE_TOLERANCE` no longer applies.
+        // The cached hold is gone. The client may have acquired the lock again through another gateway, so start over with a
+        // read. But the release above may also have succeeded with its response lost, and a new holder may have followed
+        // immediately. To protect that holder, move the cutoff back to before the release was sent.
         *known = Knowledge::new(known.cutoff.min(started));
         Ok(None)
     }
@@ -280,7 +283,8 @@ impl Transaction<'_> {
             }
             return Ok(true);
         }
-        // If the command is reentrant (it recognizes a lock with its own value), the client may have retried it through any
+        // The acquire failed or its client has left, so any locks that it got are normally released. The exception is a reentrant
+        // command, which treats a lock that already has its value as acquired. The client may have retried it through any
         // gateway, and be using the locks by now. Releasing them would allow a second holder.
         let is_kept = (was_granted || !doubtful.is_empty())
             && self.work.is_reentrant(locks, reply, known.snapshot.clone()).await;
@@ -350,8 +354,11 @@ impl Transaction<'_> {
     }
 
     /// Extends or shortens a lease. The client may have given up on this command and renewed the lease since, through any
-    /// gateway. So shortening is conditional on a lease version, which every renewal changes. The version must have been received
-    /// by `cutoff`, or with the grant to an earlier command of this connection.
+    /// gateway. Shortening must not undo that renewal.
+    ///
+    /// Every renewal changes the lease's version, and the cluster shortens a lease only if it is given the current version. So
+    /// this function passes only a version that predates the command: one that was received by `cutoff`, or one that came with
+    /// the grant to an earlier command of this connection.
     async fn set_ttl(&self, lease: &mut Lease, ttl: Duration, cutoff: Instant) -> Result<Updated, Rejection> {
         let grant = self.grants.grant(&lease.name, lease.token);
         let is_own_grant = grant.is_some_and(|grant| grant.connection == self.origin.connection);
@@ -387,8 +394,8 @@ impl Transaction<'_> {
         {
             return Ok(());
         }
-        // Other replies would mislead: 0 tells a waiting client that its lock is gone, and TRYAGAIN could make a library retry a
-        // release that the application has already given up on.
+        // Other replies would mislead. 0 would tell the client that it no longer holds the lock. TRYAGAIN could make a library
+        // resend the stale release, which would then arrive after the grant and pass this check.
         Err(Rejection::Refused(format!(
             "{name:?} was not released, because it may have been acquired after this command arrived; if you hold it, release it again"
         )))

@@ -15,13 +15,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use crate::rejection::Rejection;
 use crate::resp::Reply;
 
-/// The maximum number of locks that one connection's commands use at a time: half of the gateway-wide limit in `admission`. Each
-/// lock can need a call of its own, so limiting the number of commands would not protect other clients.
+/// The maximum number of locks that one connection's commands use at a time. It is half of the gateway-wide limit in
+/// `admission.rs`, to leave room for other clients. Locks are counted rather than commands, because each lock can need a call to
+/// the cluster.
 const CONNECTION_KEYS_MAX: usize = 128;
 
-/// The maximum number of locks that the commands of all connections use at a time, not counting each connection's first command.
-/// Every command can buffer a request and a reply. This limit equals the default connection limit, so pipelining at most doubles
-/// the memory for those buffers.
+/// The maximum number of locks that pipelined commands use at a time, across all connections. Each connection's oldest command is
+/// exempt. This bounds memory, because every running command can buffer a request and a reply. The value equals the default
+/// connection limit, so pipelining at most doubles the number of those buffers.
 pub const PIPELINED_KEYS_MAX: usize = 4_096;
 
 pub type Executed = Result<Reply, Rejection>;
@@ -86,7 +87,7 @@ impl Window {
         self.slots.is_empty()
     }
 
-    /// Returns `None` if a command must wait for an earlier one's reply.
+    /// Returns permission to start a command with this scope, or `None` if it must wait for an earlier command's reply.
     pub fn vacancy(&self, scope: &Scope) -> Option<Vacancy> {
         if self.is_empty() {
             return Some(Vacancy(None));
@@ -107,7 +108,7 @@ impl Window {
             .map(|room| Vacancy(Some(room)))
     }
 
-    /// The command makes progress only in [`poll_results`](Self::poll_results).
+    /// Adds a command, which runs only while [`poll_results`](Self::poll_results) is being called.
     pub fn start<F>(&mut self, Vacancy(room): Vacancy, scope: Scope, command: impl FnOnce(Position) -> F)
     where
         F: Future<Output = Executed> + Send + 'static,

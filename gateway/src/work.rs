@@ -101,7 +101,7 @@ impl Work {
         true
     }
 
-    /// The lock of a `SET NX` that needs no read.
+    /// The lock name, if the work is a `SET NX` that can be executed without reading the lock first.
     pub fn blind_acquire(&self) -> Option<String> {
         let Program::Command(command, arguments) = &self.program else { return None };
         lock_name(commands::blind_acquire(command, arguments)?, self.database).ok()
@@ -120,8 +120,11 @@ impl Work {
     }
 
     /// Whether a retry of the work might recognize the locks of an earlier attempt as its own, as reentrant scripts and `SET NX
-    /// GET` do. The gateway cannot interpret replies, so it assumes so whenever the reply for locks held with the client's own
-    /// value equals `success`, or differs from the reply for another value.
+    /// GET` do.
+    ///
+    /// The gateway does not know what a reply means, so it compares two dry runs: one with the locks held under the client's own
+    /// value, and one under another value. The work counts as reentrant unless both give the same reply, and that reply differs
+    /// from `success`.
     pub async fn is_reentrant(
         &self,
         locks: &[Acquisition],

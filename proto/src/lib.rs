@@ -68,9 +68,9 @@ pub const LEADER_KEY: &str = "raftlock-leader";
 /// Request metadata key that disables forwarding: a follower rejects the request instead of passing it to the leader.
 pub const NO_FORWARD_KEY: &str = "raftlock-no-forward";
 
-/// Request metadata key, set by a proxy that sends many clients' auth tokens over one connection. The server then keeps the
-/// connection open when this request's JWT expires, and immediately returns `UNAUTHENTICATED` for a JWT that has expired or has
-/// an unknown signing key.
+/// Request metadata key, set by a proxy that sends many clients' auth tokens over one connection, so that one client's JWT cannot
+/// disrupt the others. The server then keeps the connection open when this request's JWT expires. It also rejects a JWT that has
+/// expired or has an unknown signing key with `UNAUTHENTICATED`, never with `UNAVAILABLE`, which would make the proxy reconnect.
 pub const SHARED_CONNECTION_KEY: &str = "raftlock-shared-connection";
 
 /// Maximum encoded size of a `SessionRequest`, in bytes. One log batch has room for 16 requests of this size.

@@ -68,7 +68,8 @@ fn generate(root: &Path, out: &Path) {
 /// still compile.
 const LATER_METHODS: [&str; 5] = ["history", "teams", "batch", "annotate", "set_log_level"];
 
-/// Replaces the associated stream type of `Batch` with a boxed stream, because associated types cannot have defaults.
+/// Replaces the associated stream type of `Batch` with a boxed stream. An associated type cannot have a default, so existing
+/// service implementations would not compile without defining it.
 fn with_boxed_batch_stream(mut code: String) -> String {
     const BOXED: &str = "tonic::codegen::BoxStream<super::BatchResponse>";
     let begin = code

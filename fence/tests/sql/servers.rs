@@ -48,7 +48,7 @@ impl Client {
             let length = self.responses.read_line(&mut line).expect("text");
             assert!(length > 0, "the client ended: {printed}");
             match line.strip_prefix("end ") {
-                // MySQL reports -1 rows after a query.
+                // MySQL reports -1 changed rows after a `SELECT`. Count that as 0.
                 Some(changed) => break changed.trim().parse().unwrap_or(0),
                 None => printed += &line,
             }

@@ -45,7 +45,8 @@ pub struct Batcher {
     channel: ServerChannel,
     /// How long a batch may take. Its callers have given up by then.
     limit: Duration,
-    /// The calls of the current turn of the event loop, by their `authorization` header. Each caller has at most one.
+    /// The calls collected for the next batch, grouped by their `authorization` header. Each caller waits for its result, so it
+    /// has at most one call here.
     waiting: Mutex<HashMap<Option<AsciiMetadataValue>, Vec<Waiting>>>,
     is_unsupported: AtomicBool,
 }

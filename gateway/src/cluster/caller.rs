@@ -18,8 +18,9 @@ pub const PATIENCE: Duration = Duration::from_secs(5);
 /// The pause before a retry, and between two checks on a call whose server is silent.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-/// The maximum pause before each retry of an acquire that an overloaded leader has rejected. Together, the pauses outlast a slow
-/// commit, and throttle clients that retry immediately. If the last retry is rejected too, the client gets an error.
+/// When an overloaded leader rejects an acquire, the gateway retries it after each of these pauses, less some jitter. If the last
+/// retry is rejected too, the client gets an error. In total, the pauses are longer than a slow commit. They also delay the
+/// error, which slows down clients that retry immediately.
 const BUSY_PAUSES_MS: [u64; 4] = [100, 200, 400, 800];
 
 /// Makes the calls of one Redis command.
@@ -66,8 +67,9 @@ impl Caller {
         if !self.servers.dialer.is_public {
             return Ok(());
         }
-        // `Dialer::dial` has checked that the server rejects invalid credentials. Check again, because a proxy can keep its
-        // connection open while the servers behind it restart without an ACL file.
+        // Success proves nothing if the server accepts any password. `Dialer::dial` ruled that out when it connected, but a proxy
+        // can keep the connection open while the servers behind it restart without an ACL file. So check again that invalid
+        // credentials are rejected.
         let stranger = Caller { credentials: Credentials::invented(), ..self.clone() };
         match stranger.call((), greet).await.response {
             Err(Rejection::NoAuth(_)) => Ok(()),

@@ -35,8 +35,8 @@ impl Health {
         Health { servers, probe: Mutex::default() }
     }
 
-    /// Fails if no leader has responded for [`PATIENCE`]. `waited` is how long the caller has just waited without getting a
-    /// response.
+    /// Fails if no leader has responded for [`PATIENCE`]. If the caller's own command has just timed out, `waited` is how long it
+    /// waited, which counts toward that limit.
     pub fn check(&self, credentials: &Credentials, waited: Duration) -> Result<(), Rejection> {
         let (now, responded) = (Instant::now(), self.servers.last_response());
         let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);

@@ -79,7 +79,7 @@ pub enum DialError {
 pub struct Dialer {
     pub environment: ClientEnvironment,
     pub has_tls: bool,
-    /// Other machines can reach the gateway, so only the servers' checks of each client's password protect the locks.
+    /// Whether other machines can reach the gateway. If so, every client needs a password, which the servers must check.
     pub is_public: bool,
 }
 
@@ -135,7 +135,8 @@ impl Dialer {
         send: impl Fn(LockClient, Request<Q>) -> F,
     ) -> Result<Response<A>, Miss> {
         let authorization = match credentials {
-            // Reject the call here, because the servers would allow it if their ACL file has an [anonymous] principal.
+            // The client has sent no password. Reject the call here, because servers with an [anonymous] principal would allow
+            // it.
             Credentials::Gateway if self.is_public => {
                 return Err(Miss::Rejected(Rejection::NoAuth("Authentication required.".to_owned())));
             }
@@ -168,8 +169,8 @@ impl Dialer {
     }
 }
 
-/// Opens an empty session stream, which needs valid credentials but no permission. The response names the cluster, and the leader if
-/// that is another server.
+/// Probes a server by opening an empty session stream, which needs valid credentials but no permission. The response headers
+/// contain the cluster ID and, if the server is a follower, the leader's address.
 pub async fn greet(client: LockClient, request: Request<()>) -> Result<Response<()>, Status> {
     Ok(client.grpc().session(request.map(|()| stream::empty::<SessionRequest>())).await?.map(drop))
 }
@@ -184,7 +185,8 @@ fn classify(status: &Status) -> Miss {
     match (status.code(), info.reason.as_str()) {
         (_, reason::NO_LEADER | reason::NOT_LEADER | reason::NOT_CONFIGURED) => Miss::NotExecuted(message),
         (_, reason::QUEUE_BUSY) => Miss::Busy(message),
-        // A server also ends running calls with UNAVAILABLE, for example when a JWT expires.
+        // UNAVAILABLE does not prove that nothing was executed: a server also uses it to end running calls, for example when a
+        // JWT expires.
         (Code::Unavailable | Code::DeadlineExceeded | Code::Internal, _) => Miss::Unknown(message),
         (Code::Unauthenticated, _) => Miss::Rejected(Rejection::NoAuth(format!(
             "{message}; use a valid auth token as the password, or remove a leftover Redis password"

@@ -21,18 +21,23 @@ use super::caller::{Called, Caller, Purpose};
 use crate::hold::{CLOCK_LAG, Claim, Hold};
 use crate::rejection::Rejection;
 
-/// The `request_id` of all calls. A constant is enough, because each claim has its own `client_id`. An `Unlock` with this ID also
-/// cancels delayed copies of the `Lock` call, and cannot affect a native client.
+/// The `request_id` of all calls. A constant is enough, because each claim has its own `client_id`. Passing it to `Unlock` has
+/// two benefits: the servers then reject delayed copies of the `Lock` call, and a lock that was not acquired through a gateway
+/// does not match.
 const REQUEST_ID: &str = "redis";
 
 /// How many releases may be retried in the background, and for how long. Beyond these limits, the leases are left to expire.
 const BACKGROUND_MAX: usize = 4_096;
 const BACKGROUND_PATIENCE: Duration = Duration::from_secs(60);
 
-/// The number and spacing of the reads that determine when a lock was granted. The cluster reports a hold's age by its own clock,
-/// which advances in steps of 200 ms, so only a read just after a step is accurate. The reads span three steps, and do not wait
-/// for each other: the result must not depend on the round-trip time. If too many reads are running, all but the last are
-/// skipped. A cluster with that much traffic advances its clock with each commit anyway.
+/// The number and spacing of the reads with which [`Caller::was_granted_by`] determines when a lock was granted.
+///
+/// The cluster reports a hold's age by its own clock. In an idle cluster, that clock ticks only every 200 ms, so only a read just
+/// after a tick is accurate. The reads therefore span three ticks. They are sent on a fixed schedule, so that slow responses do
+/// not widen the gaps between them.
+///
+/// If the gateway is already running too many such reads, only the last one is sent. One is enough in a busy cluster, whose clock
+/// advances with each commit.
 const DATING_READS: u32 = 20;
 const DATING_INTERVAL: Duration = Duration::from_millis(30);
 
@@ -42,7 +47,8 @@ pub enum Acquired {
     Taken(Hold),
 }
 
-/// A hold whose lease must be running when the reply is sent, because the reply promises the client the lock for `ttl`.
+/// A hold that a Redis command has acquired or is renewing. The reply tells the client that it has the lock for `ttl`, so the
+/// lease must not have expired when the reply is sent.
 pub struct Lease {
     pub name: String,
     pub claim: Claim,
@@ -106,8 +112,8 @@ impl Lease {
         self.confirmed.map_or_else(Instant::now, |sent| sent + self.ttl / 2)
     }
 
-    /// Whether the lease needs a renewal, because less than half of it is left. If `is_reconfirmed` is set, any remaining time is
-    /// enough. Otherwise a consistently slow cluster would cause endless renewals.
+    /// Whether the lease needs a renewal before the reply is sent. Normally it does if less than half of it is left. On a slow
+    /// cluster, that could be true again after every renewal. So after one such renewal, any remaining time is enough.
     fn is_due(&self) -> bool {
         let usable = if self.is_reconfirmed { self.ttl } else { self.ttl / 2 };
         self.confirmed.is_none_or(|sent| sent.elapsed() >= usable)
@@ -127,8 +133,8 @@ impl Caller {
         Ok(Hold::read(self.get_lock(name, 0).await?, sent))
     }
 
-    /// Whether the cluster can show that the hold was granted by `cutoff`. Also true if the hold has ended, because then its fencing
-    /// token frees nothing.
+    /// Whether the cluster can show that the hold was granted by `cutoff`, so that it may be released. Also true if the hold has
+    /// ended, because releasing it then has no effect.
     pub async fn was_granted_by(&self, name: &str, token: u64, cutoff: Instant) -> Result<bool, Rejection> {
         let read = |number: u32| async move {
             sleep(DATING_INTERVAL * number).await;
@@ -165,7 +171,7 @@ impl Caller {
         let response = response.map(|lock| match lock.success {
             true => {
                 let lease = Lease::unconfirmed(name.to_owned(), claim.clone(), lock.fencing_token, ttl);
-                // After a lost attempt, this may be the response to a retry rather than to the `Lock` that got the grant.
+                // A lost attempt may have acquired the lock already, so this version is not known to be the initial one.
                 let version = IssuedVersion::new(lock.lease_version, !has_lost_attempt);
                 Acquired::Granted(Lease { confirmed: Some(sent), version, ..lease })
             }
@@ -174,7 +180,7 @@ impl Caller {
         Called { response, has_lost_attempt }
     }
 
-    /// Renews leases until all are known to be running at the same time. Returns the name of a lock whose hold is gone.
+    /// Renews each lease that is running low, until none is. If a hold is gone, returns the name of its lock.
     pub async fn confirm(&self, leases: &mut [Lease]) -> Result<Option<String>, Rejection> {
         while let Some(lease) = leases.iter_mut().find(|lease| lease.is_due()) {
             lease.is_reconfirmed = lease.confirmed.is_some();
@@ -242,8 +248,9 @@ impl Caller {
         Ok(Updated::Done)
     }
 
-    /// Extends the lease by sending the `Lock` again, because state machine versions 1 and 2 ignore `at_least_ms`. Such a retry
-    /// never shortens a lease. But if the hold has just ended, the retry starts a new hold, which must be released.
+    /// Extends the lease by sending the `Lock` again. This is the fallback for state machine versions 1 and 2, whose `Renew`
+    /// ignores `at_least_ms`. A resent `Lock` never shortens a lease. But if the hold has just ended, it starts a new hold, which
+    /// must be released.
     async fn resend_lock(&self, lease: &Lease) -> Result<Updated, Rejection> {
         let Lease { ref name, ref claim, token, ttl, .. } = *lease;
         let resent =

@@ -49,9 +49,10 @@ struct ServersState {
     current: Option<Arc<Link>>,
     /// The open connections: at most one for each address of each endpoint.
     links: Vec<Arc<Link>>,
-    /// The ID of the first cluster that responded. Another cluster would grant the same locks again.
+    /// The ID of the first cluster that responded. The gateway uses no other, because another cluster would grant locks that are
+    /// still held in this one.
     cluster: Option<AsciiMetadataValue>,
-    /// When a server of that cluster last responded on behalf of a leader.
+    /// When the leader of that cluster, or a follower that is connected to it, last responded.
     last_response: Option<Instant>,
     /// The last failure of each endpoint.
     problems: BTreeMap<String, String>,

@@ -2,8 +2,8 @@
 //!
 //! A script changes only a [`Draft`], a local copy of the keys, so it can safely be restarted. Each script first runs inline, on
 //! the connection's own thread, with a budget too small to delay other connections. That is enough for the scripts of lock
-//! libraries. A script that exceeds it starts over with the full budget on a background thread, one script at a time. So there is
-//! at most one small Lua state per runtime thread, plus one large state.
+//! libraries. A script that exceeds it starts over with the full budget on a background thread, one script at a time. This also
+//! bounds memory: there is at most one small Lua interpreter ("state") per runtime thread, and one large one in the background.
 
 mod sandbox;
 mod values;
@@ -38,10 +38,10 @@ const INLINE: Budget = Budget { instructions: 1_000, memory_bytes: 64 << 10, tim
 /// runs many scripts yields about every millisecond.
 const BUDGET_UNIT_MICROS: u128 = 8;
 
-/// Compiling cannot be interrupted, so a longer script does not run inline.
+/// The largest script that runs inline. The budget cannot interrupt compilation, so only this limit keeps it short.
 const INLINE_SOURCE_BYTES_MAX: usize = 4 << 10;
 
-/// An inline state that has grown beyond this, with compiled scripts or garbage, is replaced.
+/// A thread's Lua state is replaced once compiled scripts and garbage have grown it beyond this size.
 const INLINE_STATE_BYTES_MAX: usize = 192 << 10;
 
 /// The budget on the background thread. Ample for a script with 64 keys.

@@ -1,7 +1,8 @@
-//! A Lua state that runs scripts under a [`Budget`].
+//! A Lua state (an interpreter instance) that runs scripts under a [`Budget`].
 //!
-//! Creating a state costs several times as much as running a lock script, so states are reused. No run can affect the next one:
-//! `sandbox.lua` makes the shared tables read-only, and [`PROLOGUE`] shadows `_ENV`, the only upvalue of a compiled script.
+//! Creating a state costs several times as much as running a lock script, so states and compiled scripts are reused. No run may
+//! affect the next one, so `sandbox.lua` makes the globals and libraries read-only. A script could still replace all its globals
+//! by assigning to `_ENV`. [`PROLOGUE`] therefore makes `_ENV` a local variable, which lasts for only one run.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -19,7 +20,7 @@ use crate::draft::{Draft, Stop};
 use crate::rejection::{Rejection, quoted};
 use crate::resp::{Reply, Word, keyword};
 
-/// Precedes each script, on its first line.
+/// Prepended to each script. It has no newline, so the line numbers in errors stay correct.
 const PROLOGUE: &[u8] = b"local _ENV, KEYS, ARGV = ...; ";
 
 /// Instructions between two checks of the budget. Few, because one instruction can copy or compare a long string.
@@ -66,7 +67,8 @@ impl Sandbox {
 
     fn try_new() -> mlua::Result<Sandbox> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
-        // mlua panics if its stack of references cannot grow, so grow it before there is a memory limit.
+        // mlua keeps the values that Rust references on a Lua stack, and panics if the memory limit keeps that stack from
+        // growing. So grow it now, before there is a limit.
         drop((0..REFERENCES_MAX).map(|_| lua.create_table()).collect::<mlua::Result<Vec<_>>>()?);
         let run = Rc::new(RefCell::new(None::<Run>));
         let (called, metered) = (run.clone(), run.clone());
@@ -178,8 +180,8 @@ fn root_cause(error: &Error) -> &Error {
     }
 }
 
-/// The error for a failed script. Its code is not `ERR`, because the script may work in Redis, which has more commands and
-/// libraries.
+/// The error for a failed script. The code `ERR` is reserved for what Redis would reject too. This script may work in Redis,
+/// which has more commands and libraries, so the code is `NOTALOCK`.
 fn failed(message: &str) -> Stop {
     let message = quoted(message.lines().next().unwrap_or_default().as_bytes());
     Rejection::NotALock(format!("the script failed and changed nothing: {message}")).into()

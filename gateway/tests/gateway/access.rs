@@ -186,7 +186,7 @@ async fn concurrent_commands_keep_their_own_credentials_and_replies() {
     for (password, prefix, expected) in cases.into_iter().cycle().take(120) {
         clients.push((logged_in(&address, password).await, prefix, expected));
     }
-    // Together, the values exceed the servers' limit for one request.
+    // Together, the values exceed the servers' size limit for one request, so the gateway must split its batches.
     let value = "v".repeat(3_000);
     for (at, (redis, prefix, _)) in clients.iter_mut().enumerate() {
         redis.write(&request(&["SET", &format!("{prefix}:{at}"), &value, "NX", "EX", "600"])).await;

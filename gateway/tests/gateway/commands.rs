@@ -75,7 +75,7 @@ async fn commands_that_are_not_lock_operations_are_rejected_without_effect() {
 }
 
 #[tokio::test]
-async fn a_lease_is_never_overstated_and_is_shortened_from_state_machine_version_3() {
+async fn pttl_never_overstates_a_lease_and_shortening_requires_state_machine_version_3() {
     for rules in 1..=3 {
         let cluster = Cluster::start_on(
             1,
@@ -90,7 +90,8 @@ async fn a_lease_is_never_overstated_and_is_shortened_from_state_machine_version
         assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "1");
         let after_pttl = "redis.call('pttl', KEYS[1]) return redis.call('pexpire', KEYS[1], 1000)";
         assert_eq!(redis.eval(after_pttl, "1 k").await, "1");
-        // The servers' lease clock lags real time by up to `DT_MAX`, so `PTTL` must report that much less than they do.
+        // The servers' clock lags real time by up to `DT_MAX`, so they can overstate the remaining lease by that much. `PTTL`
+        // must subtract it.
         let client = cluster.connect().await;
         for _ in 0..20 {
             let on_server = client.get("k").await.expect("a response").holders[0].remaining;
@@ -195,7 +196,7 @@ async fn an_acquire_is_dropped_if_its_client_has_already_hung_up() {
 }
 
 #[tokio::test]
-async fn the_handshake_and_the_sentinel_lookup_name_the_gateway() {
+async fn sentinel_returns_the_gateways_address_and_connection_commands_work() {
     let (_cluster, address, mut redis) = simple().await;
     let port = address.rsplit(':').next().expect("a port");
     assert_eq!(

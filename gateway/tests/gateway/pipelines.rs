@@ -22,7 +22,8 @@ async fn replies_keep_their_order_and_so_do_the_commands_on_each_lock() {
     let keys: Vec<String> = (0..200).map(|at| format!("k{at}")).collect();
     let values: Vec<String> = keys.iter().map(|key| format!("\"{key}\"")).collect();
     let mut dialog = Vec::new();
-    // The first 190 locks go through each step together. The other locks go through all steps one lock at a time.
+    // Each lock gets five commands. For the first 190 locks, send all the `SET`s, then all the `GET`s, and so on. For the other
+    // locks, send each lock's five commands in a row.
     for group in keys.chunks(190) {
         let steps = |key| {
             let value = &values[keys.iter().position(|other| other == key).expect("listed")];

@@ -183,7 +183,8 @@ async fn scripts_cannot_leave_the_sandbox_or_affect_later_ones() {
     }
 }
 
-/// The binary aborts on a panic, and running out of memory inside a Rust callback is where mlua could panic.
+/// mlua could panic if a script runs out of memory inside a Rust callback, and a panic would abort the gateway. The script fills
+/// varying amounts of memory first, so that it reaches the limit at different points.
 #[tokio::test]
 async fn running_out_of_memory_at_any_point_is_an_error() {
     let (_cluster, _, mut redis) = simple().await;
@@ -202,7 +203,8 @@ async fn greedy_scripts_fail_and_a_flood_of_them_is_shed() {
         let reply = redis.eval(script, "0").await;
         assert!(reply.starts_with("-REFUSED the script exceeded"), "{script}: {reply}");
     }
-    // Run sequentially with their full budgets, 240 of these scripts would take about ten seconds.
+    // Expensive scripts run one at a time, and 240 would take about ten seconds. Each may queue for only one second, so some must
+    // be rejected.
     let flood = join_all(GREEDY.iter().cycle().take(240).map(async |script| {
         let mut greedy = Redis::connect(&address).await;
         [greedy.eval(script, "0").await, greedy.eval(script, "0").await]

@@ -99,7 +99,7 @@ async fn a_lock_with_an_unknown_outcome_is_kept_if_a_retry_can_recognize_it() {
     redis.expect_no_leader(&["EVAL", acquire, "1", "k", DROP_TRIGGER]).await;
     assert_eq!(other.eval(acquire, &format!("1 k {DROP_TRIGGER}")).await, "\"already yours\"");
     tap.drops_responses.store(false, Ordering::SeqCst);
-    // A shutdown waits for background releases.
+    // A shutdown waits for background releases, so a wrongly started release would finish before the check below.
     stop.cancel();
     serving.await.expect("the gateway stops");
     assert_eq!(other.eval(acquire, "1 k second").await, "\"taken\"");

@@ -58,12 +58,12 @@ impl Redis {
         self.reply().await
     }
 
-    /// Sends a command whose words have no spaces.
+    /// Splits `line` at spaces, sends it as a command, and returns the reply.
     pub async fn ask(&mut self, line: &str) -> String {
         self.call(&line.split(' ').collect::<Vec<_>>()).await
     }
 
-    /// `rest` is the number of keys, the keys and the arguments.
+    /// Runs a script with `EVAL`. `rest` is the number of keys, the keys and the arguments, separated by spaces.
     pub async fn eval(&mut self, script: &str, rest: &str) -> String {
         self.call(&["EVAL", script].into_iter().chain(rest.split(' ')).collect::<Vec<_>>()).await
     }

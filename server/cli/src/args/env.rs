@@ -46,9 +46,10 @@ fn with_variable(command: &str, arg: Arg) -> Arg {
         ArgAction::SetTrue => arg.value_parser(BoolishValueParser::new()),
         _ => arg,
     };
-    // An empty variable counts as not set: compose files often pass on unset variables as empty ones.
+    // An empty variable counts as not set, because Docker Compose files often turn unset variables into empty ones.
     let is_empty = std::env::var_os(&name).is_some_and(|value| value.is_empty());
-    // The selectors of `revoke` are an exception: ignoring one would revoke more locks, so `revoke` rejects the empty value.
+    // `revoke --holder` and `--prefix` are exceptions: ignoring such a filter would revoke more locks than intended. Their empty
+    // values are passed on, and `revoke` rejects them.
     let is_selector = command == "revoke" && matches!(arg.get_long(), Some("holder" | "prefix"));
     if is_empty && !is_selector { arg } else { arg.env(name).hide_env_values(true) }
 }
@@ -77,7 +78,8 @@ pub fn with_source(message: &str, source: impl Fn(&str) -> Option<String>) -> St
     source(flag).map_or_else(|| message.to_owned(), |source| source + rest)
 }
 
-/// Applies [`with_source`] to a clap error. Also hides the value of `--token`, because users pass an auth token there by mistake.
+/// Applies [`with_source`] to a clap error. Also hides the value of `--token`: that flag takes a fencing token, but users pass
+/// their secret auth token by mistake.
 pub fn explain(error: &mut clap::Error) {
     let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg).cloned() else { return };
     let named = with_source(&flag, source);

@@ -149,10 +149,11 @@ impl Ca {
         Ok(Ca { certificates: read(&ca_crt)?, issuer: Issuer::new(Ca::params(&key), key) })
     }
 
-    /// The parameters of the CA certificate. The subject is derived from the key, so that later runs use the same issuer name as
-    /// `ca.crt`. Different CAs need different subjects, because TLS looks up a certificate's CA by name.
+    /// The parameters of the CA certificate. Its subject name is derived from the key, for two reasons. Later runs can
+    /// reconstruct the name without parsing `ca.crt`. And different CAs get different names, which TLS needs to find a
+    /// certificate's CA.
     fn params(key: &KeyPair) -> CertificateParams {
-        // The public key is an uncompressed curve point, whose x coordinate starts at the second byte.
+        // Use four bytes of the public key. Skip the first byte, which is a constant format tag.
         let id: String = key.public_key_raw()[1..5].iter().map(|byte| format!("{byte:02x}")).collect();
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
