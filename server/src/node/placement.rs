@@ -1,12 +1,12 @@
 //! Leader placement: keeps leadership on a server of the best available [`LeaderRank`]. From best to worst, the ranks are normal,
 //! last resort (`--last-resort-leader`), and low on disk space.
 //!
-//! A server of a worse rank stands for election late, and as the leader it transfers leadership to a better one. It always votes,
-//! and stands eventually, because it may be the only live server with the newest log.
+//! A server of a worse rank delays standing for election, so that a better one can win first. If it becomes the leader anyway, it
+//! transfers leadership. It always votes, and stands eventually, because it may be the only live server with the newest log.
 //!
 //! A leader that is low on disk space grants no locks, so it transfers leadership immediately. A last-resort leader (such as a
-//! distant tiebreaker) is merely slow, whereas a failed transfer is an outage. It therefore waits for a consistently healthy
-//! successor, and backs off if leadership keeps coming back.
+//! distant tiebreaker) is merely slow, whereas a failed transfer is an outage. Such a leader therefore waits for a consistently
+//! healthy successor, and backs off if leadership keeps coming back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::raft::handle::MemberPosition;
 use crate::raft::rank::LeaderRank;
 use crate::raft::{RaftHandle, ServingTerm};
 
-/// The length of one round, see [`Placement::round`].
+/// How often a server considers a leadership transfer. Each such pass is a round, see [`Placement::round`].
 const ROUND: Duration = Duration::from_secs(1);
 
 /// How often per round a last-resort server checks whether to stand for election. It checks often, because any delay can prolong
@@ -35,10 +35,12 @@ const LAST_RESORT_ELECTIONS: u32 = 3;
 /// renewals and releases even if all its disks are nearly full.
 const LOW_DISK_ELECTIONS: u32 = 4;
 
-/// The timeout of each step of a transfer caused by low disk space. It is short, because free space is not measured meanwhile.
+/// The timeout of each step of a transfer caused by low disk space, such as waiting for pending entries to commit. It is short,
+/// because the server does not measure its free space during a transfer.
 const LOW_DISK_STEP_LIMIT: Duration = Duration::from_secs(1);
 
-/// The pause after a successful transfer for low disk space. If this server is elected again, the others probably cannot lead.
+/// The pause after a successful transfer for low disk space. It is long, because if this server is elected again that soon, the
+/// others probably cannot lead.
 const LOW_DISK_AGAIN: Duration = Duration::from_secs(30);
 
 /// The pause after a failed transfer for low disk space, for example because no follower had caught up. No new locks are granted
@@ -52,7 +54,8 @@ const HEALTHY_ROUNDS: u32 = 3;
 /// The pause before the next transfer to the same server. It doubles with each transfer.
 const BACKOFF_MIN: Duration = Duration::from_secs(5);
 
-/// The longest pause after a successful transfer. Even with one more round and the next transfer, leadership moves within 30 s.
+/// The longest pause after a successful transfer. If this server is elected again, it should give up leadership within 30 s,
+/// which must cover this pause, one round and the transfer itself.
 const BACKOFF_MAX: Duration = Duration::from_secs(20);
 
 /// The longest pause for a server that looks healthy but fails to take over, since each attempt interrupts the service.
@@ -95,7 +98,8 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Acts on the current ranks. Takes a second, plus the time of a transfer.
+    /// Runs one round: allows or delays elections according to this server's rank, and transfers leadership if that is due. Takes
+    /// a second, plus the time of a transfer.
     pub async fn round(&mut self) {
         let ranks = self.raft.ranks();
         ranks.note_quorum(reaches_quorum(self.raft.me(), &self.roster.views().borrow()));
@@ -202,7 +206,7 @@ fn reaches_quorum(me: u64, members: &[MemberView]) -> bool {
     2 * voters().filter(responds).count() > voters().count()
 }
 
-/// Chooses the successor of a last-resort leader. Contains only servers that were voters in the last few minutes.
+/// Chooses the successor of a last-resort leader. Its maps stay small, because their entries expire within minutes.
 #[derive(Default)]
 struct Successors {
     /// In how many consecutive rounds each server was healthy.

@@ -119,7 +119,7 @@ pub async fn serve_public(
             let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
             reporter.set_service_status("", status).await;
             reporter.set_service_status("raftlock.v1.RaftLock", status).await;
-            // Both senders live as long as `admin`.
+            // Neither wait can fail, because both senders live as long as `admin`.
             tokio::select! {
                 _ = route.changed() => {}
                 _ = stuck.changed() => {}

@@ -41,7 +41,7 @@ async fn follow(
         let route_ended = async {
             match &now {
                 Leadership { serving: Some(_), .. } => {
-                    // Wait for the proposer, or the first calls would be rejected with NOT_LEADER.
+                    // Wait until the proposer accepts commands, or the first calls would be rejected with NOT_LEADER.
                     local.proposer.opened().await;
                     edge.set_route(Route::Here(local.clone()));
                     std::future::pending().await
@@ -70,8 +70,8 @@ async fn follow(
             moved = leadership.wait_for(has_moved) => if moved.is_err() { return },
             () = route_ended => {}
         }
-        // Connecting to the next leader can take seconds. Meanwhile, the old route would reject requests while the server reports
-        // ready.
+        // Clear the old route now, because connecting to the next leader can take seconds. With the old route in place, this
+        // server would report ready although its requests are rejected.
         if destination(&leadership.borrow()) != destination(&now) {
             edge.set_route(Route::Nowhere(NoRouteReason::NoLeader));
         }
@@ -83,8 +83,9 @@ fn destination(leadership: &Leadership) -> (Option<u64>, bool) {
     (leadership.leader.as_ref().map(|(id, _)| *id), leadership.serving.is_some())
 }
 
-/// Waits until `leader` has neither sent a heartbeat nor responded to a ping for `silence_max`. Both conditions are needed: pings
-/// are infrequent, and a leader that cannot dial this server to send heartbeats can still serve its forwarded calls.
+/// Waits until `leader` has neither sent a heartbeat nor responded to this server's pings for `silence_max`. Pings alone are too
+/// infrequent to judge by. Missing heartbeats alone may only mean that the leader cannot dial this server, in which case
+/// forwarding to the leader still works.
 async fn silent(leader: u64, raft: &RaftHandle, roster: &Roster, silence_max: Duration) {
     let mut ping_rounds = roster.views();
     // The sender lives as long as `roster`.

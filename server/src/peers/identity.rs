@@ -108,15 +108,15 @@ pub enum PeerRejection {
     Store(#[from] StoreError),
 }
 
-/// Messages with a higher boot counter are rejected, because storing it would lock the real server out permanently. At one start
-/// per second, a server would reach this bound in 136 years.
+/// Messages with a higher boot counter are rejected. If such a bogus counter were stored, every genuine boot of that server would
+/// look like a rollback. At one start per second, a server would reach this bound in 136 years.
 const BOOT_COUNT_MAX: u64 = 1 << 32;
 
 /// The maximum number of senders whose boots are remembered. A cluster that replaces a server every day reaches it in three
-/// years. The senders with the smallest IDs are then evicted, which amounts to a random choice.
+/// years. The senders with the smallest IDs are then evicted. IDs are random, so this is a random choice.
 const SENDERS_MAX: usize = 1_024;
 
-/// The maximum number of senders whose rejection is logged, which equals the maximum cluster size.
+/// The maximum number of senders whose rejection is logged: as many as the largest cluster has members.
 const LOGGED_MAX: usize = 64;
 
 /// The store key for the latest boot of each peer.
@@ -275,11 +275,15 @@ impl PeerGuard {
     /// Handles a claim by the server `asked` that this server's data directory is stale. If it is true, this server stops
     /// permanently.
     ///
-    /// One member's claim is enough, without a quorum: members that have not seen the later boot would keep counting this
-    /// server's votes and acknowledgements, and a commit could be lost. Instead, the claim is verified. Its envelope must have
-    /// the right sender, cluster and target, and must not come from a stale disk itself. The claim must also name a boot of this
-    /// directory that is neither the current one nor an earlier one, which an honest member can know only from that boot's
-    /// messages. A confused or corrupted member cannot produce this proof, and a malicious one can control the cluster anyway.
+    /// One member's claim is enough, because only that member may have seen the newer boot. If this server kept running, the
+    /// others would count its votes and acknowledgements, and a committed entry could be lost.
+    ///
+    /// To keep a faulty member from stopping a healthy server, the claim must pass two checks:
+    /// - Its envelope is valid, like that of any reply.
+    /// - It names a boot that this directory has never had: a higher count, or the current count with another nonce. The member
+    ///   can have learned of such a boot only from another copy of the directory.
+    ///
+    /// A malicious member could forge a claim, but could control the cluster anyway.
     pub async fn stop_if_storage_is_stale(&self, asked: u64, claim: &StaleStorage) {
         if self.check_reply(asked, claim.envelope.as_ref()).await.is_err() {
             return;

@@ -51,8 +51,8 @@ pub const RESPONSE_LIMIT_MIN: Duration = Duration::from_secs(2);
 /// The minimum timeout for an append of up to 2 MiB, and for a keepalive that is queued behind the chunks of a snapshot.
 pub const BULK_RESPONSE_LIMIT_MIN: Duration = Duration::from_secs(5);
 
-/// The HTTP/2 flow-control window of a connection: the largest that the protocol allows. It takes 32,768 slow clients to fill it
-/// and delay the other streams.
+/// The HTTP/2 flow-control window of a connection: the largest that the protocol allows. Each slow client can occupy
+/// [`STREAM_WINDOW_BYTES`] of it, so it takes 32,768 of them to block the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// A client of another server's peer port, over one connection.
@@ -157,9 +157,9 @@ impl PeerLinks {
         }
     }
 
-    /// Resolves `seed` to its current addresses. This happens on every call, because replaced servers have new addresses under
-    /// the same name. The first call for a name has no timeout, because a pending lookup must not count as an unresponsive seed.
-    /// A name that cannot be resolved is returned unchanged, so that the dial reports the error.
+    /// Resolves `seed`, a configured peer address, on every call, because replaced servers have new addresses under the same
+    /// name. The first lookup of a name has no timeout, or slow DNS would make a live seed look unresponsive. A name that cannot
+    /// be resolved is returned unchanged, so that dialing it reports the error.
     pub async fn resolve(&self, seed: &str) -> Vec<String> {
         self.net.resolve(seed).await.unwrap_or_else(|_| vec![seed.to_owned()])
     }
@@ -245,7 +245,7 @@ impl PeerLinks {
         PeerCallError::Status { address: address.to_owned(), status: Box::new(status) }
     }
 
-    /// See [`Net::is_refused`].
+    /// Whether `address` refuses connections, see [`Net::is_refused`].
     pub async fn is_refused(&self, address: &str) -> bool {
         self.net.is_refused(address).await
     }
@@ -307,7 +307,7 @@ async fn connect(
         .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(keepalive.max(keepalive_limit))
         .keep_alive_while_idle(true)
-        // Otherwise the connection would close when a leader change resets thousands of session streams simultaneously.
+        // No limit on stream resets. A leader change resets thousands of session streams, which must not close the connection.
         .http2_max_local_error_reset_streams(None::<usize>)
         .connect_with_connector(connector)
         .await
@@ -319,7 +319,8 @@ fn sized(channel: Channel) -> PeerClient<Channel> {
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
 }
 
-/// The connections of a server that belongs to a cluster. Calls carry its envelope, and its [`PeerGuard`] checks the replies.
+/// The connections of a server that belongs to a cluster. Calls and replies carry an envelope that identifies the cluster, the
+/// sender and the target. [`PeerGuard`] checks the envelopes of the replies.
 #[derive(Debug, Clone)]
 pub struct ClusterLinks {
     pub links: Arc<PeerLinks>,

@@ -1,14 +1,14 @@
-//! Batches commands into Raft log entries. Closing a batch takes the queued commands, and adds the time that has elapsed since
+//! Batches commands into Raft log entries. The leader *closes* a batch by taking the queued commands and recording the time since
 //! the previous batch. The sum of those times is cluster time, in which leases are measured.
 //!
-//! A server proposes only while it is a serving leader (see [`ServingTerm`]). A batch belongs to one serving term, and is never
-//! proposed twice or in another term. If openraft rejects a batch before appending it, the commands return to the queue, and go
-//! into a new batch with a new time. While one batch is being replicated, the next one fills. No timer delays a batch, except
-//! that renewals and other non-urgent commands linger briefly, to share a batch with others.
+//! A server proposes only during a [`ServingTerm`]: it leads, has applied its first entry, and reaches a quorum. A batch is never
+//! proposed twice or in another serving term. If openraft rejects a batch before appending it, the commands return to the queue,
+//! and go into a new batch with a new time. While one batch is being replicated, the next one fills. No timer delays a batch,
+//! except that renewals and other non-urgent commands linger briefly, to share a batch with others.
 //!
 //! Invariants:
-//! - A batch contains all renewals that had arrived when it was closed, or is flagged as incomplete and adds no time. The elapsed
-//!   time is read after the renewals are dequeued. So cluster time never advances while a renewal is still in the queue.
+//! - No lease expires because its renewal is waiting in the queue. A batch takes all queued renewals before the clock is read. If
+//!   they do not all fit, the batch is flagged as incomplete and does not advance cluster time.
 //! - A caller is registered before its batch is proposed, and gets exactly one of: the outcome, *not proposed*, *unknown*.
 //! - *Not proposed* means that the command was never appended to the log.
 //! - The commands of one caller stay in order, even if batches are rejected.
@@ -166,8 +166,9 @@ impl Proposer {
         Ok(())
     }
 
-    /// Queues a follow-up to an admitted command, such as the confirmation of a grant, even if the queue is full. The queue stays
-    /// bounded, because each command has at most two follow-ups.
+    /// Queues a command that the leader issues to finish an admitted request, such as restarting the lease of a waiter that was
+    /// just granted its lock. Succeeds even if the queue is full. The queue stays bounded, because each admitted command has at
+    /// most two such follow-ups.
     pub fn follow_up(&self, command: Command, origin: Origin) -> Result<(), CommandRejected> {
         self.0.lock_open()?.queue.push(&command, origin, CommandClass::Upkeep);
         notify_when_idle(&self.0.wake);
@@ -203,8 +204,8 @@ impl Proposer {
         Pause { shared: &self.0, term: state.term }
     }
 
-    /// Transfers leadership to the voter `to`, or to any other voter if `to` is `None`. First waits for the batches in flight. If
-    /// the transfer fails, this server resumes proposing. Each step takes at most `limit`.
+    /// Waits for the batches in flight, and then transfers leadership to the voter `to`, or to any other voter if `to` is `None`.
+    /// `limit` applies to each wait separately. If the transfer fails, this server resumes proposing.
     ///
     /// Cancel safe: if the future is dropped, this server resumes proposing, provided that it is still the leader.
     pub async fn hand_over(&self, raft: &RaftHandle, to: Option<u64>, limit: Duration) {
@@ -240,8 +241,8 @@ impl Proposer {
         self.0.batch_times.clone()
     }
 
-    /// Upgrades to this state machine version, starting with the next batch. Every member must support the version. A new term
-    /// starts again from the lock table's version.
+    /// Upgrades to this state machine version, starting with the next batch. Every member must support the version. If the term
+    /// ends before such a batch is committed, the upgrade is forgotten.
     pub fn upgrade_version(&self, rules: u32) {
         self.0.rules.fetch_max(rules, Ordering::Relaxed);
     }
@@ -354,8 +355,8 @@ impl ProposerShared {
     }
 }
 
-/// Responds to a command that was still queued when the serving term ended. Session streams need no response: they get `Moved`,
-/// and their clients resume and retry.
+/// Responds to a command that was still queued when the serving term ended. Only unary calls need this. A session stream gets a
+/// `Moved` event when there is a new leader, and its client then resends all pending requests.
 fn not_proposed(origin: Origin) {
     if let Some(caller) = origin.into_call() {
         let _ = caller.answer.send(CallResult::NotProposed);

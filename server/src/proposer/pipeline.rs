@@ -1,8 +1,9 @@
 //! Decides how many batches (Raft log entries) the leader may have in flight, that is, proposed but not yet applied.
 //!
-//! Two batches are always allowed: one being written to disk, and one being sent. With only two, under moderate load on a real
-//! network, a command would wait for a third of the commit latency before it is proposed. So the pipeline is deeper while its
-//! batches are small and recent. Under heavy load it stays shallow, because larger batches cost less CPU time per command.
+//! Two batches are always allowed: one being written to disk, and one being sent. But with only two, a command often has to wait
+//! for a free slot: under moderate load on a real network, for a third of the commit latency. So more batches are allowed (a deep
+//! pipeline) while those in flight are small and recent. Under heavy load the limit stays at two. Commands then accumulate into
+//! larger batches, which cost less CPU time per command.
 
 use std::time::Duration;
 
@@ -20,11 +21,12 @@ const COMMANDS_MAX: usize = 32;
 const BYTES_MAX: usize = 64 * 1024;
 
 /// The maximum time that the batches of a deep pipeline may span. The lock table's clock advances only when a batch is applied,
-/// so a read can overstate a remaining lease by this much. Released versions of the Redis gateway tolerate at most 400 ms.
+/// so it lags by the time that the batches in flight span. A read overstates a remaining lease by that lag. The Redis gateway
+/// assumes that this error is at most 400 ms.
 const SPAN_MAX: Duration = TICK;
 
-/// The pipeline stays shallow while any member lags by more entries than this. A deep pipeline produces more entries per second,
-/// which increases a distant member's lag, and both readiness and learner promotion require a lag of at most 100.
+/// The pipeline stays at two batches while any member lags by more entries than this. A deep pipeline produces more entries per
+/// second, so a distant member lags by more entries. Above 100, it would neither report ready nor be promoted to voter.
 const MEMBER_LAG_MAX: u64 = 32;
 
 /// The batches in flight.

@@ -1,9 +1,11 @@
 //! The queue of commands and renewals that are waiting to be proposed, and its admission control.
 //!
-//! Commands form one FIFO queue, and an admitted command is never dropped while its caller waits. Session renewals skip that
-//! queue, but a unary `Renew` is an ordinary command, whose lease keeps running out while it waits. So the queue must stay short:
-//! under overload, new acquires are rejected early. Each [`CommandClass`] has its own limits, so a flood of one class cannot
-//! crowd out another. Unary renewals get no priority, because a flood of them would then starve acquires.
+//! Commands form one FIFO queue, and an admitted command is never dropped while its caller waits. Renewals from session streams
+//! are kept separately, and go first into each batch. A unary `Renew` call waits in the FIFO queue like any other command,
+//! because with priority, a flood of such calls would starve acquires.
+//!
+//! A lease keeps running while its `Renew` waits, so the queue must stay short: under overload, new acquires are rejected early.
+//! Each [`CommandClass`] has its own limits, so a flood of one class cannot crowd out another.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,15 +19,16 @@ use crate::responses::streams::Origin;
 pub(super) const QUEUED_COMMANDS_MAX: usize = 65_536;
 
 /// The queue counts as delayed once its oldest command has waited this long. A renewal of a 5 s lease must complete within about
-/// 3 s, which also has to cover waiting at the client port and behind the batches in flight.
+/// 3 s. This queue may use only a small part of that, because the renewal also waits at the client port and for its commit.
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// This many commands of each class are admitted regardless of the delay. A slow disk or network delays even a short queue, and
 /// rejecting commands would not help.
 const ADMITTED_MIN: usize = 256;
 
-/// Determines how early a command is rejected under overload. `New` and `Renewal` are rejected as soon as the queue is delayed, and the
-/// leader then checks whether the command qualifies for `Retry` or `Upkeep`.
+/// Determines how early a command is rejected under overload. `New` and `Renewal` are rejected as soon as the queue is delayed
+/// (see [`DELAY_MAX`]), and the other classes only at their size limits. Before the leader rejects a command, it checks whether
+/// the command can be admitted as `Retry` or `Upkeep`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandClass {
     /// Opens a session, acquires a lock or sets metadata.
@@ -34,7 +37,8 @@ pub enum CommandClass {
     Retry,
     /// Renews a lock through a unary call.
     Renewal,
-    /// A release, a cancellation, a revocation, a unary renewal that is due, or a command from the server itself.
+    /// A release, a cancellation, a revocation, a command from the server itself, or a unary renewal of a lease that was not
+    /// just renewed.
     Upkeep,
 }
 
@@ -43,7 +47,7 @@ impl CommandClass {
         let (commands, batches) = match self {
             CommandClass::New | CommandClass::Renewal => (QUEUED_COMMANDS_MAX / 2, 4),
             CommandClass::Retry => (QUEUED_COMMANDS_MAX, 8),
-            // These commands have no metadata, so only very long names reach this limit.
+            // These commands carry no metadata, so they reach the limit on bytes only with very long lock names.
             CommandClass::Upkeep => (QUEUED_COMMANDS_MAX, 64),
         };
         Backlog { commands, bytes: batches * BATCH_BYTES_MAX }

@@ -1,8 +1,9 @@
 //! Proposes batches during one serving term, which lasts from when a new leader applies its first entry until it loses
 //! leadership.
 //!
-//! A batch is one Raft log entry. Closing a batch takes the queued commands, and records the time since the previous batch. While
-//! any lease is running, a batch is closed at least once per [`TICK`], even without commands, so that leases expire on time.
+//! A batch is one Raft log entry. The leader *closes* a batch by taking the queued commands and recording the time since the
+//! previous batch. Only these recorded times advance the lease clock. So while any lease is running, a batch is closed at least
+//! once per [`TICK`], even without commands.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -30,7 +31,8 @@ const RENEWAL_LINGER: Duration = Duration::from_millis(40);
 /// slow disk, and short enough to alert an operator promptly.
 const COMMIT_LIMIT: Duration = Duration::from_secs(5);
 
-/// How often the leader renews the leases of parked calls (unary calls that are waiting for a lock): a third of their 10 s TTL.
+/// How often the leader renews parked calls (unary calls that are waiting for a lock). Each keeps its queue position under a 10 s
+/// lease, which its client cannot renew while it waits for the response.
 const PARKED_RENEWAL: Duration = Duration::from_secs(3);
 
 pub(super) struct Term<'a> {
@@ -39,9 +41,10 @@ pub(super) struct Term<'a> {
     streams: &'a Streams,
     serving: ServingTerm,
     clock: LeaderClock,
-    /// Whether any session existed when the last batch was closed, which means that ticks have been due since then.
+    /// Whether any session existed when the last batch was closed. If so, the next batch is due within a tick, and a long delay
+    /// means that the leader stalled, not that it was idle.
     ticking: bool,
-    /// The ID of the last batch. It starts at a random value, so that it does not collide with batches of other terms.
+    /// The ID (stamp) of the last batch. It starts at a random value, so that it does not collide with batches of other terms.
     stamp: u64,
     pipeline: Pipeline,
     /// The time until which queued renewals wait to share a batch.
@@ -169,7 +172,8 @@ impl<'a> Term<'a> {
             .raft
             .machine()
             .read_unsynchronized(|table| (table.needs_time(), table.more_due(), table.rules()));
-        // `self.linger` stays `None` during a pause. Otherwise an expired timer would wake this task in a busy loop.
+        // Clear the timer, and let the closure set it again. While proposing is paused for a leadership transfer, the closure
+        // does not run, so the timer stays off. An expired timer would otherwise wake this task in a busy loop.
         let linger = self.linger.take();
         let taken = self.shared.take(|queue| {
             let now = Instant::now();
@@ -192,7 +196,7 @@ impl<'a> Term<'a> {
         self.pipeline.add(BatchInFlight { stamp: self.stamp, commands, bytes, closed, dt });
         self.streams.expect(self.stamp, taken.origins);
         let dt_ms = if taken.complete { dt_ms } else { 0 };
-        // The state machine version must not be lower than that of any batch in flight.
+        // The state machine version must never decrease, and the table does not reflect an upgrade that is still in flight.
         let rules = rules.max(self.shared.rules.load(Ordering::Relaxed));
         let (stamp, wall_ms) = (self.stamp, self.clock.wall_ms());
         let head = Batch { rules, stamp, wall_ms, renewals_complete: taken.complete, ..Batch::new(dt_ms) };

@@ -10,8 +10,8 @@ use crate::raft::{ProposeError, RaftHandle, ServingTerm};
 use crate::responses::streams::Origin;
 use crate::system::clock::{Clock, TICK};
 
-/// Derives a floor from the wall clock. It exceeds the fencing tokens of any cluster that was bootstrapped earlier, provided that
-/// the cluster averaged at most 2^20 grants per second.
+/// Returns the Unix time in seconds times 2^20, or `token_floor` if that is higher. An earlier cluster started its fencing tokens
+/// from the same formula, so they are still below the result unless it averaged over 2^20 grants per second.
 pub fn above_earlier_clusters(token_floor: u64, clock: &dyn Clock) -> Token {
     Token::new(token_floor.max(clock.unix_seconds() << 20))
 }
@@ -25,7 +25,8 @@ pub fn is_pending(table: MidBatchView<'_>, floor: Token) -> bool {
 /// ended first.
 pub async fn commit(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bool {
     let rules = raft.machine().read_unsynchronized(|table| table.rules()).max(RULES_OF_TOKEN_FLOOR);
-    // A batch without `renewals_complete` expires no lease, so no waiter is granted a lock before the floor is raised.
+    // `renewals_complete: false` keeps the batch from expiring leases. An expiry could pass a lock to a waiter, with a fencing
+    // token below the floor.
     let commands = vec![Command::RaiseTokenFloor { floor }];
     let batch = Batch { rules, renewals_complete: false, commands, ..Batch::new(0) };
     let is_committed = commit_directly(raft, serving, &batch).await;

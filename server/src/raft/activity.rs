@@ -58,7 +58,7 @@ pub struct LockActivity {
     /// The number of rejected requests for new locks and sessions, indexed by [`Shortage`].
     rejected: [AtomicU64; Shortage::ALL.len()],
     full: LogThrottle,
-    /// The wait times of requests that were queued and then granted, in cluster time.
+    /// The wait times of requests that were queued and then granted, as measured by the lock table's clock.
     pub granted_waits: Histogram,
     pub timed_out: AtomicU64,
     pub sessions_expired: AtomicU64,
@@ -112,7 +112,8 @@ impl LockActivity {
         Shortage::ALL.map(|(shortage, name)| (name, self.rejected[shortage as usize].load(Ordering::Relaxed)))
     }
 
-    /// Counts the outputs of a batch that advanced the fencing token by `grants`.
+    /// Counts the outputs of a batch. `grants` is how far the batch advanced the fencing token counter, as each grant takes one
+    /// token.
     pub fn add(&self, mut grants: u64, outputs: &[Output]) {
         for output in outputs {
             let count = match output {

@@ -11,7 +11,7 @@ use super::Member;
 /// What each member has reported about itself since this server started, by id. Always contains this server.
 pub type AddressBook = BTreeMap<u64, Member>;
 
-/// The newer description of member `id`: its own report, or its entry in the membership.
+/// The newer description of member `id`: its own report, or its entry in the membership. `boot` counts the member's restarts.
 pub fn newest<'a>(book: &'a AddressBook, id: u64, listed: &'a Member) -> &'a Member {
     book.get(&id).filter(|said| said.boot > listed.boot).unwrap_or(listed)
 }

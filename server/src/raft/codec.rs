@@ -43,8 +43,8 @@ pub enum Malformed {
     },
 }
 
-/// Decoding rejects a larger term, because a single stored term of `u64::MAX` would stop the cluster permanently. At a thousand
-/// elections per second, a cluster would reach this bound after 35 years.
+/// Decoding rejects a larger term, because no election could ever follow a stored term of `u64::MAX`. At a thousand elections per
+/// second, a cluster would reach this bound after 35 years.
 pub const TERM_MAX: u64 = 1 << 40;
 
 /// Decoding rejects a larger log index. It is enough for a million entries a second for 285 years, and fits SQLite's integers.

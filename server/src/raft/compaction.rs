@@ -1,9 +1,11 @@
 //! Log compaction: decides when to take a snapshot, and then deletes old snapshots and log entries.
 //!
-//! A snapshot is due when a restart would have to replay more than `log_bytes` of log, or half the size of the last snapshot if
-//! that is larger, so that a large table is not rewritten too often. Each server adds its own jitter to this threshold, so that
-//! the servers do not all take snapshots at the same time. The log between the last two snapshots is kept for followers that were
-//! briefly unreachable. While a snapshot is being taken, sent or received, no new one is started and nothing is deleted.
+//! A snapshot is due when the log since the last snapshot exceeds both `log_bytes` and half of that snapshot's size. The second
+//! condition keeps a large lock table from being rewritten too often. Each server adds its own jitter to the threshold, so that
+//! the servers do not all take snapshots at the same time.
+//!
+//! The log between the last two snapshots is kept for followers that were briefly unreachable. While a snapshot is being taken,
+//! sent or received, no new one is started and nothing is deleted.
 
 use std::time::Duration;
 

@@ -25,8 +25,9 @@ use super::{EncodedBatch, Member, Types, snapshot};
 use crate::config::Config;
 use crate::peers::links::{BULK_RESPONSE_LIMIT_MIN, ClusterLinks, PeerLinks};
 
-/// How long the server that bootstraps a cluster waits before it retries the first election. The delay doubles with each retry,
-/// because the other servers poll for the new cluster only every 250 ms, and may be slow to vote.
+/// How long the server that bootstraps a cluster waits before it retries the first election. The other servers cannot vote until
+/// they discover the new cluster, for which they poll every 250 ms. The delay doubles with each retry, to leave time for slow
+/// votes.
 const FIRST_VOTES_AFTER: Duration = Duration::from_millis(50);
 
 /// A period in which this server is the leader and may serve requests. It has applied the first entry of its term, so it has
@@ -162,8 +163,8 @@ impl RaftHandle {
     /// Creates a new cluster with these members, each of which must have promised to join it (see `cluster/bootstrap`). Returns
     /// `false` and changes nothing if this server already has a vote or a log.
     pub async fn initialize(&self, members: BTreeMap<u64, Member>) -> io::Result<bool> {
-        // Queries Raft directly, because right after startup its metrics do not reflect the disk. An error means that Raft has
-        // stopped.
+        // Ask openraft's main loop, because right after startup its metrics do not yet show the stored state. An error means that
+        // Raft has stopped.
         if self.raft.is_initialized().await.unwrap_or(true) {
             return Ok(false);
         }
@@ -174,8 +175,8 @@ impl RaftHandle {
     /// Whether this server is the only member of its cluster.
     pub async fn is_alone(&self) -> bool {
         let me = self.me();
-        // Queries Raft directly, because right after startup its metrics do not reflect the disk. An error means that Raft has
-        // stopped.
+        // Ask openraft's main loop, because right after startup its metrics do not yet show the stored state. An error means that
+        // Raft has stopped.
         let alone = self.raft.with_raft_state(move |state| {
             let mut members = state.membership_state.effective().membership().nodes().map(|(id, _)| *id);
             members.next() == Some(me) && members.next().is_none()
@@ -363,7 +364,8 @@ async fn follow(
             let (leader, leads) = (now.vote.leader_id, leads(me, &now));
             let committed = now.cluster_committed.map(|id| id.index);
             quorum.note_own_disk(committed, leads && is_own_disk_behind(me, &now, committed));
-            // Checked even before this leader serves, because it may lose its quorum before its first entry is committed.
+            // `left` is the time until the quorum counts as lost. It matters even before this leader serves, because a leader may
+            // lose its quorum before its first entry is committed.
             let left = if leads { quorum.left(leader, quorum_silence(me, &now)) } else { Duration::ZERO };
             let lost_quorum = leads && left.is_zero();
             let serving = (serves && !lost_quorum).then_some(ServingTerm { leader, losses: quorum.losses() });
@@ -458,21 +460,21 @@ fn openraft_config(config: &Config, cluster: String) -> openraft::Config {
         enable_pre_vote: Some(true),
         // Elections are enabled once the server participates in its cluster, see `node/placement.rs`.
         enable_elect: false,
-        // A restarted leader must win an election like any other server. It does not know its quorum's last committed index, so
-        // it could otherwise serve stale reads.
+        // Do not let a restarted leader resume its old term without an election. It no longer knows the latest commit index, so
+        // it could serve stale reads.
         enable_leader_restore: Some(false),
         // A follower that lost entries it had acknowledged has a broken disk. Do not treat it as a slow follower.
         allow_log_reversion: Some(false),
-        // `heartbeat.rs` handles a lost quorum, with a longer delay. openraft would force an election after any stall of one
-        // election timeout.
+        // Disable openraft's CheckQuorum, which would force an election after any stall of one election timeout. `heartbeat.rs`
+        // implements a version that tolerates longer stalls.
         quorum_loss_probe_interval: None,
-        // Entries are up to 1 MiB; `limited_get_log_entries` stops at 2 MiB anyway.
+        // This limits only the number of entries per append. `limited_get_log_entries` in `log.rs` limits their size to 2 MiB.
         max_payload_entries: 256,
         // `compaction` asks for snapshots and purges, by bytes of log rather than by entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
-        // Our snapshot transfer has its own limit for each chunk, see `snapshot::CHUNK_IDLE_LIMIT`.
+        // Effectively no timeout, because our snapshot transfer has one for each chunk, see `snapshot::CHUNK_IDLE_LIMIT`.
         install_snapshot_timeout: ms(Duration::from_secs(24 * 3600)),
         backoff: "50ms 100ms 200ms ..1s".to_owned(),
         ..openraft::Config::default()

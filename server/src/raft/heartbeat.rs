@@ -1,13 +1,15 @@
 //! Decides when a leader resends a heartbeat, and when it pauses heartbeats altogether. `network` sends them.
 //!
-//! openraft has one heartbeat in flight per follower, and a follower responds only after its pending fsync. While that response
-//! is late, the heartbeat is resent, so that a stalled disk does not cause an election. A response to a resent heartbeat can
-//! safely count for the earlier original. The reverse, counting an old response for a newer heartbeat, would break ReadIndex, so
-//! all outstanding requests are dropped when the first one completes.
+//! **Resending.** openraft sends a follower no new heartbeat until the previous one has a response, and a follower responds only
+//! after its pending fsync. A follower with a stalled disk would thus hear nothing more, and start an election. To prevent that,
+//! the heartbeat is resent while its response is late. The first response to any copy completes the heartbeat, and the other
+//! copies are canceled. Their responses must not count for a later heartbeat: ReadIndex needs a response to a request that was
+//! sent after the read began.
 //!
-//! A follower that receives heartbeats rejects pre-votes. A leader without a quorum could thereby keep the majority from electing
-//! a new one: with five voters, one dead server and two broken links are enough. Such a leader pauses its heartbeats
-//! (CheckQuorum, Raft thesis 6.2), and resumes them periodically in case its quorum is back.
+//! **Pausing.** A follower that receives heartbeats rejects pre-votes. A leader without a quorum could thereby block an election.
+//! Suppose that one of five voters is dead, and the leader reaches only one follower. The other two need that follower's vote,
+//! and never get it. So a leader without a quorum pauses its heartbeats (CheckQuorum, Raft thesis 6.2), and resumes them
+//! periodically in case its quorum is back.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -19,9 +21,12 @@ use tokio::time::{Instant, sleep};
 use crate::config::Config;
 use crate::system::mutex::lock;
 
-/// The length of a pause, as a multiple of the maximum election timeout: one for the leader lease on the follower, one for the
-/// follower's election timeout, and two that openraft adds for a candidate that has seen a longer log. Heartbeats then resume for
-/// one election timeout.
+/// The length of a pause, in maximum election timeouts. It must be long enough for a follower to start an election:
+/// - For one timeout after the last heartbeat, the follower still considers the leader alive.
+/// - Its election timer then runs for up to one more.
+/// - openraft waits another two if an earlier election showed that a peer has a longer log.
+///
+/// After each pause, heartbeats resume for one election timeout.
 const PAUSE_ELECTIONS: u32 = 4;
 
 /// The heartbeat timing of one server.

@@ -3,9 +3,12 @@
 //! The most recent lost or revoked holds are kept in memory. With `--history`, all holds are also written to a file. No locking
 //! decision depends on either.
 //!
-//! Timestamps come from the leader's wall clock, which each batch carries, so they do not depend on when this server applies the
-//! batch. A batch that is not recorded, or has no timestamp, is reported as a gap in the history. The gap begins at the last
-//! fully recorded batch.
+//! Timestamps come from the leader's wall clock, which each batch (log entry) carries, so they do not depend on when this server
+//! applies the batch. The lock table measures holds in cluster time, the lease clock, which stops during an outage. A
+//! [`ClockOffset`] converts the start of a hold to wall-clock time.
+//!
+//! A *gap* is a period for which holds may be missing or misdated. It results from a batch that is not recorded or has no
+//! timestamp, and begins at the last fully recorded batch.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -31,8 +34,8 @@ const READERS_MAX: usize = 1;
 /// The time limit for a search, including the wait for other searches. The CLI waits twice as long for a response.
 const SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
-/// The maximum number of [`ClockOffset`]s to keep. Cluster time (the lease clock) stalls during an outage, so each outage adds
-/// one.
+/// The maximum number of [`ClockOffset`]s to keep. Each outage adds one, because cluster time falls further behind the wall
+/// clock.
 const OFFSETS_MAX: usize = 1_000;
 
 /// A change in the offset between cluster time and the wall clock is ignored up to this size.
@@ -89,8 +92,8 @@ struct PastState {
     committed: u64,
     /// Writing to the file is paused because disk space is low.
     is_paused: bool,
-    /// Ordered by fencing token. Cluster time would be an ambiguous key, because it stalls during an outage and in an idle
-    /// cluster.
+    /// Ordered by fencing token, which identifies a grant. Cluster time would be an ambiguous key: grants just before and after
+    /// an outage can have the same cluster time, but need different offsets.
     offsets: VecDeque<ClockOffset>,
     /// The last fencing token that `offsets` covers.
     last_token: u64,
@@ -110,7 +113,8 @@ impl PastState {
     fn note_offset(&mut self, batch: &AppliedBatch, at_ms: i64) {
         let ahead_ms = at_ms.saturating_sub(batch.now.get().cast_signed());
         let (before, after) = batch.tokens;
-        // These grants came from a snapshot. Their offset is only an estimate, because there may have been an outage since.
+        // This server did not see the grants up to `before`, because they came in a snapshot. The current offset is only an
+        // estimate for them: there may have been an outage since they were made.
         if before > self.last_token {
             self.push_offset(ClockOffset { first_token: self.last_token + 1, ahead_ms, is_estimated: true });
         }
@@ -228,7 +232,7 @@ impl Past {
     /// The period that this server still has to catch up on, given the index of the last entry that it applied.
     pub fn lag(&self, applied: u64) -> Option<(i64, i64)> {
         let (now_ms, state) = (self.clock.unix_ms(), lock(&self.state));
-        // Falls back to the last replayed batch, because the server may have been down for a long time.
+        // If nothing was recorded since startup, the lag begins at the last replayed batch, so that it includes the downtime.
         let seen_ms = state.seen_ms.unwrap_or(state.replayed_ms);
         (applied < state.committed && now_ms.saturating_sub(seen_ms) > LAG_MS).then_some((seen_ms, now_ms))
     }
@@ -325,7 +329,8 @@ fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i
     };
     let done_mark = revocation.is_some() && batch.revoked_marks.contains(token);
     let end_estimated = batch.wall_ms == 0;
-    // The end time is part of a row's key. Add 1 ms if the row of a done mark would collide with that of the hold that set it.
+    // A revoked done mark gets its own row, with the fencing token of the hold that set the mark. If both ended in the same
+    // millisecond, their rows would have the same key, so add 1 ms.
     let to_ms = at_ms.saturating_add((done_mark && *held_ms == 0).into());
     let (from_ms, start_estimated) = match done_mark {
         // The lock was not held while it was marked done, so this row has no duration.
@@ -387,7 +392,7 @@ mod tests {
         AppliedBatch { wall_ms, now, tokens, ended, revoked_marks: Vec::new(), is_recorded: true }
     }
 
-    /// A server that started at 1,000,000 and applies everything at 9,000,000.
+    /// The history of a server that started at Unix time 1,000,000 ms, and applies every batch much later, at 9,000,000 ms.
     fn late_server() -> Past {
         let clock = Arc::new(ManualClock(AtomicI64::new(1_000_000)));
         let past = Past::new(clock.clone(), None);

@@ -110,9 +110,9 @@ impl RaftHandle {
             false => self.raft.vote(wanted).await,
         };
         let voted = voted.map_err(stopped)?;
-        // A server with `--last-resort-leader` normally lets others campaign first. If the candidate's log is behind its own, it
-        // campaigns immediately, because it may be the only server that can win. openraft ignores the trigger while the leader's
-        // lease is valid.
+        // A server with `--last-resort-leader` normally lets others campaign first. But if it has a newer log than the candidate,
+        // it may be the only server that can win, so it campaigns immediately. This cannot disturb a live leader: openraft
+        // ignores the trigger if this server has recently heard from one.
         let is_waiting =
             self.ranks.own() == LeaderRank::LastResort && self.leadership.borrow().role == "follower";
         if is_waiting && request.pre_vote && last_log < voted.last_log_id {
@@ -129,9 +129,10 @@ impl RaftHandle {
     /// Whether a leadership transfer is outdated, because this server has since voted for or followed a newer leader. `last_log`
     /// is the last log entry of the transfer's candidate.
     ///
-    /// openraft (0.10.0-alpha.37) lets a transfer's vote request override the lease of any leader, so a delayed request would
-    /// depose a newer one. The request does not name the leader that started the transfer. But the candidate has that leader's
-    /// whole log, so `last_log` identifies the leader.
+    /// A follower normally denies votes for a while after hearing from a leader (the leader's lease). A vote request that results
+    /// from a transfer overrides that lease. openraft (0.10.0-alpha.37) does not check whose lease it is, so a delayed request
+    /// would depose a newer leader. The request does not name the leader that started the transfer. But the candidate had caught
+    /// up with that leader, so that leader is the one that wrote `last_log`.
     async fn is_transfer_outdated(&self, last_log: Option<LogId>) -> Result<bool, MessageRejected> {
         let current = self.raft.with_raft_state(|state| state.vote_ref().leader_id).await.map_err(stopped)?;
         Ok(last_log.is_none_or(|last| last.leader_id < current))
@@ -183,10 +184,11 @@ impl RaftHandle {
     ///
     /// This works around two bugs in openraft 0.10.0-alpha.37:
     ///
-    /// - It skips a snapshot whose entries this server knows to be committed, and responds even if they are not on disk yet. So
-    ///   an empty append follows the snapshot, because its response waits for all earlier writes.
-    /// - If it accepts a snapshot while the commands of an earlier one are still queued, it may apply entries that the new snapshot
-    ///   has replaced, and panic. So snapshots are installed one at a time.
+    /// - If this server already has the snapshot's entries and knows that they are committed, openraft skips the snapshot. It
+    ///   then responds even if those entries are not on disk yet. So this function also submits an empty append, which completes
+    ///   only after all earlier writes.
+    /// - If openraft accepts a snapshot before it has finished installing an earlier one, it may try to apply entries that the
+    ///   new snapshot has replaced, and panic. So snapshots are installed one at a time.
     async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, MessageRejected> {
         let _one_at_a_time = self.installing.lock().await;
         self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
@@ -225,7 +227,7 @@ impl Reception {
             return Err(MessageRejected::Damaged { chunk: request.chunk });
         }
         if request.chunk != self.next_chunk {
-            return Ok(()); // sent before the sender knew the first missing chunk
+            return Ok(()); // in a resumed transfer, the sender may not know yet which chunks are here
         }
         let SnapshotRef { store, info } = &self.snapshot;
         store.append_chunk(&info.id, request.chunk, request.data).await?;
@@ -413,7 +415,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_delayed_transfer_vote_does_not_depose_a_newer_leader() {
-        // openraft can elect a second leader in the same term, if its ID is higher.
+        // Unlike standard Raft, openraft allows a second leader in the same term, if that server has a higher ID.
         for newer in [SECOND, LeaderId { node_id: 6, ..FIRST }] {
             let follower = Follower::start().await;
             follower.append(FIRST, 0..5, None).await;

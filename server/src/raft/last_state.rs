@@ -67,20 +67,22 @@ impl LastState {
         self.table(|table| Duration::from_millis(table.longest_ttl().get()))
     }
 
-    /// The longest TTL that the cluster allowed. Clients include their lock delay in the TTL that they request.
+    /// The longest TTL that the cluster allowed. It also covers any lock delay (extra time for which a lost lock stays blocked),
+    /// because clients add that delay to the TTL that they request.
     pub fn ttl_max(&self) -> Duration {
         let changed = self.changed_limits().get("ttl_ms_max").copied();
         Duration::from_millis(changed.unwrap_or(Limits::standard().ttl_ms_max))
     }
 
-    /// The metadata of a lock's first holder, or of its done mark.
+    /// The metadata of a lock's first holder, or of its done mark (which blocks the lock after its job has finished).
     pub fn metadata(&self, name: &str) -> BTreeMap<String, String> {
         let view = self.table(|table| table.get(name, 1));
         let lock = convert::name(name).map(|name| convert::lock_view(&name, view)).unwrap_or_default();
         lock.holders.into_iter().next().map(|holder| holder.metadata).unwrap_or_default()
     }
 
-    /// For the done mark of a periodic job: its schedule, and the Unix time at which its run started.
+    /// If the lock `name` is marked done by a periodic job, returns the job's schedule and the Unix time at which that run
+    /// started.
     pub fn periodic_run(&self, name: &str) -> Option<(raftlock::Schedule, Duration)> {
         let run = self.table(|table| table.get(name, 1)).holders.pop()?.run?;
         let schedule = raftlock::Schedule::every(Duration::from_millis(run.period_ms));

@@ -1,8 +1,9 @@
 //! Detects that the leader's process is gone, so that the followers elect a new leader immediately, not after an election timeout.
 //!
-//! When a process dies, the kernel closes its connections and refuses new ones on its port. A follower that sees both drops the
-//! leader's lease and starts an election with pre-vote. A follower that has just restarted has no append stream from the leader
-//! to watch, so it also checks the leader's port whenever it denies another candidate's pre-vote.
+//! A follower normally neither campaigns nor votes for a while after hearing from the leader (the leader's lease). But when a
+//! process dies, the kernel closes its connections and refuses new ones on its port. So when the leader's append stream closes, a
+//! follower probes the leader's port. If the connection is refused, the follower drops the lease and starts an election with
+//! pre-vote. A follower that has just restarted may have no append stream to watch, so denying a pre-vote triggers a probe too.
 //!
 //! This is only a hint; safety does not depend on it. A pre-vote still needs a quorum of servers that have lost the leader, and
 //! reads use ReadIndex, never a lease. A false alarm therefore costs at most one election. If the host is down or the network
@@ -17,8 +18,9 @@ use super::handle::{Leadership, RaftHandle};
 use super::types::Vote;
 use crate::peers::links::PeerLinks;
 
-/// The delays, in milliseconds, before each probe of the port of a leader that closed its stream. The streams of a dying process
-/// may close slightly before its port does, whereas a process that has already restarted accepts the connection.
+/// The delays, in milliseconds, before each probe of the leader's port. One probe is not enough, because a dying process may
+/// close its streams slightly before its port. Probing for longer is pointless, because a restarted process accepts connections
+/// again.
 const PORT_CHECK_DELAYS_MS: [u64; 6] = [0, 5, 10, 20, 40, 80];
 
 /// The time limit for all port probes together. A probe that gets no response does not show whether the process is alive.
@@ -28,18 +30,19 @@ const PORT_CHECK_LIMIT: Duration = Duration::from_secs(1);
 /// with fast disks.
 const ELECTION_STAGGER: Duration = Duration::from_millis(40);
 
-/// The number of round trips, each with an fsync, from a pre-vote until the other voters know the new leader. Each turn adds
-/// their duration to [`ELECTION_STAGGER`], because a new election would abort the one in progress.
+/// The number of round trips, each with an fsync, from a pre-vote until the other voters know the new leader. A turn lasts that
+/// long plus [`ELECTION_STAGGER`], so that the next voter does not disrupt an election in progress.
 const STEPS_PER_ELECTION: u32 = 3;
 
 /// The maximum number of elections that a voter starts. An election can fail because the other voters noticed the loss later,
-/// this voter lacks log entries, or the vote was split. After its first election, a voter waits two turns plus one for each voter
-/// ahead of it. The wait then doubles each time, so that two voters that started together drift apart, however slow their disks
-/// are.
+/// this voter lacks log entries, or the vote was split.
+///
+/// Each voter waits a different time before it retries: the first in ID order two turns, the second three, and so on. The waits
+/// double with each retry, so their difference eventually exceeds the duration of an election, even with slow disks.
 const TRIES: u32 = 5;
 
-/// A new leader counts as stable once it has led for this long. Until then, a concurrent candidate can depose it without winning,
-/// so the voters keep watching. Otherwise none of them would start another election before the election timeout.
+/// How long the voters keep watching a new leader. A concurrent candidate's vote request can still depose that leader, even if
+/// the candidate then loses. The voters then resume their turns, rather than stay leaderless until the election timeout.
 const STABLE_AFTER: Duration = Duration::from_millis(500);
 
 impl RaftHandle {
@@ -65,8 +68,8 @@ impl RaftHandle {
             return;
         }
         let Some(round_trip) = time_to_refusal(&member.peer_address, links).await else { return };
-        // openraft (0.10.0-alpha.37) drops the leader's lease on any leadership transfer, so fake one from the old leader to
-        // itself.
+        // Drop the leader's lease. openraft (0.10.0-alpha.37) does that whenever it is told of a leadership transfer, so fake a
+        // transfer from the old leader to itself.
         let vote = Vote::new_committed(term, leader);
         if self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None)).await.is_err() {
             return; // Raft has stopped

@@ -24,7 +24,7 @@ use crate::store::{Floor, READ_BYTES_MAX, Store, StoreError};
 pub struct LogStore(pub Store);
 
 /// The committed index is saved only once per this many entries. It is a hint that lets a restarted server apply the log before
-/// it hears from a leader. Saving it every time would add a page to each transaction, which costs as much as a small batch.
+/// it hears from a leader. Saving it every time would write one more SQLite page per transaction, as much as a small entry does.
 const COMMITTED_EVERY: u64 = 64;
 
 impl LogStore {
@@ -65,10 +65,10 @@ impl RaftLogReader<Types> for LogStore {
         if start >= end || part.first().is_some_and(|entry| entry.log_id.index == start) {
             return Ok(part);
         }
-        // The entry at `start` is gone. That is legitimate: a closed replication stream may still request entries that have since
-        // been purged, or truncated by the next leader. Returning later entries would leave a gap in the follower's log, and an
-        // error would stop this server. So return nothing, and openraft sends a heartbeat or ends the stream. Rows lost to
-        // corruption are reported by the store itself.
+        // The entry at `start` is gone. That is legitimate: a replication task that openraft has told to stop may still request
+        // entries that have since been purged, or truncated by the next leader. Returning later entries would leave a gap in the
+        // follower's log, and an error would stop this server. So return nothing, and openraft sends a heartbeat or ends the
+        // task. This hides no corruption, because the store reports lost rows itself.
         Ok(Vec::new())
     }
 

@@ -17,8 +17,8 @@ use super::handle::{RaftHandle, ServingTerm};
 use super::types::LogId;
 use super::{Member, Types};
 
-/// How long a change may take to be committed. It needs a quorum of both configurations. Without one it waits for a new
-/// leader, and after this time the caller gets [`ChangeRejected::Unknown`].
+/// How long to wait for a change to commit before returning [`ChangeRejected::Unknown`]. A change needs a quorum of both the old
+/// and the new voters. Without those quorums, openraft would keep waiting until the leader changes.
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Why a membership change was not made.
@@ -88,8 +88,9 @@ impl RaftHandle {
         self.addresses.borrow().get(&self.me()).cloned().expect("this server is always in the book")
     }
 
-    /// Records the addresses that member `id` reported. `member.boot` must be the boot counter of a message that the `PeerGuard`
-    /// accepted, so that a stale copy of a data directory cannot displace the real server.
+    /// Records the addresses that member `id` reported. The report with the highest boot counter (number of starts) wins. So
+    /// `member.boot` must come from a message that the `PeerGuard` accepted, or a server that runs on a copy of the member's data
+    /// directory could replace the real address.
     pub fn note_address(&self, id: u64, member: Member) {
         let is_known =
             |book: &AddressBook| book.get(&id).is_some_and(|known: &Member| known.boot >= member.boot);
@@ -117,7 +118,8 @@ impl RaftHandle {
         let now = membership.members.iter().map(|(id, listed)| {
             let mut now = newest(&book, *id, listed).clone();
             if *id == self.me() && membership.members.len() > 1 {
-                // Only other members can verify this leader's new peer address, so leave that update to the next leader.
+                // This leader cannot check that the others can reach its new peer address, so leave that update to the next
+                // leader.
                 (now.peer_address, now.boot) = (listed.peer_address.clone(), listed.boot);
             }
             (*id, listed, now)
@@ -170,7 +172,8 @@ impl RaftHandle {
         out: BTreeSet<u64>,
     ) -> Result<(), ChangeRejected> {
         let stepping_down: BTreeSet<u64> = membership.voters.difference(&voters).copied().collect();
-        // openraft removes the former voters at the end of the joint configuration, if all of them are to be removed.
+        // With `retain`, openraft keeps all former voters as learners. Without it, openraft removes them all. So one change is
+        // enough if they are exactly the servers in `out`.
         let retain = stepping_down != out;
         if membership.voters != voters {
             self.change(serving, membership.at, ChangeMembers::ReplaceAllVoters(voters), retain).await?;

@@ -76,8 +76,8 @@ pub use watches::{ChangesMissed, WatchedLocks, Watcher};
 pub use witness::{Applied, Witness};
 
 openraft::declare_raft_types!(
-    /// openraft's type parameters. Log entries contain batches of the lock table. Applying returns nothing to openraft:
-    /// the outcomes leave the table through `streams`, in log order.
+    /// openraft's type parameters. Log entries contain batches of lock table commands. The response type `R` is empty, because
+    /// results bypass openraft: `machine` passes them to `responses::streams`, in log order.
     pub Types:
         D = EncodedBatch,
         R = (),

@@ -1,7 +1,7 @@
 //! The sending end of the peer protocol: openraft's network, with one [`PeerNetwork`] per target and purpose.
 //!
-//! A dead peer must not cost CPU time. openraft implements its replication backoff by delaying the next item of the request
-//! stream. If a transport tried to connect before reading a request, a failure would skip that delay, and openraft would retry in
+//! Retries to a dead peer must back off. openraft gives the transport a stream of append requests, and backs off by delaying the
+//! first of them. If the transport connected first and failed, it would never wait for that request, and openraft would retry in
 //! a busy loop. This transport therefore reads the first request before it connects. A failed connection is reported as
 //! `Unreachable`, which starts the backoff immediately.
 
@@ -77,7 +77,8 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
     }
 }
 
-/// The last log index that each target acknowledged, and our vote at that time. Contains only members and former members.
+/// The last log index that each target acknowledged, and our vote (openraft's term and leader ID) at that time. The map stays
+/// small, because only members are ever added.
 #[derive(Clone, Default)]
 pub struct Acknowledged(Arc<Mutex<BTreeMap<u64, (Vote, u64)>>>);
 
@@ -97,10 +98,10 @@ impl Acknowledged {
 /// The connection to one peer for one purpose.
 pub struct PeerNetwork {
     factory: NetworkFactory,
-    /// The lane for appends: `Control` for heartbeats, otherwise `Replication`. Votes and snapshots use fixed lanes.
+    /// The connection that appends use: `Control` for heartbeats, otherwise `Replication`. Votes and snapshots ignore this field.
     lane: Lane,
     target: u64,
-    /// The target's entry in the membership when this was created. openraft keeps this object when the membership changes.
+    /// The target's entry in the membership at creation. It can go stale, because openraft reuses a `PeerNetwork` across changes.
     listed: Member,
     /// The target's address for the current call.
     address: String,
@@ -126,7 +127,8 @@ impl PeerNetwork {
         checked.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
-    /// Calls the target at the address of the last [`Self::look_up`], and returns its reply, which is not checked yet.
+    /// Calls the target at the address of the last [`Self::look_up`]. The caller must verify the reply's sender with
+    /// [`Self::check`].
     async fn call<R, F>(
         &self,
         lane: Lane,
@@ -155,7 +157,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Handles a follower's reply to an append. `read` is the newest linearizable read that had begun before the request.
+    /// Handles a follower's reply to an append. If the follower accepts this leader, that confirms the leadership for all
+    /// linearizable reads up to `read`, the newest one that had begun before the request was sent.
     ///
     /// `floor` is the last index that the follower had acknowledged before the request. A follower that now lacks this entry is
     /// running on an older copy of its disk. Such a reply would make openraft crash the leader, so it is replaced by an error.
@@ -379,12 +382,11 @@ impl NetBackoff<Types> for PeerNetwork {
 /// The replies of one append stream.
 ///
 /// - If a reply does not arrive in time, the stream ends, because a stream can hang while its connection still responds to pings.
-/// - When the reply stream ends, the request stream ends immediately. Otherwise hyper would keep reading requests for as long as
-///   the connection lasts, including those that openraft meant for the next stream. openraft would then rerun an old replication,
-///   or its entries would go to the old stream.
-/// - It is an error if the stream ends before every request has a reply. After a request that only carried the commit index,
-///   openraft (0.10.0-alpha.37, `select_next_payload`) reacts to a clean end by rerunning the last replication of log entries,
-///   however long ago it was stopped. Those entries may have been purged.
+/// - Dropping this value also ends the request stream. All streams to one follower draw their requests from the same source in
+///   openraft. If hyper kept reading the old stream, it would take requests that are meant for the next one.
+/// - If the follower closes the stream before every request has a reply, that is reported as an error, so that openraft decides
+///   afresh what to send. After a clean end, openraft (0.10.0-alpha.37, `select_next_payload`) may instead resend an old range of
+///   log entries, which may have been purged since.
 struct Replies<'s> {
     network: &'s PeerNetwork,
     peer: Peer,

@@ -18,8 +18,9 @@ pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
     }
 }
 
-/// Logs periodic jobs that ran early. A done mark normally blocks a job until its next period. A client can clear that mark
-/// without the `force` permission by shortening the period, so this is audited like a revocation.
+/// Logs periodic jobs that ran early. After a run, the job's lock is marked done, which blocks it until the next period. Revoking
+/// that mark needs the `force` permission. But a client can also clear it by requesting the lock with a shorter period, which
+/// does not need that permission. So an early run is audited like a revocation.
 pub(super) fn log_early_runs(index: u64, early_runs: &[EarlyRun]) {
     for early in early_runs {
         let (name, holder, by) = (early.name.as_str(), early.mark_owner.as_str(), early.owner.as_str());

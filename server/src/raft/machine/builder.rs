@@ -14,8 +14,8 @@ use crate::raft::types::{LogId, Snapshot, SnapshotMeta};
 use crate::raft::{Types, codec};
 
 /// While entries are being applied, the builder pauses after each chunk for this multiple of the time that the chunk took. That
-/// leaves the lock table, the disk and the CPU free for requests. All servers may be taking snapshots concurrently, and no client
-/// waits for a snapshot.
+/// leaves the lock table, the disk and the CPU free for requests, even if all servers take snapshots concurrently. A slow
+/// snapshot is harmless, because no client waits for it.
 const PAUSE_FACTOR: u32 = 12;
 
 /// The maximum pause after a chunk, in case the disk was slow to write it.

@@ -1,4 +1,4 @@
-//! Applies committed log entries to the lock table, and passes the table's outputs to [`Streams`].
+//! Applies committed log entries (batches of commands) to the lock table. [`Streams`] routes the outputs to the waiting clients.
 //!
 //! The table is in memory. At startup it is restored from the newest snapshot and the log after it. Only openraft changes it,
 //! through [`RaftStateMachine`]; the rest of the server reads it.
@@ -42,9 +42,9 @@ use builder::SnapshotBuilder;
 /// step does not noticeably delay a heartbeat.
 const STEP_BUDGET: usize = 2_048;
 
-/// The step budget for a batch that no client of this server waits for, as on a follower: about 50 us. After each step, the
-/// thread yields to the log writer, the sender of acknowledgements and, if servers share a machine, the leader. Those go first
-/// because a commit depends on a follower's disk, but not on its lock table.
+/// The smaller step size (about 50 us) for a batch that no client of this server waits for, as on a follower. After each step,
+/// the thread yields the CPU. Commits do not wait for a follower's lock table, so the work that they do wait for should run
+/// first: writing the log, sending acknowledgements and, if servers share a machine, the leader's process.
 const STEP_BUDGET_UNAWAITED: usize = 128;
 
 /// If yielding the CPU takes longer than this, the server does not yield again in the same batch. Other threads are
@@ -181,7 +181,7 @@ impl Machine {
         }
     }
 
-    /// Returns the time at which a watcher may read this number of locks, see [`Watches::reserve`].
+    /// Rate-limits watchers: returns the time at which one may read the state of this many locks, see [`Watches::reserve`].
     pub fn turn_to_watch(&self, locks: usize) -> Instant {
         self.0.watches.reserve(locks)
     }
@@ -239,7 +239,7 @@ impl Machine {
         self.lock().membership.membership().nodes().map(|(_, member)| member.rules).min()
     }
 
-    /// Hashes of the lock table at certain entries, from this server and from its leaders.
+    /// Hashes of the lock table at certain log indexes, from this server and its leaders. Comparing them detects divergence.
     pub fn marks(&self) -> &Marks {
         &self.0.marks
     }
@@ -258,8 +258,7 @@ impl Machine {
     }
 
     fn lock(&self) -> PriorityGuard<'_, MachineState> {
-        // The mutex is poisoned if applying a batch panicked. Release builds abort on a panic; in tests, other servers may keep
-        // running.
+        // This ignores mutex poisoning. Release builds abort on a panic, so they never see a table that a panic left half updated.
         self.0.state.lock()
     }
 
@@ -310,7 +309,8 @@ impl Machine {
         })?;
         self.check_version(batch.rules)?;
         let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
-        // The history also records the entries that this server catches up on, provided that they have a timestamp.
+        // The lock history records new entries. It also records those that were committed while this server was down, provided
+        // that they carry the leader's timestamp.
         let is_recorded =
             self.is_committed_since_start(id.index) || (wall_ms > 0 && id.index > self.0.logged_before);
         let awaited = self.0.streams.expects(stamp);
@@ -334,9 +334,11 @@ impl Machine {
                         log_revocations(id.index, &outputs);
                         log_early_runs(id.index, &early_runs);
                     }
-                    // The hash includes the batch itself, so that it also differs if different commands had the same outputs.
+                    // Add the batch to the table's running hash, so that different commands are detected even if their outputs
+                    // match.
                     state.table.hash_entry(&[id.index, crc32c::crc32c(bytes).into()]);
-                    // Skip the first batch of a cluster, which sets the initial fencing token without granting any lock.
+                    // Grants are counted by how far the fencing token advanced. Skip a cluster's first batch, which only
+                    // initializes it.
                     if awaited && token_before > 0 {
                         self.0.activity.add(state.table.last_token().get() - token_before, &outputs);
                     }
