@@ -1,4 +1,5 @@
-//! Starts, kills and queries the server processes of a chaos run. Each runs the `raftlock` binary on its own host.
+//! Starts, kills and queries the server processes of a chaos run. Each runs the `raftlock` binary on its own *host*, which is a
+//! network namespace. Traffic between hosts passes through proxies that inject faults (`links.rs`).
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -309,7 +310,8 @@ impl Servers {
         Ok(said)
     }
 
-    /// Waits until exactly these servers are voters, each under its current ID and not one from before a disk replacement.
+    /// Waits until exactly these servers are voters. Compares member IDs, because a server whose disk was replaced keeps its name
+    /// but gets a new ID.
     pub(crate) async fn wait_for_voters(&self, hosts: &[Host]) -> anyhow::Result<()> {
         let all_vote = within(PATIENCE, async || {
             let leader = self.leader().await.ok()?;

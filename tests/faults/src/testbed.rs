@@ -1,5 +1,9 @@
-//! Runs one chaos scenario. It starts a cluster and its clients, and injects the faults. In the calm phase that follows, every
-//! client must acquire every lock. Finally it crashes all servers, and checks durability and the recorded history.
+//! Runs one chaos scenario, in these phases:
+//!
+//! 1. Start a cluster and its clients, and inject the faults.
+//! 2. The *calm phase*: with all faults healed, every client must acquire every lock.
+//! 3. Crash all servers, and check that held locks survive.
+//! 4. Check the history of everything that the clients observed. `tests/sim/README.md` lists the checks (H1 and so on).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -203,7 +207,7 @@ impl Testbed {
         self.keep_lock_per_client("over-death", KEPT_TTL).await?;
         self.kill_all().await?;
         self.check_kept().await?;
-        // The check is retried, because a lease expires slightly later in the cluster than on its client.
+        // Retry, because the cluster may still list a lock that its client has already lost: leases expire on the client first.
         match within(PATIENCE, async || self.check_durable().await.ok()).await {
             Some(()) => Ok(()),
             None => self.check_durable().await,

@@ -125,7 +125,7 @@ impl FakeTime {
     }
 }
 
-/// A preloaded library that simulates clock slewing by a time daemon such as chrony.
+/// A preloaded library that simulates *slewing*: a time daemon such as chrony corrects a clock by changing its rate.
 pub(crate) struct Slewed(PathBuf);
 
 impl Slewed {

@@ -44,8 +44,8 @@ pub async fn outcomes(
     outcomes.into_iter().collect::<Option<_>>().ok_or_else(|| Status::unavailable("the call ended early"))
 }
 
-/// Sends a `Lock` request in a batch. A follower forwards a single operation as a unary call. So to exercise batch forwarding,
-/// the batch also renews a lock that is not held, which has no effect.
+/// Sends a `Lock` request in a batch. A follower would forward a batch of one to the leader as a plain unary call. To exercise
+/// batch forwarding, this adds a second operation that has no effect: the renewal of a lock that is not held.
 pub async fn lock(
     client: &mut RaftLockClient<impl BatchTransport>,
     request: LockRequest,

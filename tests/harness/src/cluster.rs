@@ -39,8 +39,8 @@ impl TestCluster {
             change(config);
         };
         let cluster = Cluster::start_on(count, change, environment).await;
-        // The first leader is ready a moment before it has committed the cluster's settings. Until then it rejects membership changes
-        // with UNAVAILABLE, which a raw client does not retry.
+        // The first leader reports ready just before it commits the cluster's settings. Until that commit, it rejects membership
+        // changes with UNAVAILABLE. A raw gRPC client would not retry, so wait here.
         eventually("the leader has applied the cluster's settings", async || {
             (!cluster.status(cluster.leader().await).limits.is_empty()).then_some(())
         })

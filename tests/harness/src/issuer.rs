@@ -1,4 +1,5 @@
-//! Signs JWTs and publishes keys, as a Kubernetes API server or an OIDC provider does. It does not use the server's JWT library.
+//! A test issuer that signs JWTs and publishes keys, like a Kubernetes API server or an OIDC provider. It is independent of the
+//! JWT library that RaftLock uses.
 
 use std::path::Path;
 use std::time::Duration;
@@ -45,7 +46,7 @@ impl SigningKey {
         SigningKey::Rsa(pair.expect("an RSA private key"))
     }
 
-    /// For an RSA key, this is the SubjectPublicKeyInfo in DER.
+    /// The encoded public key. For RSA, this is the SubjectPublicKeyInfo in DER.
     fn public_bytes(&self) -> Vec<u8> {
         match self {
             SigningKey::Rsa(pair) => pair.public_key().as_der().expect("a valid key").as_ref().to_vec(),
@@ -59,7 +60,7 @@ impl SigningKey {
         encode(digest::digest(&digest::SHA256, &self.public_bytes()))
     }
 
-    /// The public key.
+    /// The public key, as a JSON Web Key.
     pub fn jwk(&self) -> Value {
         let public = self.public_bytes();
         let mut jwk = match self {

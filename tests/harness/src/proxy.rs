@@ -78,7 +78,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // Dropping a runtime would panic in an async test.
+        // Dropping a runtime blocks, which tokio forbids in an async test. `shutdown_background` does not block.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

@@ -1,6 +1,6 @@
 //! Checks backward compatibility with every release. `tests/compat/COMMIT/` records a release's interfaces as lists, with one
-//! line for each field, flag or function, including its number, default or type. Every recorded line must still hold. Additions
-//! are allowed.
+//! line for each field, flag or function, including its number, default or type. The tests generate the same lists from the
+//! current code. Every recorded line must still appear in them. Additions are allowed.
 //!
 //! `CONTRIBUTING.md` explains how to record a new release.
 
@@ -25,7 +25,7 @@ pub fn being_recorded() -> Option<String> {
     std::env::var("UPDATE_RELEASED").ok()
 }
 
-/// The binary of a release. `.ci/run upgrade` runs the tests that need it once for each release.
+/// The path of an earlier release's binary. `.ci/run upgrade` sets it to each release in turn, and reruns the tests that use it.
 pub fn program() -> PathBuf {
     std::env::var_os("RELEASED_PROGRAM").expect("RELEASED_PROGRAM has the path of a released binary").into()
 }
@@ -92,7 +92,8 @@ mod tests {
         // Skip auto traits that applications do not refer to.
         let is_named =
             |item: &&String| !["UnwindSafe", "Freeze", "Unpin"].iter().any(|name| item.contains(name));
-        // An application may match an enum exhaustively, so a new variant breaks it unless the enum is `non_exhaustive`.
+        // A new variant breaks applications that match an enum exhaustively, unless the enum is `non_exhaustive`. So list all
+        // variants on one line, which any addition changes.
         let enums = items.iter().filter_map(|item| item.strip_prefix("pub enum ")).map(|name| {
             let start = format!("pub {name}::");
             let values: Vec<&str> = items.iter().filter_map(|item| item.strip_prefix(&start)).collect();
@@ -115,7 +116,8 @@ mod tests {
         compat_dir().join(format!("../../target/doc/{crate_name}.json"))
     }
 
-    /// A line for each struct that applications can construct with a literal. A new field, even a private one, would break them.
+    /// Returns a line for each struct that applications can construct with a literal. A new field, even a private one, would
+    /// break such a literal. The line therefore lists all fields, so that an addition fails the check.
     fn struct_literals(crate_name: &str, public: &BTreeSet<String>) -> Vec<String> {
         let text = std::fs::read(rustdoc_json(crate_name)).expect("rustdoc has described the crate");
         let described: Value = serde_json::from_slice(&text).expect("JSON");

@@ -1,4 +1,5 @@
-//! Network fault injection: TCP links that a test can cut, mute and measure, one direction at a time.
+//! Network fault injection for the TCP links between servers. A test can *cut* the connections that one server opens to another,
+//! *mute* one direction of the traffic between two servers, and count connections and bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

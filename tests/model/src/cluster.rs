@@ -1,5 +1,5 @@
-//! The cluster side of the lease model: a leader that collects renewals into batches, and the state that committing them
-//! produces.
+//! The cluster side of the lease model. One client (the holder) renews its lock, while another (the waiter) waits for it. The
+//! leader collects renewals into a batch, then *closes* the batch and proposes it. Committing it updates the replicated state.
 
 use crate::{CLAMP, Lease, Response, Rule, TTL};
 
@@ -34,7 +34,8 @@ pub struct Cluster {
     time: u8,
     /// The holder's lease as (deadline in cluster time, start in real time). `None` once it has expired.
     lease: Option<(u8, u8)>,
-    /// The value of `lease` when the lock was revoked. The lock ends with that lease, while the session can still be renewed.
+    /// The value of `lease` when the lock was revoked. The lock ends with that lease. Later renewals extend only the holder's
+    /// session, not the lock.
     revoked: Option<(u8, u8)>,
     /// The highest renewal number that has been applied.
     covered: u8,
@@ -109,7 +110,8 @@ impl Cluster {
         (!renewals.is_empty()).then_some(Response { number: self.covered, after_revocation })
     }
 
-    /// Elects a new leader, which has no pending renewals and whose first batch does not advance cluster time.
+    /// Elects a new leader, which has no pending renewals and whose first batch does not advance cluster time. `survives` says
+    /// whether the old leader's uncommitted batches stay in the log.
     pub(crate) fn elect(&mut self, protocol: Lease, now: u8, survives: bool) {
         self.elections -= 1;
         self.arrived.clear();

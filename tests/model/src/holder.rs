@@ -1,5 +1,5 @@
 //! The client side of the lease model: a holder that numbers its renewals, and decides by its own clock whether it holds the
-//! lock.
+//! lock. The lease belongs to the holder's *session*, which can still be renewed after the lock is revoked.
 
 use crate::{Lease, RENEWALS, Response, Rule, TTL};
 

@@ -1,15 +1,17 @@
 //! A model of the lease protocol, small enough to check every reachable state.
 //!
 //! The model has one lock, two clients, and a cluster whose leader can change. It assumes that Raft is correct: there is one
-//! committed log, and a proposal is either committed or lost in a leader change. It models what the lease protocol adds: cluster
-//! time that advances by each batch's elapsed time (`dt`), leases measured in cluster time, numbered renewals that can be delayed
-//! or lost, and clients that decide by their own clock when they no longer hold the lock. Real time advances in discrete ticks,
-//! and a batch adds at most [`CLAMP`] ticks to cluster time.
+//! committed log, and a proposal is either committed or lost in a leader change. It models what the lease protocol adds:
 //!
-//! The first client (the holder) holds the lock and renews its lease. If the lock is revoked, it ends with the current lease,
-//! while renewals continue for the session. The second client (the waiter) has a lease that never expires. It counts as holding
-//! the lock from the moment of the grant, because only the first client's view is under test. These properties must hold in every
-//! state:
+//! - Real time advances in discrete ticks. Each log entry (*batch*) records the ticks since the previous one, up to [`CLAMP`].
+//! - The sum of the recorded ticks is *cluster time*. The cluster measures leases in it.
+//! - Renewals are numbered, and can be delayed or lost.
+//! - A client decides by its own clock when it no longer holds the lock.
+//!
+//! The first client (the holder) holds the lock, and renews the lease of its session. A revoked lock ends when the current lease
+//! would have expired: later renewals extend only the session. The second client (the waiter) has a lease that never expires. It
+//! counts as holding the lock from the moment of the grant, because only the first client's view is under test. These properties
+//! must hold in every state:
 //!
 //! - **mutual exclusion**: the holder never believes that it holds the lock once the waiter has been granted it.
 //! - **no lease ends early**: the waiter is not granted the lock until a full TTL of real time has elapsed since the leader
@@ -47,7 +49,8 @@ pub const RENEWALS: u8 = 2;
 /// A safety rule of the protocol, which a test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Rule {
-    /// After a leader stall, elapsed time beyond [`CLAMP`] is discarded. Without this rule, later batches make up for it.
+    /// After a leader stall, elapsed time beyond [`CLAMP`] is discarded. Without this rule, later batches add the remainder, so
+    /// cluster time briefly runs faster than real time.
     Reanchor,
     /// A leader's first batch adds no time, and the leader measures time from that batch. Without this rule, the first batch adds
     /// the time since the election.
@@ -56,7 +59,8 @@ pub enum Rule {
     RenewalNumber,
     /// The client measures its lease from before it sent the renewal. Without this rule, it measures from the response's arrival.
     BeforeSend,
-    /// Only one leader proposes a batch. Without this rule a new leader proposes batches again that may already be committed.
+    /// Only one leader proposes a batch. Without this rule, a new leader proposes its predecessor's pending batches again, so
+    /// their ticks can count twice.
     OneLeaderPerBatch,
     /// The client learns of a revocation before any later renewal is confirmed. Without this rule, the client believes that the
     /// renewal also extends the revoked lock.

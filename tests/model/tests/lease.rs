@@ -44,12 +44,12 @@ fn a_leader_must_count_only_the_time_between_its_batches() {
 }
 
 #[test]
-fn a_response_must_name_its_renewal() {
+fn a_response_must_identify_the_renewal_that_it_confirms() {
     fails_without(Rule::RenewalNumber);
 }
 
 #[test]
-fn a_lease_must_count_from_before_the_send() {
+fn a_client_must_measure_its_lease_from_before_it_sent_the_renewal() {
     fails_without(Rule::BeforeSend);
 }
 

@@ -6,13 +6,14 @@
 //! follows. The checks are:
 //!
 //! - *Safety*: at most one cluster forms during the whole run.
-//! - *Liveness*: a cluster forms in the calm phase, unless servers are waiting for a server that made a promise and then
-//!   disappeared. In that case they log instructions, and the cluster must form once an operator has followed them.
+//! - *Liveness*: a cluster forms in the calm phase. The exception is when servers are bound by their promise to a proposer that
+//!   has since died or lost its disk. They then log instructions, and the cluster must form once an operator has followed them.
 //!
-//! Wiping a disk erases its server's promise, and no protocol can tolerate that at arbitrary times (see
-//! `server/src/cluster/bootstrap`). So a disk is wiped only before the test has observed a cluster, and its server stays down for
-//! longer than it takes to collect promises. A wipe can still fall between the last promise and the test's first observation of
-//! the cluster. The cluster has then lost an initial member, and the run ends as inconclusive.
+//! A server whose disk is wiped forgets its promise, and could help to form a second cluster. No protocol can fully prevent that
+//! (see `server/src/cluster/bootstrap`). So the test wipes a disk only before it has observed a cluster. The server then stays
+//! down for longer than a round of promises takes, so that no proposer still counts its old promise. A wipe can still fall
+//! between the last promise and the test's first observation of the cluster. The cluster has then lost an initial member, and the
+//! run ends as inconclusive.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -361,7 +362,8 @@ impl Run<'_> {
             self.power_cut(host, true);
             self.down.insert(host, Some(until));
         }
-        // The stuck cluster never served and never will, so its replacement does not count as a second cluster.
+        // A cluster may have been initialized before bootstrap got stuck. It never served and never will, so its replacement does
+        // not count as a second cluster.
         self.clusters.clear();
         // Servers that saw the stuck cluster keep waiting for it until they are restarted.
         let others = HOSTS.into_iter().filter(|host| !self.down.contains_key(host));

@@ -1,4 +1,4 @@
-//! Chaos scenarios for clock faults: wall clock jumps, drift, and slewing by a time daemon.
+//! Chaos scenarios for clock faults: wall clock jumps, drift, and slewing (a time daemon corrects a clock by changing its rate).
 
 use std::time::Duration;
 
@@ -126,7 +126,7 @@ async fn at_rates(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()>
         wait_for_library(pid, "libfaketime").await?;
         testbed.count("processes with clock drift");
     }
-    // A wrong clock matters most on the leader.
+    // Keep the drifting server as the leader, because the cluster measures leases with the leader's clock.
     let until = Until::over(length);
     while until.is_not_yet() {
         if testbed.servers.leader().await? != Host::server(0) {
@@ -160,7 +160,8 @@ fn slewed(testbed: &mut Testbed) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that slewing neither makes a lease expire late on its holder, nor makes it expire early in the cluster.
+/// Checks that slewing does not affect leases. Slow clients must not see their leases expire late. On fast servers, cluster time
+/// (the replicated clock that expires leases) must not outrun real time.
 async fn while_slewed(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let mut pids =
         initial_members().map(|host| testbed.servers.pid(host)).collect::<anyhow::Result<Vec<_>>>()?;

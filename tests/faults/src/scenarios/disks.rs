@@ -183,7 +183,7 @@ async fn slow(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         testbed.add("elections under slow disks", elections);
         ensure!(elections <= ELECTIONS_OF_A_SLOW_DISK, "{elections} elections with an fsync of {time:?}");
     }
-    // The 10 s TTL exceeds every stall, so the locks acquired at the start must still be held.
+    // The locks acquired at the start must still be held, because their 10 s TTL is longer than any fsync delay.
     testbed.check_kept().await
 }
 
@@ -201,8 +201,8 @@ async fn damaged(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
         };
         testbed.count("damaged disks");
         testbed.servers.start(host)?;
-        // A server that detects the corruption refuses to start. Otherwise it reads an older state that was once valid. Either
-        // way, the scenario then replaces the disk, as an operator would.
+        // A server that detects the corruption refuses to start. A single fault can go undetected, though: a truncated WAL, for
+        // example, looks like a valid older state. Either way, the scenario then replaces the disk, as an operator would.
         let ended =
             within(Duration::from_secs(3), async || testbed.servers.has_ended(host).transpose()).await;
         match ended.transpose()? {
@@ -217,8 +217,8 @@ async fn damaged(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Flips a bit in every sector of a server's log, so that everything the server reads is damaged. The server was stopped cleanly, so
-/// its whole log is in this file.
+/// Flips a bit in every sector of `raft.db`, so that the server cannot miss the corruption. The server was stopped cleanly, so
+/// its whole Raft log is in this file, and none of it is in the WAL.
 fn corrupt_every_sector(testbed: &mut Testbed, host: Host) -> anyhow::Result<String> {
     let path = testbed.servers.data(host).join("raft.db");
     let mut bytes = fs::read(&path)?;

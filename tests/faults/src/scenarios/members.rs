@@ -61,7 +61,7 @@ async fn replaced(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()>
         wait_until_joined(testbed, spare).await?;
         let victim = testbed.any(&[old, spare, members[0], members[2]]);
         let patience = Duration::from_millis(testbed.rng.u64(0..400));
-        // The command is aborted early, but the cluster continues the replacement.
+        // Kill the CLI after a random time. The cluster continues the replacement, so the next kill can hit it midway.
         let _ = tokio::time::timeout(patience, testbed.servers.run_cli(&replacement(old, spare))).await;
         testbed.kill(victim)?;
         testbed.count("servers killed in a replacement");
@@ -95,8 +95,8 @@ async fn complete(testbed: &mut Testbed, old: Host, new: Host, members: &[Host])
     let done = within(PATIENCE, async || {
         // If the replacement is already complete, the command fails because the old member no longer exists.
         let said = testbed.servers.run_cli(&replacement(old, new)).await;
-        // If the leader restarted after the new member became a voter, it rejects the retry and suggests swapping the two names.
-        // In that case, only the removal of the old member remains to be done.
+        // The old member may already be a learner, and the new one a voter. A leader that has restarted since does not remember
+        // why, so it rejects the retry and asks whether the names were swapped. Only the removal is left to do.
         if said.is_err_and(|error| error.to_string().contains("Did you mean")) {
             let _ = testbed.servers.run_cli(&["members", "remove", &old.name()]).await;
         }

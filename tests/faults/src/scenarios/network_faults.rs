@@ -56,7 +56,7 @@ pub(super) async fn random_partition(testbed: &mut Testbed) -> anyhow::Result<()
     match testbed.rng.u8(0..7) {
         0 => testbed.links.partition(&[leader], &followers),
         1 => {
-            // Half of the clients are on the leader's side, and cannot reach the other servers either.
+            // Partition the leader and half of the clients from the followers and the other clients.
             let theirs = [&[leader], &clients[..clients.len() / 2]].concat();
             let others = [&followers, &clients[clients.len() / 2..]].concat();
             testbed.links.partition(&theirs, &others);

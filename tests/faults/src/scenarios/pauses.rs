@@ -28,7 +28,8 @@ pub(super) const CLIENTS: Scenario = Scenario {
     min_counts: &[("clients frozen", 40), ("stale writes rejected", 1)],
 };
 
-/// Delays writes to the fenced resource, so that some are in flight when their client is paused.
+/// Slows down the writes that lock holders make to a test resource, which checks their fencing tokens. Some clients are then
+/// paused in mid-write, and finish the write after their lease has expired.
 pub(super) fn slow_writes(testbed: &mut Testbed) -> anyhow::Result<()> {
     testbed.clients.write_time = Duration::from_millis(600);
     Ok(())

@@ -1,4 +1,6 @@
 //! Checks that the Helm chart still accepts the values of every release, with the same defaults. Does not need Helm.
+//!
+//! The test describes the chart as lines of text, one per fact. Every line that was recorded for a release must still be present.
 
 use serde_json::Value;
 

@@ -1,5 +1,5 @@
 //! Runs a script of operations on a store, and tracks which versions of the store's content a crash could leave on disk. Version
-//! `v` is `Script::versions[v]`.
+//! `v` is the expected content after `v` steps of the script (`Script::versions[v]`).
 
 use super::rig::{bytes, now};
 use super::script::{Op, Script};
@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Waker};
 
-/// The highest version that was submitted to the store, and the highest that the store acknowledged. Both are also recorded in
-/// the disk's event trace: mark `2 * v` when version `v` is submitted, and `2 * v + 1` when it is acknowledged.
+/// The highest version that was submitted to the store, and the highest that the store acknowledged.
+///
+/// `walk.rs` replays the disk's event trace, and needs both values at every point. So they are also written to the trace, as
+/// numeric markers: `2 * v` when version `v` is submitted, and `2 * v + 1` when it is acknowledged.
 #[derive(Clone)]
 pub struct Progress {
     disk: SharedDisk,
@@ -118,8 +120,8 @@ fn append(store: &Store, rows: &[(u64, Bytes)], version: u64, progress: &Progres
     receiver.recv().expect("an inline writer has run the callback")
 }
 
-/// Appends `first`, which produces `version - 1`. Its write callback queues the operations in `rest`, so they share one
-/// transaction, which produces `version`.
+/// Tests a group commit. Appends `first`, which produces `version - 1`, and queues the operations in `rest` from its callback.
+/// The store's writer is still busy at that point, so they all go into its next transaction, which produces `version`.
 fn group(
     store: &Store,
     first: &[(u64, Bytes)],

@@ -115,7 +115,8 @@ pub enum Op {
     /// Begins, fills and finishes a snapshot.
     Snapshot(String, Vec<Bytes>),
     Keep(Vec<String>),
-    /// An append whose write callback queues further operations, so that those share one transaction. Produces two versions.
+    /// An append whose write callback queues further operations, which then share one transaction. The append and that
+    /// transaction each produce a version.
     Group(Vec<(u64, Bytes)>, Vec<Op>),
     /// Closes the store and reopens it.
     Close,

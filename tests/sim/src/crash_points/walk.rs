@@ -1,6 +1,6 @@
-//! Walks through the disk events of a script of store operations, and simulates a power cut after each event. The store must
-//! recover from every resulting *crash image* (the data left on disk). The test then continues from one of the images with a new
-//! script.
+//! Tests the store against power cuts. Runs a script (a random sequence of store operations), and records the disk's events, such
+//! as writes and syncs. Then walks through these events, and simulates a power cut after each one. The store must recover from
+//! every resulting *crash image* (the data left on disk). The test then continues from one of the images with a new script.
 
 use std::ops::RangeInclusive;
 
@@ -18,7 +18,8 @@ const KEEP: [u32; 5] = [0, 10, 50, 90, 100];
 /// The number of scripts that run on one disk. Each round after the first starts from a crash image of the previous round.
 const ROUNDS: u64 = 3;
 
-/// Opens the store after a crash, asserts that its content is one of the `possible` versions, and returns the content.
+/// Opens the store after a crash, and returns its content. Asserts that it equals one of `script.versions[possible]`: the
+/// expected states from the last acknowledged operation to the last submitted one.
 pub fn check(rig: &Rig, script: &Script, possible: RangeInclusive<usize>, context: &str) -> Content {
     let store = rig.open().unwrap_or_else(|e| panic!("{context}: does not open: {e}"));
     let found = Content::of(&store, &script.snapshot_ids);

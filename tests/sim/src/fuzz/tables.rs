@@ -9,8 +9,8 @@ use lock_table::{
 use super::{INPUTS, change, count, hex};
 use crate::tally::Tally;
 
-/// `lock_table` wraps encoded data in an envelope: a format byte, a little-endian CRC32C of the format byte and body, and then
-/// the body. These constants are the two format bytes and the length of the header.
+/// `lock_table` prefixes encoded data with an envelope: a format byte, and a little-endian CRC32C of that byte and the data.
+/// `BATCH` and `SNAPSHOT` are the format bytes, and `ENVELOPE` is the length of the prefix.
 const BATCH: u8 = 0x11;
 const SNAPSHOT: u8 = 0x22;
 const ENVELOPE: usize = 5;

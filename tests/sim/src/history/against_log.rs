@@ -143,8 +143,9 @@ pub(super) fn responses(state: &State, log: &Timelines) -> Result<(), Violation>
         let Some(released) = hold.released else { continue };
         let over = log.over.get(&hold.token).copied();
         let was_late = |over| {
-            // A hold may end before its release only through an immediate revocation. The release can then still appear to
-            // succeed: after a lost response, the client learns only that the hold has ended, not why.
+            // A hold whose release was confirmed must not have ended before the release was sent, unless it was revoked
+            // immediately. In that case the release can still appear to succeed: if its response is lost, the retry reports only
+            // that the hold has ended, not why.
             hold.ended.is_some_and(|sent| over < sent) && !state.was_revoked_immediately(hold.token, over)
         };
         if over.is_none_or(|over| over > released || was_late(over)) {

@@ -108,8 +108,8 @@ pub(super) fn reads(state: &State) -> Result<(), Violation> {
             let is_older = read.token.is_some_and(|token| token < hold.token) && hold.granted < read.asked;
             let released_before = hold.released.is_some_and(|at| at < read.asked);
             let is_over = read.token == Some(hold.token) && released_before;
-            // If a client believed throughout the read that it held the lock, the read must see a holder, unless that client was
-            // frozen.
+            // If a client believed throughout the read that it held the lock, the read must see a holder. The exceptions are a
+            // paused client and an immediate revocation, because the client cannot notice the loss in time.
             let held = hold.granted < read.asked && hold.ended.is_none_or(|ended| ended > read.responded);
             let is_excused = was_paused(state, &hold.client, read.responded)
                 || state.was_revoked_immediately(hold.token, read.responded);

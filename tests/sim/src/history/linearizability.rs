@@ -5,8 +5,9 @@
 //! after each of the other pending calls. The search tracks every possible state of the lock. If no state is left, there is no
 //! valid order.
 //!
-//! The search does not use the Raft log, and depends only on the order of fencing tokens. An unreleased lease may expire at any
-//! time after its client stops relying on it. A call without a response may or may not have taken effect.
+//! The search uses only what clients observed, not the Raft log. It assumes that fencing tokens increase, but not that they are
+//! consecutive. A *hold* (the period for which one grant lasts) that is not released may expire at any time after its client
+//! stops relying on it. A call without a response may or may not have taken effect.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -73,8 +74,8 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         // An immediate revocation frees the lock, unless the hold had already ended.
         let immediate = state.revokes_of(hold.token).filter(|revoke| revoke.immediate);
         calls.extend(immediate.map(|revoke| free(revoke.asked, None)));
-        // A client that was frozen, died or lost its lock does not know when the hold ended. The hold cannot have ended before
-        // the lease deadline that the client relied on.
+        // A client that was paused, died or lost its lock does not know when the hold ended. Model the expiry as a release
+        // without a response. It can take effect at any time after the lease deadline that the client relied on.
         let of_its_client = state.pauses.iter().filter(|pause| pause.client == hold.client);
         let frozen =
             of_its_client.filter(|pause| pause.to.is_none_or(|to| to > hold.granted)).map(|pause| pause.from);
@@ -90,7 +91,7 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
     let reads = reads.map(|read| (read.token, read.asked, read.responded));
     let rejections =
         state.rejections.iter().filter(|rejection| rejection.lock == lock && rejection.token.is_some());
-    // A lock that is marked done has no holder.
+    // A rejected acquire that names the holder counts as a read. If the lock was marked done instead, it had no holder.
     let rejections = rejections.map(|rejection| {
         (rejection.token.filter(|_| !rejection.is_done), rejection.asked, rejection.responded)
     });
@@ -109,9 +110,9 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
     calls
 }
 
-/// Returns the request time of the earliest acquire that could have been granted `token`, a fencing token that no client
-/// recorded. An acquire that returned a higher token qualifies: it may have been granted `token`, lost its session before the
-/// response arrived, and then been retried.
+/// `token` is a fencing token that a read saw, but that no client received. Returns the request time of the earliest acquire that
+/// could have been granted it. Even an acquire that returned a higher token qualifies: its first attempt may have been granted
+/// `token`, and its client may have lost the session before the response arrived, and retried.
 fn may_have_asked(state: &State, lock: &str, token: u64) -> Option<Duration> {
     if state.acquires.is_empty() {
         // This history does not record acquires, so any request time is possible.
@@ -166,7 +167,7 @@ fn responded(
     let (mut seen, mut after) = (BTreeSet::new(), BTreeSet::new());
     let mut open: Vec<LockState> = before.into_iter().collect();
     while let Some(mut lock) = open.pop() {
-        // A read changes nothing, so it takes effect as soon as it can.
+        // Apply every pending read that matches this state. Reads change nothing, so delaying one would allow no further orders.
         let finds = pending.iter().filter(|call| calls[**call].effect == Effect::Find(lock.holder));
         lock.done.extend(finds);
         if !seen.insert(lock.clone()) {

@@ -2,9 +2,9 @@
 //!
 //! The checks are numbered as in `tests/sim/README.md`:
 //!
-//! - H1, mutual exclusion: exclusive holds of one lock never overlap. A hold lasts from when the client receives its guard until
-//!   it sends the release or notices that the lock is lost. No client believes that it holds a lock after the hold has ended in
-//!   the replicated state. A client is exempt while the harness has it frozen.
+//! - H1, mutual exclusion: exclusive holds of one lock never overlap. A *hold* lasts from when the client receives the grant
+//!   until it sends the release or notices that the lock is lost. No client believes that it holds a lock after the hold has
+//!   ended in the replicated state. A client is exempt while the test has it frozen (paused), because it cannot notice a loss.
 //! - H2, fencing: the fencing tokens of accepted writes never decrease, and each was granted to its writer. A write is rejected
 //!   if a higher token has already been accepted.
 //! - H3, token order: fencing tokens are unique. A grant that was received before another was requested has the lower token.
@@ -139,7 +139,7 @@ impl History {
         self.lock().acquires[acquire.0].response = Some((now, response));
     }
 
-    /// Records that a client has received a guard.
+    /// Records that a client has been granted an exclusive lock, which begins a hold.
     pub fn granted(&self, client: &str, lock: &str, token: u64, asked: Duration) -> HoldId {
         let granted = self.now();
         let mut state = self.lock();
@@ -159,8 +159,8 @@ impl History {
         HoldId(state.holds.len() - 1)
     }
 
-    /// Records that the client relies on its lease for at least `remaining`, the time that its guard reports. Zero is ignored,
-    /// because it means that the lease expired at some unknown earlier time.
+    /// Records that the client relies on its lease for at least `remaining`, as reported by the SDK's lock guard. Zero is
+    /// ignored: it does not mean that the lease lasted until now, but that it expired at some unknown earlier time.
     pub fn promised(&self, hold: HoldId, remaining: Duration) {
         if remaining.is_zero() {
             return;

@@ -1,5 +1,5 @@
-//! Mutation tests for the history checks. Thousands of generated valid histories must pass every check, and must fail once they
-//! are mutated to imitate a bug.
+//! Mutation tests for the checks on client histories. Thousands of generated valid histories must pass every check, and must fail
+//! once they are mutated to imitate a bug. A *hold* is the period for which one grant of a lock lasts.
 
 use super::*;
 
@@ -320,7 +320,7 @@ fn the_log_checks_alone_detect_false_responses() {
     }
 }
 
-/// An effect in the log can belong to a call only if it happened between the request and the response.
+/// The Raft log must show each grant or release between the client's request and its response.
 #[test]
 fn the_log_checks_detect_an_effect_outside_its_call() {
     for seed in 0..300 {

@@ -140,8 +140,8 @@ impl State {
         self.revokes_of(token).any(|revoke| revoke.immediate && revoke.asked <= at)
     }
 
-    /// The time until which the client may rely on its lease. For a revoked lock, this is slightly before the lease expires,
-    /// because the SDK releases the lock as soon as it has reported the loss to the application.
+    /// The time until which the client may rely on its lease. This is normally `hold.promised`. For a revoked lock, the SDK
+    /// reports the loss slightly earlier and then releases the lock itself, so the time of that report counts instead.
     pub(super) fn relied_on_until(&self, hold: &Hold) -> Duration {
         let is_lost = hold.surely_over && !hold.release_sent;
         let lost = hold.ended.filter(|_| is_lost && self.revokes_of(hold.token).next().is_some());

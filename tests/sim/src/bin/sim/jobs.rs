@@ -14,9 +14,9 @@ const CPU_LIMIT: Duration = Duration::from_secs(300);
 /// The real-time limit for one seed, in case it blocks.
 const TIME_LIMIT_S: u32 = 1_800;
 
-/// Runs one seed, and exits the process if the seed exceeds a time limit. Simulated time does not advance while a task is
-/// runnable, so no simulated timeout can stop a task that keeps waking itself. The tighter limit is on CPU time, so that a busy
-/// machine does not fail the seed.
+/// Runs one seed, and exits the process if the seed exceeds a time limit. A simulated timeout cannot do this: simulated time
+/// advances only when all tasks are idle, so a task that keeps waking itself would run forever. The tighter of the two limits is
+/// on CPU time, so that a busy machine does not fail the seed.
 pub fn bounded<T>(seed: u64, run: impl FnOnce() -> T) -> T {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
     let (began, (running, ended)) = (cpu_time(), mpsc::channel::<()>());
