@@ -3,6 +3,13 @@
 //!
 //! Each batch specifies its state machine version (`rules` in the code), so every server applies it identically or not at all.
 //! Decoding rejects malformed input with a [`DecodeError`]. Configurable limits are checked later, when the batch is applied.
+//!
+//! Terms:
+//! - The *proposer* is the leader's task that builds batches.
+//! - *Cluster time* is the sum of the elapsed times of all batches. Leases are measured in it.
+//! - A *session* is one lease that covers a client's locks. A *ticket* numbers a request within its session.
+//! - A *unary lock* is acquired with a unary `Lock` call instead of on a stream, and has a session of its own.
+//! - A *done mark* records that a lock's job has finished, so that no other client runs it again.
 
 use crate::envelope::{self, BATCH_FORMAT, DecodeError, invalid};
 use crate::fields::{Field, Fields, message, messages, oneof};
@@ -20,15 +27,16 @@ pub const RULES_OLDEST: u32 = 1;
 /// The newest state machine version.
 ///
 /// - 2: a waiting unary call can still be canceled after it was retried; see `table/unary.rs`.
-/// - 3: unary leases have versions, unary locks can be annotated, the token floor of an existing cluster can be raised, and jobs
-///   can be periodic.
+/// - 3: the leases of unary locks have a [`LeaseVersion`], the metadata of unary locks can be replaced, the minimum fencing token
+///   of an existing cluster can be raised, and jobs can be periodic.
 ///
-/// Versions 1 to 3 are released and frozen: their outputs, snapshots and fingerprints must never change. An older server skips
-/// unknown fields, so this code also ignores those fields when it applies a batch of an older version.
+/// Versions 1 to 3 are released and frozen: their outputs, snapshots and fingerprints (state hashes) must never change. When this
+/// code applies a batch of an older version, it ignores any fields that later versions added. A server of an older release would
+/// skip those fields, and both must reach the same state.
 pub const RULES_NEWEST: u32 = 3;
 
-/// From this version on, a queued unary request with a request ID belongs to its most recent `Lock` call, and an `Unlock` with
-/// that ID cancels the wait.
+/// From this version on, a waiting unary request that has a request ID can be canceled even after a retry: by canceling its most
+/// recent `Lock` call, or by an `Unlock` with that ID.
 pub const RULES_OF_WAITS: u32 = 2;
 
 /// From this version on, unary leases have a [`LeaseVersion`], and [`Command::UnaryRenew`] honors `at_least` and `version`.
@@ -59,11 +67,11 @@ pub struct Batch {
     pub stamp: u64,
     /// The cluster time elapsed since the previous batch, as measured and capped by the proposer.
     pub dt_ms: u64,
-    /// The proposer's wall clock, as Unix time; 0 if unknown, because older servers do not set it. It provides the timestamps for
-    /// the lock history and for the runs of periodic jobs. No lease depends on it.
+    /// The proposer's wall clock, as Unix time; 0 if the leader runs an older release that does not set it. It provides the
+    /// timestamps for the lock history and for the runs of periodic jobs. No lease depends on it.
     pub wall_ms: u64,
     /// Whether the batch contains every renewal that the proposer had received. If not, cluster time does not advance, and no
-    /// lease or wait expires in this batch.
+    /// lease or wait expires in this batch. Otherwise a lease could expire although its renewal had reached the leader in time.
     pub renewals_complete: bool,
     /// The leases to renew.
     pub renewals: Vec<Renewal>,
@@ -86,7 +94,7 @@ impl Batch {
     }
 }
 
-/// Restarts a session's lease as of this batch. Has no effect on a held unary lock, which only its caller can renew.
+/// Restarts a session's lease as of this batch. Has no effect on a held unary lock, which needs [`Command::UnaryRenew`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renewal {
     /// The session to renew.
@@ -133,8 +141,8 @@ pub enum Command {
         mode: LockMode,
         wait: Wait,
         metadata: Metadata,
-        /// The client has received the response for every ticket below this one, except those that are still queued. A lower
-        /// value than before is ignored.
+        /// The client has received the response for every ticket below this one, except those that are still queued. It will not
+        /// retry them, so the table can forget the finished ones. A lower value than before is ignored.
         acked: Ticket,
         schedule: Option<Box<JobSchedule>>,
     },
@@ -165,7 +173,8 @@ pub enum Command {
         schedule: Option<Box<JobSchedule>>,
     },
     /// Releases the lock or queue position of a `Lock` call that was canceled or timed out before its response. Has no effect if
-    /// another call requested the same lock with the same request ID, because that call may have received the grant.
+    /// a later call has retried the request, because that call may have received the grant. For abandoning the retry itself, see
+    /// [`RULES_OF_WAITS`].
     UnaryAbandon { owner: Owner, name: Name, request_id: Option<RequestId>, call: CallId },
     /// Releases a unary lock and marks its request ID finished, so that a delayed duplicate of its [`Command::UnaryLock`] is
     /// rejected.
@@ -189,7 +198,8 @@ pub enum Command {
         ttl: Option<Ttl>,
         /// Instead of `ttl`: extends the lease and its TTL to at least this long, and never shortens either.
         at_least: Option<Ttl>,
-        /// The newest lease version that the caller has received. If it is outdated, `ttl` acts like `at_least`.
+        /// The newest lease version that the caller has received. If it is outdated, this renewal may be a delayed one, which
+        /// must not shorten a newer lease. `ttl` then acts like `at_least`.
         version: LeaseVersion,
     },
     /// Revokes a hold: renewals no longer extend it, so it ends when the current lease expires, or earlier if the holder releases
@@ -304,7 +314,8 @@ fn read_batch(body: &[u8]) -> Result<Batch, DecodeError> {
             DT_MS => batch.dt_ms = value.number()?,
             WALL_MS => batch.wall_ms = value.number()?,
             RENEWALS_COMPLETE => batch.renewals_complete = value.number()? != 0,
-            // The state machine version is the first field. A batch of an unknown version may contain unknown commands.
+            // The state machine version is the first field, so it has been read by now. If it is unsupported, stop, so that the
+            // error names the version instead of some unknown command.
             _ if !(RULES_OLDEST..=RULES_NEWEST).contains(&batch.rules) => break,
             RENEWAL => batch.renewals.push(Renewal::read(value, None)?),
             COMMAND => {

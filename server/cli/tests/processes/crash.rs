@@ -205,7 +205,8 @@ async fn if_all_servers_freeze_the_holder_knows_before_its_lease_can_expire() {
     let guard = holder.lock("k").ttl(ttl).await.expect("granted");
     let lost = tokio::spawn(guard.lost());
     (0..3).for_each(|at| processes.signal(at, libc::SIGSTOP));
-    // Every renewal that the cluster has applied was sent before the freeze, so the client must give up the lock within one TTL.
+    // The client counts its lease from when it sent its last confirmed renewal, which was before the freeze. So it must give up
+    // the lock within one TTL.
     tokio::time::sleep(ttl).await;
     assert!(!guard.is_held());
     soon("the holder is told", lost).await.expect("no panic");

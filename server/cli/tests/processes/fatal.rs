@@ -36,8 +36,8 @@ async fn about_to_fail() -> (Processes, i64) {
     let mut client = RaftLockClient::connect(address).await.expect("it listens");
     let lock = LockRequest { resource_id: "k".into(), client_id: "a".into(), ..Default::default() };
     assert!(client.lock(lock).await.expect("granted").into_inner().success);
-    // After the kill, the server does not know that the last entry is committed. So it starts normally, and applies the entry
-    // only when it is the leader again.
+    // A server saves its commit index only occasionally. So after the kill, it does not know that the last entry is committed,
+    // and starts normally. It applies that entry, and fails, only once it is the leader again.
     processes.kill(0);
     let index = corrupt_last_batch(&processes.servers[0].data);
     processes.spawn(0);

@@ -136,7 +136,8 @@ async fn idle_connections_are_limited_per_address_and_time_out() {
     for _ in 0..400 {
         crowd.push(dial(&address, LOCALHOST).await);
     }
-    // Without that limit, the server would close connections only when they time out, starting with the oldest.
+    // The oldest connection must still be open. That proves that the per-address limit closed the others, because an idle timeout
+    // would close the oldest first.
     assert!(!first_closed(&mut crowd, 320).await.contains(&0), "the newest ones are rejected");
     serves(&address, [127, 0, 0, 2], "meanwhile").await;
     first_closed(&mut crowd, 400).await;
@@ -167,8 +168,8 @@ pub async fn ignore_pings() -> Duration {
     // The client reads every frame, but never acknowledges a ping.
     soon("the server closes it", async { while raw.read_frame().await.is_some() {} }).await;
     let took = begun.elapsed();
-    // Connections that carry renewals should need no pings, so the ping interval exceeds the renewal interval of up to 11 s. The
-    // server then waits another 10 s for the acknowledgment.
+    // The server pings a connection after more than 11 s of silence, and then waits 10 s for the acknowledgment. It must not ping
+    // sooner: a client's renewals can be 11 s apart, and such a client should need no pings.
     assert!(took > Duration::from_secs(21), "{took:?}");
     took
 }
@@ -257,7 +258,7 @@ const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 
-/// The payload of the ping after a flood.
+/// The payload of the ping that follows a flood. Its acknowledgment shows that the server has read the whole flood.
 const LAST_PING: [u8; 8] = *b"that-all";
 
 /// A setting of RFC 9113, section 6.5.2.

@@ -1,8 +1,11 @@
 //! Random sequences of valid API calls against a leader with an ACL file and quotas, while it applies large batches.
 //!
-//! The calls reuse the lock names, owners and fencing tokens of recent grants. Some of these belong to a large session, which the
-//! test keeps opening and closing. The server must survive, return only documented errors, and bound its responses and its
-//! memory. The environment variable `SEED` selects other sequences.
+//! The test keeps opening and closing a *large session*, which holds thousands of locks. The lock table closes that session in
+//! several steps, so calls can arrive while it is half closed. To hit such locks, the calls reuse the lock names, owners and
+//! fencing tokens of recent grants.
+//!
+//! The server must survive, return only documented errors, and bound its responses and its memory. The environment variable
+//! `SEED` selects other sequences.
 
 #![cfg(target_os = "linux")]
 
@@ -40,8 +43,8 @@ const TICKETS: u64 = 192;
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 
-/// A lock that is marked done, so every acquire of it is rejected. Each rejection includes its metadata, which has the maximum
-/// size.
+/// A lock that is marked done: its job has finished, so every acquire is rejected. Each rejection includes the lock's metadata,
+/// which has the maximum size.
 const DONE: &str = "done";
 
 type Client = RaftLockClient<ServerChannel>;

@@ -1,5 +1,5 @@
-//! Checks that `cargo install` builds what we test. It uses the `release` profile and ignores our `Cargo.lock`. Applications that
-//! embed a server ignore our `Cargo.lock` too.
+//! Checks that users build what we test. `cargo install` uses the `release` profile, so that profile must have the right
+//! settings. It also ignores our `Cargo.lock`, as do applications that embed a server, so `Cargo.toml` must pin openraft.
 
 use std::process::Command;
 
@@ -43,7 +43,8 @@ fn the_server_pins_each_openraft_crate() {
     }
 }
 
-/// A failed debug assertion in openraft aborts the server. The simulation exists to find those failures.
+/// A failed debug assertion in openraft aborts the server, so production builds must disable these assertions. The simulation
+/// enables them to find bugs.
 #[test]
 fn only_the_simulation_has_debug_assertions() {
     let with_assertions = |profile: &str| {

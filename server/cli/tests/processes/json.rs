@@ -113,8 +113,9 @@ async fn open_poll(cluster: &Processes, owner: &str, headers: &str) -> Call {
     poll
 }
 
-/// Opens two polls for the same request: a live one, and then a stale one, like a poll that a follower has forwarded late. The
-/// stale poll is sent with `headers`, and passed to `end`, which terminates it. The request must keep its queue position.
+/// Checks that a request keeps its queue position when a stale poll for it ends. In production, a stale poll is one that a
+/// follower forwards late, after the client has sent its next, live poll. So the test opens the live poll first. It then opens
+/// the stale poll with `headers`, and passes it to `end`, which terminates it.
 async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
     let cluster = Processes::start(1, &[]).await;
     let at = &cluster.servers[0].listen;
@@ -126,8 +127,9 @@ async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
     assert_eq!(call(at, "Lock", long_poll("third", 3_000)).await["queued"], true);
     assert_eq!(waiters(at).await[0]["owner"], "first");
 
-    // The lock table identifies the request by its latest poll, which is the stale one. When the live poll is canceled, the
-    // leader must therefore cancel the stale poll too. Otherwise the request would stay queued until it expires.
+    // Now cancel the live poll, which must remove the request from the queue. The lock table honors a cancellation only for the
+    // poll that it applied last, here the stale one. So the leader must propose cancellations for both polls. Otherwise the
+    // request would stay queued until it expires.
     let began = Instant::now();
     drop(live);
     eventually("the first waiter has left", async || {

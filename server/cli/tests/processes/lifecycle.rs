@@ -115,15 +115,17 @@ async fn leader_has_reconnected(processes: &Processes, at: usize) {
     .await;
 }
 
-/// A rolling upgrade of a released cluster, then a downgrade. Clients of both versions hold, renew and take locks all the time. In each
-/// mixed cluster both versions lead once, and each version starts from a snapshot and a `history.db` that the other has written.
+/// A rolling upgrade from an earlier release, then a downgrade. Clients of both versions hold, renew and acquire locks
+/// throughout. After each restart, the restarted server and then another one become the leader, so both versions lead a mixed
+/// cluster. Each version also starts from a snapshot and a `history.db` that the other has written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a released binary: .ci/run upgrade"]
 async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrade() {
     let mut help = Command::new(released::program());
     help.args(["serve", "--help"]);
     let has_history = finish(help).exits(0).stdout.contains("--history");
-    // A `--token-floor` flag that was left in the settings must not prevent the downgrade.
+    // `--token-floor` sets a minimum for fencing tokens after a disaster. Operators may leave it set, so it must not prevent the
+    // downgrade.
     let mut flags = [PATIENT, &["--snapshot-log-bytes=4096", "--token-floor=1000"]].concat();
     flags.extend(has_history.then_some("--history=64MiB"));
     let mut processes = Processes::start_released(3, &flags).await;
@@ -189,8 +191,9 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
     }
 }
 
-/// The kernel closes a killed leader's connections, so the followers need not wait for the election timeout, which is longer than
-/// this test. In later rounds, one of the followers has just restarted, and may have received only heartbeats from the leader.
+/// The kernel closes a killed leader's connections, and the followers react by starting an election. The election timeout is
+/// longer than this test, so nothing else can cause one. Later rounds check that this also works for a follower that has just
+/// restarted, and may have received only heartbeats from the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_is_replaced_before_the_election_timeout() {
     let mut processes =

@@ -1,5 +1,9 @@
-//! The features of state machine version 3 in a cluster that mixes current and released servers, with either kind as the leader.
-//! If the release supports version 3, they work through every server. Otherwise they work through none.
+//! Tests the features of state machine version 3 in a cluster that mixes current servers with those of an earlier release. Both
+//! kinds take a turn as the leader. If that release supports version 3, the features must work through every server. Otherwise
+//! they must work through none.
+//!
+//! The features are `--token-floor` (a minimum for fencing tokens) and two fields of `Renew`. With `at_least_ms`, a renewal can
+//! only extend the lease. With `lease_version`, it can shorten the lease only if no other renewal came in between.
 
 use raftlock_harness::{batch, released};
 use raftlock_proto::v1::batch_operation::Operation;
@@ -64,7 +68,8 @@ async fn uses_version_3(processes: &Processes, at: usize, name: &str) {
     run(processes, &format!("renew {name} --ttl 1h --extend-only")).exits(0);
 }
 
-/// A server that implements `Batch` must accept the call even if the leader does not implement it. An older server rejects it.
+/// Sends `Batch` calls to one server. If that server implements `Batch` (`has_batch`), they must succeed even if the leader does
+/// not implement it. Otherwise they may fail with `Unimplemented`.
 async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let lock = |number| {
@@ -95,7 +100,7 @@ async fn servers_of_two_versions_use_state_machine_version_3_only_if_both_suppor
     for (step, binary) in [("upgraded", None), ("downgraded", Some(released::program()))] {
         processes.restart_with(0, binary).await;
         for leader in [0, 1] {
-            // A released leader cannot transfer leadership to a restarted server until it has reconnected, so retry.
+            // A leader of an earlier release rejects the transfer until it has reconnected to the restarted server, so retry.
             let transfer = format!("transfer-leader {}", processes.servers[leader].name);
             let leads =
                 async || processes.leader().await == leader || run(&processes, &transfer).code == Some(0);

@@ -1,5 +1,6 @@
-//! Current servers must open the data that released servers wrote. `tests/compat/COMMIT` has the data directories of three
-//! servers (`data.tar.gz`), and what those servers reported about their locks, state machine version and history (`data.json`).
+//! Current servers must open the data of every earlier release. Each release has a directory `tests/compat/COMMIT`. It contains
+//! the data directories of three servers (`data.tar.gz`), and what those servers reported about their locks, state machine
+//! version and history (`data.json`).
 
 mod gateway;
 
@@ -146,7 +147,7 @@ async fn write(release: &Path) {
         })
         .await;
     }
-    // A query makes each server write its history before it is killed.
+    // Servers buffer their history. Query it, which makes them write it to disk before they are killed.
     visible_state(&processes).await;
     restart(&mut processes).await;
     create_locks(&processes, &mut holders, IN_THE_LOG).await;

@@ -64,7 +64,7 @@ impl Processes {
         processes
     }
 
-    /// Like [`Processes::start`], with the released binary.
+    /// Like [`Processes::start`], with the binary of an earlier release.
     pub async fn start_released(count: usize, flags: &[&str]) -> Processes {
         Processes::start_binary(count, flags, released::program()).await
     }
@@ -216,8 +216,7 @@ impl Processes {
                 shell
             }
         };
-        // Set the thread count explicitly, because its default depends on the machine. Released binaries do not have this
-        // setting.
+        // Set the thread count explicitly, because its default depends on the machine. Earlier releases do not have this setting.
         if server.binary.is_none() || server.binary == Some(chosen_binary()) {
             command.env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
         }
@@ -427,7 +426,7 @@ pub fn signal_process(pid: u32, signal: i32) {
 
 /// Waits until no thread of the process is runnable. It has then done everything that was due, however busy the machine is.
 pub fn until_idle(pid: i32) {
-    // A status includes the thread's context switches, so two equal readings show that no thread ran in between.
+    // A thread's `status` file counts its context switches, so two equal readings show that no thread ran in between.
     let threads = || -> String {
         let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("it is not reaped").flatten();
         threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok()).collect()

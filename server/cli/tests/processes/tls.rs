@@ -207,7 +207,8 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
         serve.arg(&own).arg("--data-dir").arg(dir.path().join("none"));
         finish(serve).exits(2).complains(&["--tls: ", "tls.crt: ", by_owner]);
     }
-    // A client cannot know that the server distrusts its CA. It must report the server's alert immediately.
+    // The client's certificate is from a CA that the server does not trust. The client learns that only from the server's TLS
+    // alert, and must report it immediately.
     let stranger = cert_dir(dir.path(), "stranger", &ca.pem, &foreign.certify(|_| {}));
     status(&server.address, &stranger)
         .exits(69)
@@ -220,7 +221,8 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
     fs::write(stranger.join("tls.key"), &ended.1).expect("written");
     status(&server.address, &stranger).exits(2).complains(&["tls.key: key does not match tls.crt"]);
     fs::write(stranger.join("tls.key"), good.1.replace('\n', "")).expect("written");
-    // Nothing may follow this message, because the PEM parser's own error would reveal the key.
+    // The expected message ends with a newline, to prove that the PEM parser's own error is not appended. That error would reveal
+    // the key.
     status(&server.address, &stranger)
         .exits(2)
         .complains(&["tls.key: malformed PEM: the file is truncated or has lost its line breaks\n"]);
@@ -312,7 +314,7 @@ async fn handshakes_are_counted_by_result_and_rejections_are_logged() {
     status(address, cluster.ca_only().path()).exits(69);
     let (dir, foreign) = (tempfile::tempdir().expect("a directory"), TestCa::new("foreign"));
     status(address, &cert_dir(dir.path(), "stranger", &foreign.pem, &foreign.certify(|_| {}))).exits(69);
-    // The server closes the connection of a client that sends nothing.
+    // The server closes the connection of a client that sends nothing, and counts that handshake as `broken`.
     let _silent = TcpStream::connect(address).await.expect("it listens");
     for result in ["ok", "no_tls", "certificate", "refused", "broken"] {
         let start = format!("raftlock_tls_handshakes_total{{port=\"public\",result=\"{result}\"}} ");

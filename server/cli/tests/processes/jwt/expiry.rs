@@ -17,7 +17,8 @@ use super::{IssuerFiles, connect, get, lasting_token, verifications};
 /// Long enough to open a few calls on a slow machine.
 const LIFETIME_SECONDS: u64 = 6;
 
-/// Longer than the two seconds for which a canceled call keeps its queue position.
+/// How long a client waits before it retries with a new JWT. An ordinary canceled call would lose its queue position sooner,
+/// after two seconds.
 const AWAY: Duration = Duration::from_secs(3);
 
 fn assert_expired(status: &Status) {
@@ -59,9 +60,12 @@ async fn streams_end_with_unavailable_and_their_connection_closes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdk_sends_no_expired_token_on_its_standby_connection() {
-    // The standby connection is the SDK's spare connection to a second server. If the SDK sent the expired JWT on it, every
-    // attempt would count two signature verifications. A slow second server can occasionally cause that too, because the SDK then
-    // also dials the leader. So the test passes as soon as one attempt counts only one.
+    // The standby connection is the SDK's spare connection to a second server, which it switches to when its JWT expires. The
+    // servers should then verify one signature, that of the new JWT. If the SDK sent the expired JWT first, they would always
+    // verify two.
+    //
+    // A correct SDK occasionally causes two verifications as well: if the second server is slow, the SDK also sends the new JWT
+    // to the leader. So the test repeats the scenario until it counts only one.
     let is_one = async || (verifications_of_a_reconnect().await == 1).then_some(());
     eventually("only the new token is verified", is_one).await;
 }

@@ -1,4 +1,5 @@
 //! A client's event hook and log report what happens to each lock, and why. A hook that fails or blocks must not affect any lock.
+//! The driver is the process that wraps the client under test.
 
 use raftlock_testing::wait::eventually;
 
@@ -24,7 +25,7 @@ async fn the_hook_gets_wait_times_hold_times_and_skipped_jobs() {
     let (began, busy) = (tokio::time::Instant::now(), sdk.lock("job").await.expect("free"));
     driver.tell("1", "lock job");
     waiters(&cluster, 1).await;
-    // This attempt times out without an event, and makes the first command wait at least 300 ms.
+    // This second acquire serves as a timer: the first one waits at least 300 ms meanwhile. Its timeout must produce no event.
     driver.ask("2", "lock job wait=300", "busy").await;
     busy.release().await.expect("released");
     let token = driver.token("1", "held").await;
@@ -82,8 +83,8 @@ async fn a_loss_names_the_rejected_auth_token_without_revealing_it() {
         .expect("written");
     };
     let (token, hash) = raftlock_server::auth::new_token();
-    // The last renewal before expiry has a short deadline. If it times out before it is rejected, the client rightly reports the
-    // timeout as the cause, and the test tries again.
+    // The client reports the error of its last renewal as the cause of the loss. That renewal has a short deadline, so it can
+    // time out before the server rejects the auth token. The test then starts over.
     eventually("a loss names the auth token", async || {
         admit(&hash);
         let cluster = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;

@@ -98,7 +98,8 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
     driver.end().await;
 }
 
-/// The oldest released servers support neither long polling (`answer_ms`) nor `Watch` over JSON.
+/// Runs against servers of an earlier release. The oldest releases support neither long polling (`answer_ms`) nor `Watch` over
+/// JSON, so the client must work without them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn locks_and_queue_positions_survive_a_failover_of_released_servers() {
@@ -143,8 +144,8 @@ async fn sixteen_workers_keep_mutual_exclusion_through_ten_leader_crashes() {
     }
 }
 
-/// A performance test, which is here because it needs a driver. Run it alone: a debug server needs most of a core for these
-/// renewals.
+/// A performance test, which is here because it needs a driver. Run it alone: an unoptimized server needs most of a core to renew
+/// this many locks.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
@@ -162,7 +163,7 @@ async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     println!("10,000 locks: {:.1} % of a core, and {:.1} % in the server", percent(used), percent(server));
     driver.still_holds(&held).await;
     assert_eq!(eventually("it responds", async || cluster.status(0).await).await.locks, 10_000);
-    // On a slow machine, even the released clients need more than a fifth of a core. The limit is then relative to the server's
-    // CPU time for the same renewals.
+    // On a slow machine, a client needs more than a fifth of a core even without a regression. The server is slower there too, so
+    // the test also accepts up to two thirds of the server's CPU time.
     at_most("CPU time of the client", used, (took / 5).max(server * 2 / 3));
 }

@@ -8,8 +8,8 @@ use tokio::time::sleep_until;
 use super::driver::{Driver, start, waiters};
 use crate::support::Processes;
 
-/// ShedLock's standard example, with a minute scaled down to 300 ms: a 3-minute job runs every 15 minutes, at least 14 minutes
-/// apart.
+/// The standard example of the Java library ShedLock, with a minute scaled down to 300 ms: a 3-minute job is scheduled every 15
+/// minutes, and its runs must start at least 14 minutes apart.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_periodic_job_runs_once_in_each_period() {
@@ -56,8 +56,9 @@ async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
     driver.ask("3", "finish", "ran").await;
 }
 
-/// Servers older than state machine version 3 reject the `schedule` field, and clients detect this from the error message. Such
-/// servers do not report when the last run started.
+/// Runs against a server of an earlier release. Before state machine version 3, a server rejects the `schedule` field. The client
+/// must recognize that error message, and retry without the field. Such a server does not report when the last run started, so
+/// `since_ms` is 0.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client and a released binary: .ci/run upgrade"]
 async fn released_servers_run_jobs_with_or_without_their_schedule() {

@@ -13,8 +13,8 @@ use super::driver::{Driver, sdk, start, waiters};
 use crate::cli_support::{finish, raftlock};
 use crate::support::{Processes, signal_process};
 
-/// Clients report a loss a tenth of the TTL early. That margin must exceed the time that the driver's output takes to reach the
-/// test on a busy machine.
+/// Clients report a loss a tenth of the TTL before the lease expires. This TTL makes that margin 1 s, so that the driver's report
+/// reaches the test before the next grant, even on a busy machine.
 const TTL: &str = "ttl=10000";
 
 /// Queues a Rust SDK waiter for each lock. Each task checks that it gets a higher fencing token, and returns the time of its

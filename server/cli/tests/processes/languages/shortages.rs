@@ -16,8 +16,9 @@ use super::failures::are_renewed;
 use super::losses::successors;
 use crate::support::Processes;
 
-/// The lock delay postpones the next grant, which gives the driver time to report a loss: the Rust and Python clients expire this
-/// lease only 50 ms before the cluster does.
+/// The driver must report a loss before the next grant. The Rust and Python clients expire this lease only 50 ms before the
+/// cluster does, which is too tight for a test. So `delay` makes the cluster wait another 2 s before it grants the expired lock
+/// again.
 const LEASE: &str = "ttl=5000 delay=2000";
 
 #[derive(Clone, Copy, PartialEq)]
@@ -34,9 +35,10 @@ struct Shortage {
 }
 
 impl Shortage {
-    /// Starts a driver, without beginning the shortage. For a thread shortage the endpoints use a host name, because a DNS lookup
-    /// needs a thread. For a descriptor shortage they do not, because a resolver that cannot open `/etc/hosts` would query a name
-    /// server.
+    /// Starts a driver, without beginning the shortage.
+    ///
+    /// For a thread shortage, the endpoints use `localhost`, so that the test covers DNS lookups, which need a thread. For a
+    /// descriptor shortage, they use an IP address: the resolver could not open `/etc/hosts`, and would query a real name server.
     async fn start_driver(resource: Resource, endpoints: &str) -> (Shortage, Driver) {
         let mut shortage = Shortage { resource, pid: 0, directory: TempDir::new().expect("a directory") };
         let (source, library) = (shortage.file("no_threads.c"), shortage.file("no_threads.so"));

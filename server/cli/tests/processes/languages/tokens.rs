@@ -64,7 +64,7 @@ async fn invalid_tokens_are_denied_with_their_cause() {
     let files = IssuerFiles::new(ISSUER, &[&key]);
     let (cluster, exp) = (files.start(1).await, unix_now() + 3_600);
     let header = serde_json::json!({ "alg": "ES256", "kid": key.id() });
-    // This JWT is as large as those of Microsoft Entra ID. Its error shows that the server has read all of it.
+    // This JWT is as large as those of Microsoft Entra ID. It must be rejected for its unknown subject, not for its size.
     let mut large = claims(ISSUER, exp);
     (large["groups"], large["sub"]) = ("x".repeat(10_500).into(), "nobody".into());
     for (token, cause) in [
@@ -99,7 +99,7 @@ async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
 }
 
 /// The client must check the size itself: the server's HTTP/2 library discards an oversized request, so the server cannot return
-/// a helpful error. Released clients lack this check.
+/// a helpful error. Clients of earlier releases lack this check.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_client_rejects_a_token_that_exceeds_the_header_limit() {

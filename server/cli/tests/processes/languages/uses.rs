@@ -140,7 +140,8 @@ async fn certificates_and_auth_tokens_get_their_permissions_and_rate_limits() {
     Driver::with(&cluster.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
 }
 
-/// A client learns the new maximum wait by parsing the server's error message.
+/// Once the limit is lowered, the server rejects the client's wait as too long. The client must read the new limit from the error
+/// message, and continue with shorter waits.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn lowering_the_limits_breaks_neither_held_locks_nor_unbounded_waits() {

@@ -48,8 +48,8 @@ pub enum FloodKind {
     RedisAcquires,
     /// JSON batches of 64 renewals of one lock.
     Renewals,
-    /// JSON batches of 256 acquires of a lock that is marked done, from 32 connections. Each result includes maximum-size
-    /// metadata.
+    /// JSON batches of 256 acquires, from 32 connections. The lock is marked done (its job has finished), so each acquire fails,
+    /// and returns the lock's maximum-size metadata.
     LargeResponses,
 }
 
@@ -133,7 +133,8 @@ impl Load {
         sleep(RETRY_DELAY).await;
     }
 
-    /// Speaks HTTP/1 by hand, because an unoptimized library could not saturate an optimized server.
+    /// Sends the same `Batch` in a loop. Speaks HTTP/1 by hand, because the test is a debug build, in which an HTTP library would
+    /// be too slow to saturate the optimized server.
     async fn batches(&self, operations: &[String]) -> io::Result<()> {
         let prefix = r#"{"operations":["#;
         let body = format!("{prefix}{}]}}", operations.join(","));
@@ -169,7 +170,8 @@ impl Load {
         }
     }
 
-    /// Acquires the same locks again and again, so that the session stays small. Each attempt goes through the log.
+    /// Requests the same locks again and again on one session stream, so that the number of held locks stays small. This still
+    /// loads the leader, because even a failed acquire goes through the Raft log.
     async fn stream(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         const ACQUIRES: u64 = 15;
         let (requests, receiver) = mpsc::channel(1);

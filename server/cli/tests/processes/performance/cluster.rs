@@ -27,8 +27,9 @@ async fn stopping_the_leader_delays_calls_by_at_most_half_a_second() {
     at_most("the longest gap", load.end().await, Duration::from_millis(500));
 }
 
-/// If a follower contacts a new leader that is not serving yet, the leader holds the request. A rejection would make the follower
-/// retry after 50 ms. Taking the best of several transfers shows the difference even on a slow machine.
+/// A follower can forward a request to a new leader that is not serving yet. The leader must hold that request until it serves.
+/// If it rejected the request, the follower would wait 50 ms before retrying, and no transfer could meet this limit. So one fast
+/// transfer out of six is proof enough, which lets the test pass on a slow machine.
 #[ignore = "performance suite"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leadership_transfer_can_take_less_than_50_ms() {

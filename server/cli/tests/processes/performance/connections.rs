@@ -49,7 +49,8 @@ async fn a_burst_of_handshakes_causes_no_election() {
     assert!(guard.is_held());
 }
 
-/// Endless Lua scripts whose individual instructions are slow, so that only the gateway's time budget can stop them quickly.
+/// Endless Lua scripts whose individual instructions are slow. A limit on the instruction count would stop them too late, so they
+/// test the gateway's time budget for scripts.
 const GREEDY: [&str; 2] = [
     "local s = '\\0' for i = 1, 17 do s = s .. s end local t = s .. 'x' while s < t do end",
     "local s = ' ' for i = 1, 18 do s = s .. s end while true do tonumber(s) end",

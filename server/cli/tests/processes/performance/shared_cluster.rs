@@ -31,7 +31,7 @@ async fn stuck_locks_are_found_among_a_million_within_100_ms() {
         })
         .collect();
     let ask = |line: &[&str]| {
-        // Avoid the `raftlock` helper: it forces a fork, which is slow in a process that holds a million guards.
+        // Avoid the `raftlock` helper. Its `pre_exec` hook makes `Command` use `fork`, which is slow in a process this large.
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_raftlock"));
         command.args(["--endpoints", &endpoints]).args(line);
         tokio::task::spawn_blocking(move || {

@@ -4,9 +4,9 @@
 //! because each client has two connections, and a process may be limited to 20,000 descriptors. Each process connects from its
 //! own address.
 //!
-//! Before each fault, the test waits until 99% of the clients have opened their standby connection to a second server. Otherwise
-//! the fault would require 10,000 handshakes within one lease, which is too many for two cores that run the servers and all
-//! clients.
+//! An SDK client keeps a *standby connection* to a second server, so that it can fail over without a TLS handshake. Before each
+//! fault, the test waits until 99% of the clients have opened theirs. Otherwise the fault would require 10,000 handshakes within
+//! one lease, which is too many for two cores that run the servers and all clients.
 
 #![cfg(target_os = "linux")]
 
@@ -31,7 +31,8 @@ const FLEET_PROCESSES: usize = 4;
 /// The interval at which each process starts clients. A new client needs up to three handshakes.
 const START_INTERVAL: Duration = Duration::from_millis(16);
 
-/// A client of a large fleet opens its standby connection within 75 s, and may have to try twice.
+/// How long the test waits for the standby connections. In a large fleet, a client delays each attempt by up to 75 s, and may
+/// need two attempts.
 const SETTLE_LIMIT: Duration = Duration::from_secs(180);
 
 /// The connections that this process has dialed since its last report.

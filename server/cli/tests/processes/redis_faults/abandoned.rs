@@ -1,5 +1,8 @@
-//! Commands that the gateway is still executing after their Redis client has timed out. The client's next attempt uses the same
-//! value, as Redlock libraries do, so the late command must not affect the new hold.
+//! Commands that the gateway is still executing after their Redis client has timed out.
+//!
+//! Redlock libraries send a release after each failed acquire, and then try again with the same value for the key. So a late
+//! release matches the value of the new hold, but must not free it. Likewise, a late command must not shorten a lease that has
+//! been renewed since. Ann and Bob are clients of two different gateways; see `calls.rs`.
 
 use std::time::Duration;
 
@@ -53,7 +56,8 @@ async fn a_release_with_a_slow_read_does_not_free_the_reacquired_lock() {
 async fn a_release_behind_a_slow_command_does_not_free_the_reacquired_lock() {
     let mut rig = Rig::start().await;
     let filler = "x".repeat(40_000);
-    // Behind two filler commands, the release does not fit into the gateway's buffer.
+    // Two filler commands fill the gateway's read buffer. The release then waits in the socket, where the gateway cannot see when
+    // it arrived.
     for fillers in [0, 2] {
         let mut impatient = connect(&rig.gateways[0]).await;
         let mut trap = rig.interceptor.trap("GetLock");
@@ -129,7 +133,8 @@ async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
         assert_eq!(renewed, Reply::Integer(1));
         let response = caught.execute().await;
         caught.respond(response);
-        // After a stall, the gateway's retry can be executed before the renewal, and succeed.
+        // Either reply is acceptable. On a slow machine, the gateway may have retried the held call before the renewal, and then
+        // the shortening rightly succeeded.
         let reply = receive(&mut impatient).await;
         let remaining = rig.holder().await.expect("held").remaining;
         assert!(remaining > Duration::from_secs(3_000), "{slow}: {reply:?}, and {remaining:?} is left");
@@ -144,8 +149,9 @@ async fn shortening_a_lease_on_a_slow_cluster_needs_a_retry_only_for_another_gat
         assert_eq!(call(&mut connect(&rig.gateways[acquirer]).await, SET_NX).await, Reply::Okay);
         let mut replies = Vec::new();
         for _ in 0..=acquirer {
-            // A gateway shortens a lease only if it learned the lease's version before the command arrived. This pause ensures
-            // that order, even if the gateway stalls.
+            // To shorten a lease, a gateway needs the lease's version, which changes with each renewal. It must have learned that
+            // version before the command arrived, or it could undo a later renewal. It learns the version from its own acquire,
+            // or else from a first, rejected attempt. This pause makes the command arrive clearly after that.
             sleep(TIMEOUT).await;
             let mut trap = rig.interceptor.trap("GetLock");
             send(&mut rig.ann, &[&["PEXPIRE", "job", "60000"]]).await;

@@ -138,7 +138,8 @@ async fn set_nx_excludes_clients_that_all_use_the_same_value_and_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_lost_unlock_response_never_frees_the_next_holders_lock() {
     let mut rig = Rig::start().await;
-    // A gateway reads the lock before the release, unless the same connection has acquired it.
+    // Cover both paths of a release. If the same connection acquired the lock, the gateway knows the fencing token. Otherwise it
+    // reads the lock first.
     for (release, is_own) in RELEASES.into_iter().flat_map(|release| [(release, true), (release, false)]) {
         let acquirer = if is_own { &mut rig.ann } else { &mut rig.bob };
         assert_eq!(call(acquirer, SET_NX).await, Reply::Okay);
@@ -245,7 +246,8 @@ async fn a_release_or_renewal_that_arrives_after_a_handover_leaves_the_next_hold
             caught.respond(response);
         };
         let (reply, _) = rig.intercept(command, method, deliver_late).await;
-        // If the gateway has retried an `Unlock` by now, it cannot know which attempt released the lock.
+        // The reply should be 0, because the hold is gone. But on a slow machine, the gateway may have retried the `Unlock`. It
+        // then assumes that its first attempt released the lock, and replies 1.
         assert!(reply == Reply::Integer(0) || method == "Unlock" && reply == Reply::Integer(1), "{reply:?}");
         rig.assert_held().await;
         assert!(rig.holder().await.expect("held").remaining < 11 * MINUTE);
@@ -434,7 +436,7 @@ async fn concurrent_acquires_survive_a_lost_batch_response_and_a_server_without_
 async fn an_acquire_of_a_lock_that_keeps_changing_hands_gets_nil() {
     let mut rig = Rig::start().await;
     assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
-    // After this rejection, Ann's gateway reads the lock before it tries to acquire it.
+    // A gateway normally tries an acquire without reading the lock. This rejection makes Ann's gateway read it first.
     assert_eq!(rig.ann(SET_NX).await, Reply::Nil);
     for acquire in ACQUIRES {
         // Replay a read of a free lock in response to every read, so that the lock always looks free but can never be acquired.

@@ -29,8 +29,8 @@ const REDIS_CLIENTS: usize = 6;
 const NATIVE_CLIENTS: usize = 2;
 /// The grants that each gateway and the native clients must complete before the first fault, and after each fault.
 const PROGRESS: u64 = 3;
-/// How long a gateway's fault lasts before the leader's fault begins. This head start lets leases expire, which requires a
-/// leader.
+/// Each gateway fault is paired with a fault of the leader, which begins this much later. Leases expire only while there is a
+/// leader, so the delay lets the gateway's clients lose their locks first.
 const GATEWAY_ALONE_MS: Range<u64> = 600..1_400;
 /// How long both faults last together, which is usually enough for an election.
 const BOTH_MS: Range<u64> = 1_200..1_800;

@@ -188,7 +188,7 @@ impl Contender {
         sleep(self.any_duration(WORK_MS)).await;
         let checked = Instant::now();
         tenure.believed = if guard.is_held() { checked } else { granted };
-        // Dropping a guard sends a release too.
+        // Record a release even if the call fails, because the release may still reach the cluster.
         tenure.ending = Ending::Released(guard.release().await.ok().map(|()| Instant::now()));
         self.record(&tenure);
         self.count(NATIVE_GRANTS);
@@ -274,7 +274,8 @@ impl RedisContender {
 
     async fn work(&mut self, home: usize, tenure: &mut Tenure, value: &str) {
         sleep(self.contender.any_duration(WORK_MS)).await;
-        // As in Redis, a command without a reply may still be on its way to a gateway, and shorten the lease later.
+        // An extension replaces the TTL, so it can also shorten the lease. One that got no reply may still be executed later, as
+        // in Redis. So the client never relies on more than the shortest TTL among those extensions.
         let mut shortest_unconfirmed = Duration::MAX;
         while self.contender.rng.random_ratio(1, 3) {
             let longer = self.contender.rng.random_range(1..=2);

@@ -1,8 +1,9 @@
-//! Three servers and two gateways on loopback, connected through the proxies of the `chaos` suite.
+//! Three servers and two gateways on loopback, connected through the fault-injecting proxies of `raftlock_faults`.
 //!
-//! That suite identifies a sender by its address, which requires network namespaces and root. Here all senders have the same
-//! address, so each sender gets its own proxies instead. That is impossible between servers, because a server advertises one
-//! address to all its peers. The proxy of a peer port therefore looks up which process owns each connection.
+//! Faults apply to a pair of hosts, so a proxy must know which host has connected. The source address does not tell, because all
+//! hosts share the loopback address. So each gateway gets its own proxy to each server. That is impossible between servers,
+//! because a server advertises one address to all its peers. The proxy of a peer port therefore looks up which process owns each
+//! connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! What Redis clients and gateways of other versions depend on: the gateway's replies, and how it stores a key as a lock.
+//! Checks two things that must stay the same across releases. Redis clients depend on the gateway's replies. Gateways of other
+//! versions in the same cluster depend on how it stores a Redis key as a lock.
 //!
 //! The results are compared with those recorded for each release in `tests/compat`, so never edit an existing case. Add a new
 //! one.
@@ -60,7 +61,8 @@ const READ: &[&str] = &[
     "redis-value=v redis-token=1",
 ];
 
-/// Starts a server and a gateway. Uses the released binary while a release is being recorded, and the current binary otherwise.
+/// Starts a server and a gateway from the current binary. While `tests/compat/make` records the expected results of a release,
+/// uses that release's binary instead.
 async fn start() -> (Processes, Running, String) {
     let cluster = match being_recorded() {
         Some(_) => Processes::start_released(1, &[]).await,
