@@ -148,7 +148,7 @@ const ELECTION_MIN: Duration = Duration::from_millis(300);
 /// The lower bound of `remove_dead_after`, so that a member is not removed while it merely restarts.
 const REMOVE_DEAD_AFTER_MIN: Duration = Duration::from_secs(10);
 
-/// The minimum size of the history file. Each of its SQLite tables gets only a sixteenth of the size.
+/// The minimum size of the history file. The file is split into 16 partitions, and each needs room for a useful number of rows.
 const HISTORY_BYTES_MIN: u64 = 1 << 20;
 
 /// An invalid configuration value.
@@ -282,7 +282,7 @@ impl Config {
             return wrong("heartbeat", format!("must be at least 5ms, got {:?}", self.heartbeat));
         }
         if self.election_min < self.heartbeat * 5 {
-            // Report the setting that differs from its default.
+            // Either setting could be at fault. Blame `election-min` only if the user changed it.
             let field = if self.election_min == ELECTION_MIN { "heartbeat" } else { "election-min" };
             let (heartbeat, election_min) = (self.heartbeat, self.election_min);
             let times = format!("heartbeat {heartbeat:?} and election-min {election_min:?}");

@@ -1,9 +1,11 @@
 //! Warns when the election timeouts are too short for this server's network and disk, and suggests longer ones. Advisory only.
 //!
-//! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than `election_max` ago. Only one
-//! heartbeat is in flight per follower, so the last acknowledged one can be two round trips plus a heartbeat interval old. A
-//! follower acknowledges only after its pending fsync, which adds up to one fsync per round trip. Every server runs this check,
-//! because any voter may become the leader.
+//! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than `election_max` ago. A
+//! heartbeat is one round trip old when it is acknowledged. Only one is in flight per follower, so the next acknowledgement can
+//! take another heartbeat interval and another round trip. Each round trip can also include an fsync, because a follower finishes
+//! its pending write before it responds. So `election_max` must exceed 2 × (round trip + fsync) + heartbeat interval.
+//!
+//! Every server runs this check, because any voter may become the leader.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -36,7 +38,7 @@ pub async fn run(report: &TimingReport, roster: &Roster, store: &Store, config: 
     let (mut ping_rounds, log) = (roster.views(), LogThrottle::new(LOG_EVERY));
     let (fsync_times, mut fsyncs) = (store.fsync_times(), RecentDurations::default());
     let mut totals = (fsync_times.count(), fsync_times.sum());
-    // The sender lives as long as `roster`.
+    // This loop never ends, because `roster` owns the channel's sender.
     while ping_rounds.changed().await.is_ok() {
         let (count, sum) = std::mem::replace(&mut totals, (fsync_times.count(), fsync_times.sum()));
         if totals.0 > count {

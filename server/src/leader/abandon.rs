@@ -1,10 +1,15 @@
 //! Abandons a `Lock` call that ends without a response: proposes a `UnaryAbandon` command, which releases the call's lock or
 //! queue position.
 //!
-//! One request can span several calls, because clients retry and use long polling. The lock table honors `UnaryAbandon` only for
-//! the request's most recently applied call. That is not always the call that the client sent last, because a frozen follower can
-//! wake up and forward an old long poll. So a long poll is abandoned only if no other call for its request is open, and only
-//! after [`ABANDON_GRACE`], during which the client's next poll can supersede it. None of the state here is replicated.
+//! One request can span several calls, because clients retry and use long polling (waiting through a series of short calls). The
+//! lock table honors `UnaryAbandon` only for the request's most recently applied call, so that canceling an old call is normally
+//! harmless. But a frozen follower can wake up and forward an old poll, which is then applied last. Abandoning that poll would
+//! remove a live client from the queue. Two rules prevent this:
+//!
+//! - A long poll is abandoned only if no other call for its request is open.
+//! - The command is delayed by [`ABANDON_GRACE`]. If the client polls again in that time, the lock table ignores the command.
+//!
+//! None of the state here is replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -16,8 +21,8 @@ use crate::proposer::Proposer;
 use crate::system::mutex::lock;
 
 /// How long a request keeps its queue position after a long poll or a forwarded call is canceled. A follower that stops, fails or
-/// loses its connection cancels the calls of clients that are still alive, and those clients retry through another server. If the
-/// client itself canceled the call, the waiters behind it are delayed by this long.
+/// loses its connection cancels the calls that it forwarded, and their clients need time to retry through another server. The
+/// cost is that a client that really has left can delay the waiters behind it by this long.
 pub const ABANDON_GRACE: Duration = Duration::from_secs(2);
 
 type RequestKey = (Owner, Name, RequestId);
@@ -31,8 +36,8 @@ struct Calls {
     open: usize,
     /// Numbers the calls in the order of their arrival.
     arrivals: u64,
-    /// The newest long poll that was canceled while another call was open. If the last open call is canceled too, both are
-    /// abandoned, because either could be the one that the lock table applied last.
+    /// The arrival number and ID of the newest long poll that was canceled while another call was open. If the last open call is
+    /// canceled too, both are abandoned, because either could be the one that the lock table applied last.
     deferred: Option<(u64, CallId)>,
 }
 
@@ -70,8 +75,8 @@ impl OpenWaits {
                 calls.deferred = calls.deferred.max(interrupted.map(|call| (arrival, call)));
                 [None, None]
             }
-            // Do not wait for the request's other call. It may be stale and stay open for ten minutes, which would keep a
-            // disconnected client in the queue.
+            // Abandon this call even though the request has another open call. That other call may be an old attempt that stays
+            // open for ten minutes, and waiting for it would keep a disconnected client in the queue.
             WaitKind::Whole => [interrupted, None],
         }
     }
@@ -138,8 +143,9 @@ impl<'a> Abandon<'a> {
         self.is_armed = false;
     }
 
-    /// Removes the grace period, because the client is still connected and will receive any error. A long poll keeps its grace
-    /// period, since its client is expected to retry.
+    /// Removes the grace period, for a call that ends without being canceled. Its client is still connected and will receive any
+    /// error, so it needs no time to switch servers. A long poll keeps its grace period, since its client is expected to poll
+    /// again.
     pub(super) fn skip_delay(&mut self) {
         self.grace = Duration::ZERO;
     }
@@ -156,7 +162,7 @@ impl Drop for Abandon<'_> {
         let grace = if self.kind == Some(WaitKind::LongPoll) { ABANDON_GRACE } else { self.grace };
         for call in calls.into_iter().flatten() {
             let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
-            // A server that no longer leads cannot propose this. The lease then expires.
+            // This fails if the server is no longer the leader. The lock or queue position is then freed when its lease expires.
             let _ =
                 self.proposer.follow_up_after(grace, Command::UnaryAbandon { owner, name, request_id, call });
         }

@@ -7,8 +7,11 @@ use crate::proposer::{CommandClass, CommandRejected};
 use crate::raft::Shortage;
 
 /// Under overload, the renewal of a fresh lease may be rejected. A lease is fresh for the first tenth of its TTL, but at most
-/// this long. The cap is needed because clients add their lock delay (extra time before an expired lock is granted again) to the
-/// TTL that they request, but still renew on the schedule of the original TTL.
+/// this long.
+///
+/// The cap matters for clients that use a lock delay (extra time before an expired lock is granted again). With a 5 s TTL and a
+/// 60 s delay, a client requests a 65 s lease, but must still renew within 5 s. Without the cap, its lease would be fresh for 6.5
+/// s, and all of its renewals could be rejected.
 const FRESH_MS_MAX: u64 = 500;
 
 impl LocalLeader {
@@ -23,8 +26,8 @@ impl LocalLeader {
         has_room
     }
 
-    /// Returns the class under which the proposal queue admits a command, or an error if the queue is too full. Call this before
-    /// the quota check, which records the command as in flight and would make it look like a retry.
+    /// Returns the command's class, or an error if the proposal queue is too full for it. The queue has a separate limit for each
+    /// class. Call this before the quota check, which records the command as in flight and would make it look like a retry.
     pub(super) fn classify(&self, command: &Command) -> Result<CommandClass, CommandRejected> {
         let class = match command {
             Command::UnaryRenew { .. } => CommandClass::Renewal,

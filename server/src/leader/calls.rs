@@ -89,7 +89,8 @@ impl LocalLeader {
         limit: Option<Duration>,
     ) -> Result<v1::AnnotateResponse, Status> {
         let command = convert::unary_annotate_command(request).map_err(status::rejected)?;
-        // Check the state machine version before proposing, because an older follower could not decode the command.
+        // Check the state machine version before proposing, because a follower that runs an older release could not decode the
+        // command.
         self.raft
             .machine()
             .read_unsynchronized(|table| table.check_unary_annotations())
@@ -238,11 +239,13 @@ impl LocalLeader {
         settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
     }
 
-    /// Queues a command, so that it shares a commit with others where that is safe.
+    /// Queues a command for the proposer. Some commands *linger*: they wait briefly in the queue, to share a commit with later
+    /// ones.
     ///
-    /// A lock that is granted after a wait must be confirmed by a second command from the waiting call. So a release tells the
-    /// first waiter's call to send that command now, and waits briefly in the queue for it. The handover then takes one commit
-    /// instead of two. If the waiter is not granted the lock after all, its command is an ordinary retry.
+    /// Besides the commands in `linger.rs`, a release lingers if a `Lock` call is next in line for the lock. That call must
+    /// confirm its grant by proposing its command again, which would normally take a second commit. `UpNext` tells the call to
+    /// propose now, so that the release and the confirmation share one commit. If the call is not granted the lock after all, its
+    /// command is an ordinary retry.
     pub(super) fn submit_call(
         &self,
         command: Command,

@@ -1,13 +1,15 @@
 //! Enforces the `locks` and `memory` quotas of `auth/policy.rs`.
 //!
-//! A principal's usage is what the lock table counts for it, plus two things that its ledger tracks here: commands in flight, and
-//! receipts. A receipt is the record that the table keeps of a finished request in order to recognize retries. There is one for
-//! each ticket (a numbered request of a session) whose outcome the client has not acknowledged, and one for each stray request
-//! ID: the ID of an `Unlock` that had no lock to release.
+//! Each principal with a quota has a *ledger* on the leader. A principal's usage is what the lock table counts for it, plus two
+//! things that the ledger tracks: commands in flight (proposed but not yet applied), and receipts.
 //!
-//! - A command in flight reserves quota for the whole table record that it could create, even if it is a retry or its lock is
-//!   held by someone else: the table may have changed by the time the command is applied.
-//! - A command that needs no more than is already stored or reserved for its record is never rejected.
+//! A *receipt* is a record that the table keeps of a finished request, in order to recognize retries. A session's requests are
+//! numbered by *tickets*, and each leaves a receipt until the client acknowledges its outcome. An `Unlock` whose request ID the
+//! table does not know leaves a receipt too. Such an ID is called *stray*.
+//!
+//! - A command in flight reserves quota for the whole table record (a session, holder or waiter) that it could create. This
+//!   includes retries, and acquires that look certain to fail, because the table may change before the command is applied.
+//! - If a command's record is already stored or reserved, and the command does not enlarge it, the command is never rejected.
 //! - Nothing here is replicated. A new leader counts receipts from zero.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -35,8 +37,9 @@ const ID_KEPT: Duration = Duration::from_secs(60);
 /// The maximum number of stray request IDs per principal within [`ID_KEPT`]: 1% of the IDs that the lock table can keep.
 const STRAY_IDS_MAX: usize = 10_000;
 
-/// The fast quota check can overestimate, for example by counting a retry in flight twice. So usage is recounted exactly before a
-/// command is rejected. The table is locked meanwhile, so this is done only for up to this many requests in flight, or sessions.
+/// The limit for exact recounts. The fast quota check can overestimate, for example by counting a retry in flight twice, so usage
+/// is recounted before a command is rejected. A recount scans the principal's sessions and its requests in flight while the table
+/// is locked. Each scan is skipped if it would cover more than this many entries.
 const RECOUNTED_MAX: usize = 256;
 
 /// How often the tickets of sessions that have ended are forgotten.
@@ -62,8 +65,11 @@ pub struct OverQuota {
 pub struct Ledgers(Mutex<BTreeMap<String, Ledger>>);
 
 impl Ledgers {
-    /// Rejects a command that would take its principal past a quota. Otherwise counts it until `origin` has its outcome. A retry of a
-    /// `Lock` whose new metadata does not fit keeps the old metadata instead.
+    /// Rejects a command that would take its principal past a quota. Otherwise reserves quota for it, and attaches the
+    /// reservation to `origin`, the recipient of the command's outcome. The reservation ends when the returned `Origin` is
+    /// dropped.
+    ///
+    /// A retry of a `Lock` is not rejected if its new metadata exceeds the quota. It is changed to keep the old metadata.
     pub fn admit(
         &self,
         table: MidBatchView<'_>,
@@ -123,7 +129,7 @@ fn limited_principal<'a>(
     file.principal_of(table.owner_of(command)?.as_str()).filter(|principal| principal.table().has_limits())
 }
 
-/// The session, the ticket and the acknowledged ticket of a command.
+/// A command's session, ticket and `acked` field. With `acked`, the client acknowledges the outcomes of all lower tickets.
 fn tickets_of(command: &Command) -> Option<(SessionId, Ticket, Ticket)> {
     match command {
         Command::Acquire { session, ticket, acked, .. }
@@ -134,7 +140,7 @@ fn tickets_of(command: &Command) -> Option<(SessionId, Ticket, Ticket)> {
     }
 }
 
-/// Identifies a record of the table, across retries.
+/// Identifies the table record that a command affects. A retry has the same key as the first attempt.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum RecordKey {
     Session(Secret),
@@ -170,7 +176,7 @@ struct Attempts {
     command: Command,
     /// The size of the largest attempt.
     size: Growth,
-    /// Stays alive for as long as any attempt is in flight.
+    /// Each attempt in flight holds a strong reference to this.
     reserved: Weak<InFlightGrowth>,
 }
 
@@ -189,7 +195,7 @@ struct Account<'a> {
 
 #[derive(Default)]
 struct Ledger {
-    /// The sum of all attempts in flight.
+    /// The total size of all attempts in flight.
     reserved: Arc<InFlightGrowth>,
     requests: BTreeMap<RecordKey, Attempts>,
     /// The number of commands until the next sweep of `requests`, chosen so that sweeping takes amortized constant time.
@@ -256,7 +262,8 @@ impl Ledger {
         }
     }
 
-    /// The net growth that this command and those in flight can cause, excluding records that they would only replace.
+    /// How much this command and those in flight can grow the table. A command that replaces a record counts only with the extra
+    /// size.
     fn recount(&self, account: &Account<'_>, command: &Command) -> Growth {
         let Account { table, file, principal } = *account;
         let own = RecordKey::of(command);
@@ -277,8 +284,8 @@ impl Ledger {
         sum
     }
 
-    /// The memory used by receipts. Excludes the tickets that this command acknowledges, because a principal at its quota could
-    /// otherwise never acknowledge them.
+    /// The memory used by receipts, without those of the tickets that this command acknowledges. Acknowledgements travel on
+    /// commands, so if those receipts counted, a principal at its quota could never get the command admitted that frees them.
     fn receipt_bytes(&self, command: &Command) -> u64 {
         let acknowledged = tickets_of(command)
             .and_then(|(session, _, acked)| Some(self.tickets.get(&session)?.range(..acked).count()));

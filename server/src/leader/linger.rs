@@ -2,8 +2,8 @@
 //! that join a long queue.
 //!
 //! Lingering takes up to 40 ms, so a client that renews many locks one after another would manage only 25 renewals per second if
-//! all of them lingered. Therefore only a renewal that arrives on schedule lingers. Once such a client is half a second behind,
-//! its renewals are proposed immediately, regardless of their TTLs.
+//! all of them lingered. Therefore a renewal lingers only if it is on schedule: clients normally renew after a third of the TTL.
+//! Once lingering has put a client half a second behind that schedule, its remaining renewals are proposed immediately.
 
 use lock_table::{Command, LockMode, MidBatchView, Ttl};
 
@@ -17,9 +17,9 @@ const TOLERANCE_MS: u64 = 500;
 /// Acquires with a shorter timeout never linger, because they would noticeably overrun it.
 const WAIT_MS_MIN: u64 = 1_000;
 
-/// An acquire lingers only if at least this many waiters are ahead of it. The commits in flight can serve at most two waiters of
-/// an exclusive lock, because each waiter must learn of its grant before it can release. So the new waiter's turn depends on a
-/// later release anyway, and it loses nothing by sharing that release's commit.
+/// An acquire lingers only if at least this many waiters are ahead of it, so that lingering cannot delay its grant. Each waiter
+/// for an exclusive lock must learn of its grant before it can release, so the commits in flight can advance the queue by at most
+/// two. The new waiter therefore needs a release that has not been proposed yet, and can share that release's commit.
 const QUEUE_LENGTH_MIN: usize = 4;
 
 /// Whether the command may linger, because its outcome is not needed immediately.

@@ -49,9 +49,11 @@ impl LocalLeader {
 
     /// Proposes the command, and proposes it again with the remaining wait time in two cases:
     ///
-    /// - The lock was granted after a wait. Such a grant has a short lease, because its caller may be gone, and the second command sets
-    ///   the full TTL. [`submit_call`](Self::submit_call) lets that command share the commit of the grant.
-    /// - The table ended the wait although the caller is still connected.
+    /// - The lock was granted after a wait. Such a grant has a short lease, because its caller may be gone. The second command
+    ///   confirms that the caller is still there, and sets the full TTL. [`submit_call`](Self::submit_call) lets that command
+    ///   share the commit of the grant.
+    /// - The lock table dropped the waiter although the caller is still connected, for example because the lease of its queue
+    ///   position expired. The second command rejoins the queue.
     async fn lock_or_wait(
         &self,
         request: &v1::LockRequest,
@@ -106,7 +108,8 @@ impl LocalLeader {
         self.classify(command).map_err(|why| self.not_proposed(why))
     }
 
-    /// Checks quotas, and queues the command for the proposer. Only the first command of a call has a `class`.
+    /// Checks quotas, and queues the command for the proposer. `class` selects the overload limit that applies to a call's first
+    /// command. It is `None` when the call proposes its command again.
     ///
     /// Returns a "not acquired" response instead of an error if the command exceeds a quota but could not have been granted anyway.
     async fn submit_lock(
@@ -121,7 +124,7 @@ impl LocalLeader {
             unreachable!("a Lock call proposes only UnaryLock commands")
         };
         let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
-        // Quotas also apply to later commands: if the table has ended the wait, the command is a new request.
+        // Check quotas even when proposing again: if the table has dropped the waiter, the command is a new request.
         let origin = match self.within_quota(&mut command, Origin::Call(caller)) {
             Ok(origin) => origin,
             Err(over) => {
@@ -143,7 +146,8 @@ impl LocalLeader {
         Ok(None)
     }
 
-    /// Ends one long poll. Renews the lease of the queue position, so that the caller has time to poll again.
+    /// Ends one long poll: responds that the request is still queued. The lock table keeps each waiter in a session with a lease.
+    /// This renews that lease, so that the caller has time to poll again.
     fn keep_queue_position(&self, session: SessionId) -> v1::LockResponse {
         // The renewal number is arbitrary, because only session streams use it.
         self.proposer.renew(vec![session], RenewalNumber::new(1), None);
@@ -164,8 +168,8 @@ fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status>
         CallResult::Parked(TableEvent::SessionEnded { cause: EndCause::Closed, .. }) if is_long_poll => {
             convert::not_acquired("Lock not acquired: the wait was given up", None)
         }
-        // The holder is about to release the lock. Keep `wait_ms` positive, so that the call keeps waiting if it is not granted
-        // after all.
+        // This call is next in line, and the holder's release is about to be committed. Keep `wait_ms` positive, so that the call
+        // keeps waiting if it is not granted the lock after all.
         CallResult::UpNext => return Ok(LockStep::ProposeAgain { wait_ms_min: 1 }),
         CallResult::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {
             return Ok(LockStep::ProposeAgain { wait_ms_min: 0 });

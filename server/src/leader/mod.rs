@@ -13,9 +13,13 @@
 //! properties  property tests of permissions and quotas
 //! ```
 //!
-//! The operations of a stream are handled in order: each one is validated and submitted to the proposer. A resume, which
-//! reattaches an existing session to a stream, is a read. It waits for a ReadIndex, and then attaches the session while the table
-//! is locked, so that the client misses no event after the response.
+//! A session stream is a bidirectional gRPC stream. A client uses it to open sessions (leases), and to acquire locks under them.
+//! Each session is *attached* to one stream, which receives its events. The operations of a stream are handled in order: each one
+//! is validated and submitted to the proposer.
+//!
+//! The exception is a *resume*, with which a reconnecting client attaches a session to its new stream. A resume is a read, so it
+//! waits for a ReadIndex. It then reads the session's state and attaches the session, with the table locked throughout. No log
+//! entry can be applied between these two steps, so the client misses no event.
 
 mod abandon;
 mod admission;
@@ -78,10 +82,10 @@ impl LocalLeader {
         Ok(v1::ChangeMembersResponse { message })
     }
 
-    /// Handles one message of a session stream. Not cancel safe: the rest of its operations would be lost.
+    /// Handles one message of a session stream. Not cancel safe: the message's remaining operations would be lost.
     pub async fn take(&self, stream: StreamId, message: v1::SessionRequest) {
-        // If the message resumes a session several times, only the last resume gets a response. That response would supersede the
-        // others anyway, and reading all tickets of a session can take tens of milliseconds.
+        // If the message resumes a session several times, only the last resume gets a response, which would supersede the others
+        // anyway. Each response lists all of the session's requests, and can take tens of milliseconds to build.
         let mut last_resumes = FxHashMap::default();
         for (at, op) in message.ops.iter().enumerate() {
             if let Some(Op::Resume(resume)) = &op.op
@@ -164,8 +168,8 @@ pub trait Leader {
 struct Intake<'a> {
     leader: &'a LocalLeader,
     stream: StreamId,
-    /// Acquires that exceed a quota. Their responses may need a ReadIndex, so they are sent after the rest of the message is
-    /// handled.
+    /// Acquires that exceed a quota. If such an acquire would fail anyway because its lock is held, the client is told that
+    /// instead. Finding out can require a ReadIndex, so these responses are sent after the rest of the message is handled.
     over_quota: Vec<(Command, OverQuota)>,
 }
 
@@ -208,8 +212,8 @@ impl Leader for Intake<'_> {
     }
 }
 
-/// Handles one operation of a stream. A resume is instead returned with its secret, because the caller must first wait for a
-/// ReadIndex.
+/// Handles one operation of a stream, except for a resume. A resume is returned, with the secret that proves ownership of the
+/// session. The caller must then wait for a ReadIndex and call [`respond_to_resume`].
 pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1::ResumeSession, Secret)> {
     match op {
         Op::Open(open) => take_open(leader, stream, open),
@@ -248,7 +252,10 @@ pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1
     None
 }
 
-/// Returns the command, or the error for the client. `deferred` is a rate limit or quota error, which does not apply to a retry.
+/// Returns the command, or the error for the client.
+///
+/// `deferred` is a rate limit or quota error from the server that the client is connected to. Retries are exempt from such
+/// errors, and only the leader can reliably recognize a retry, so the decision is made here.
 fn unless_rejected(
     leader: &impl Leader,
     command: Checked<Command>,
@@ -307,8 +314,8 @@ fn submit(
         .is_ok()
 }
 
-/// Responds to a resume with the session's state. The caller must keep the table locked, so that no event of the session
-/// intervenes.
+/// Responds to a resume with the session's state. The caller must keep the table locked, so that the state cannot change before
+/// the response is queued.
 pub fn respond_to_resume(
     table: &LockTable,
     streams: &Streams,
@@ -323,13 +330,14 @@ pub fn respond_to_resume(
     if !table.is_session(session, secret) && !is_older() {
         return streams.push(stream, convert::lost(resume.key, session, Reason::Expired));
     }
-    // The view lists all of the session's requests and can be large. So `streams.resume` returns false if an earlier view is
-    // still queued for the client, and reuses that one.
+    // The response lists all of the session's requests and can be large. To save memory, `streams.resume` reuses an earlier
+    // response that is still queued for the client. It returns false in that case, and also if it cannot attach the session.
     if streams.resume(stream, session, resume.attachment, resume.key)
         && let Some(view) = table.resume(session)
     {
-        // Send revocations as separate events before the response. The client must learn of them before it relies on any later
-        // renewal, and it ignores this response if it has already moved to another stream.
+        // The client must learn that a lock was revoked before it sees a later renewal succeed, or it would assume that the lock
+        // was extended. It ignores a resume response if it has already moved to another stream, but it still handles revocation
+        // events. So send each revocation as an event, before the response.
         view.revoked.iter().for_each(|hold| streams.push(stream, convert::ticket_revoked(hold)));
         streams.push_resumed(stream, ResumedSession::new(resume.key, session, view));
     }

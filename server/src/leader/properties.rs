@@ -24,7 +24,8 @@ const LOCKS: u64 = 4;
 const MEMORY: u64 = 8_000;
 const TTL_MS: u64 = 600_000;
 
-/// The memory added by marking a session's lock done. A release is never rejected, so this may exceed the `memory` quota.
+/// The extra memory for a done mark, the record that a release can leave to say that the lock's work is finished. A release is
+/// never rejected, so each mark may exceed the `memory` quota by this much.
 const DONE_MARK_BYTES: u64 = 250;
 
 /// A single leader with two clients: the principal `a`, which has quotas, and an anonymous `rival`, which has none.
@@ -110,7 +111,8 @@ impl PolicyWorld {
         Ok(())
     }
 
-    /// Runs the checks of the server that the client is connected to.
+    /// Runs the checks of the server that the client is connected to. `Ok(Some(error))` defers the decision to the leader, which
+    /// returns the error unless the request is a retry.
     fn admit(&self, request: &mut impl Guarded) -> Result<Option<OpError>, String> {
         let access = self.a.access().expect("it can authenticate");
         let table = access.needs_table(request).then_some(&self.table);
@@ -178,7 +180,8 @@ fn metadata(random: &mut StdRng) -> BTreeMap<String, String> {
     (bytes > 0).then(|| ("k".to_owned(), "x".repeat(bytes))).into_iter().collect()
 }
 
-/// Makes 400 random steps. Returns how many calls were rejected, and how many were admitted only because the caller was a holder.
+/// Performs 400 random actions. Returns how many calls were rejected, and how many were admitted without the `lock` permission
+/// because the caller already had the lock or session.
 async fn run(seed: u64) -> (usize, usize) {
     let (mut random, mut world) = (StdRng::seed_from_u64(seed), PolicyWorld::new(&quotas()));
     let (mut acquires, mut acked, mut counts) = (Vec::<v1::Acquire>::new(), 0, (0, 0));

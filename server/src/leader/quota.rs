@@ -31,8 +31,8 @@ impl LocalLeader {
             .read_unsynchronized(|table| self.ledgers.is_repeat(table, file.as_deref(), command))
     }
 
-    /// Rejects a command that would exceed its principal's quota. Otherwise counts it as in flight until `origin` has its
-    /// outcome.
+    /// Rejects a command that would exceed its principal's quota. Otherwise reserves quota for the command until its outcome is
+    /// delivered to `origin`, the waiting call or stream.
     pub(super) fn within_quota(&self, command: &mut Command, origin: Origin) -> Result<Origin, OverQuota> {
         match ledger::operation(command).and_then(|_| self.file_with_limits()) {
             None => Ok(origin),
@@ -43,9 +43,11 @@ impl LocalLeader {
         }
     }
 
-    /// For each over-quota acquire that would fail anyway because its lock is unavailable, returns what blocks it. The client
-    /// then receives that result instead of a quota error. This uses a linearizable read instead of proposing the command, which
-    /// could find the lock free, acquire it and exceed the quota.
+    /// Takes acquires that exceed a quota. For each one that would fail anyway because its lock is unavailable, returns what
+    /// blocks it. The client then receives that result instead of a quota error.
+    ///
+    /// This uses a linearizable read. Proposing the command to find out would be unsafe: the lock might be free by then, and
+    /// acquiring it would exceed the quota.
     pub(super) async fn blocked_anyway(&self, commands: &[&Command]) -> Vec<Option<Contention>> {
         let read =
             |table: &LockTable| commands.iter().map(|command| table.refusal(command)).collect::<Vec<_>>();

@@ -20,11 +20,11 @@ use crate::responses::convert;
 /// The `domain` of our `google.rpc.ErrorInfo`.
 const DOMAIN: &str = "raftlock";
 
-/// Retry delay during an election: about as long as one takes after the leader's process has died. If its host has
-/// failed, the election takes longer, and the caller retries a few times.
+/// Retry delay while there is no leader: about as long as a failover takes after the leader's process has died. If the leader's
+/// whole host has failed, failover takes longer, and the caller retries a few times.
 const ELECTION_WAIT: Duration = Duration::from_millis(50);
 
-/// Retry delay when the proposal queue is full. The leader drains the queue by thousands of commands at a time.
+/// Retry delay when the proposal queue is full. It is short, because each batch takes thousands of commands off the queue.
 const BUSY_WAIT: Duration = Duration::from_millis(100);
 
 /// Builds a status with a reason and an optional retry delay.

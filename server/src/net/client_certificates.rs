@@ -109,8 +109,8 @@ impl ClientCertVerifier for NameRecorder {
     }
 }
 
-/// The expiry times of the certificates that clients have presented. Among certificates in use with the same names, only the one
-/// that expires first is tracked.
+/// The expiry times of the certificates that clients have presented, for the metrics. During a rotation, an old and a new
+/// certificate have the same names. Only the one that expires first is tracked, until clients stop using it.
 #[derive(Debug, Default)]
 pub struct SeenCertificates(Mutex<HashMap<Vec<String>, SeenCertificate>>);
 

@@ -1,8 +1,8 @@
 //! A [`Net`] that caches the addresses of each host name, so that slow DNS cannot delay a failover.
 //!
-//! With one of two DNS servers down, every lookup takes 5 s, which is longer than most calls between servers may take. So lookups
+//! With one of two DNS servers down, every lookup takes 5 s, which exceeds the timeout of most calls between servers. So lookups
 //! run in tasks of their own, where no caller's timeout cancels them, and callers fall back on the last known addresses. A stale
-//! address is harmless: the identity of the server that responds is checked (`peers`).
+//! address is harmless, because `peers/identity.rs` rejects a response from the wrong server.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,8 +32,8 @@ const SLOW_LOOKUP: Duration = Duration::from_secs(2);
 /// How often slow lookups are logged.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// How often a dial that gets no response looks the name up again and adds new attempts. The server may have moved, or a partition
-/// may have healed long before TCP retransmits its SYN.
+/// While a dial gets no response, the name is resolved and dialed again at this interval. The server may have moved. Also, after
+/// a partition heals, a new attempt connects immediately, whereas an old one waits for TCP to retransmit its SYN.
 const REDIAL_EVERY: Duration = Duration::from_millis(500);
 
 /// The maximum number of cached names, far more than the seeds and members of a cluster. The least recently used name is evicted.
@@ -126,7 +126,8 @@ impl Net for DnsCache {
 pub fn cached_resolver(resolve: Resolve) -> Resolve {
     let names = CachedNames::default();
     Arc::new(move |name: String| {
-        // An IP address resolves immediately, so that addresses are tried in the order in which the user gave them.
+        // An IP address bypasses the cache, whose background tasks can finish in any order. IP addresses are thus tried in the
+        // order in which the user gave them.
         if name.parse::<SocketAddr>().is_ok() {
             return resolve(name);
         }
@@ -136,7 +137,7 @@ pub fn cached_resolver(resolve: Resolve) -> Resolve {
                 .map(|found| found.unwrap_or_else(|_| Err(io::Error::other("DNS lookup timed out"))))
                 .boxed()
         });
-        // A command can do nothing without an address, so it waits for the new lookup instead of reusing an error.
+        // If the previous lookup failed, wait for the new one, however slow. A CLI command can do nothing without an address.
         entry.previous = entry.previous.filter(Result::is_ok);
         entry.addresses().map(|found| found.map_err(|error| io::Error::other(error.to_string()))).boxed()
     })

@@ -1,7 +1,8 @@
 //! Sheds TLS handshakes that have waited too long for a thread.
 //!
-//! The threads take handshakes in FIFO order. Under sustained overload, they would always work on connections that are about to time out,
-//! and none would complete. Closing those connections before any cryptography keeps the queue short enough for the rest.
+//! Dedicated threads run the handshakes in FIFO order. Under sustained overload, each handshake would reach a thread just before
+//! its timeout, and none would complete. Closing such a connection before any cryptography costs almost nothing, so the queue
+//! moves fast enough for newer handshakes to complete.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ const WAIT_MAX: Duration = Duration::from_millis(1_500);
 /// Shorter queues are never shed. If they are slow, the machine is busy with other work, and shedding would not help.
 const LENGTH_MIN: usize = 128;
 
-/// Counts the handshakes that have not started.
+/// Counts the handshakes that have not started: each holds a clone of this `Arc`.
 #[derive(Default)]
 pub struct HandshakeQueue(Arc<()>);
 

@@ -1,8 +1,8 @@
 //! TLS for a server's ports, and for its connections to other servers.
 //!
-//! Every server has a certificate with the name `peer.CLUSTER.raftlock`. The peer port closes connections that lack this name,
-//! because the same CA may sign client certificates, and access to that port gives full control of the cluster. A server that
-//! dials a peer expects the same name, regardless of the address.
+//! Every server has a certificate with the name `peer.CLUSTER.raftlock`. The peer port gives full control of the cluster, so it
+//! accepts only certificates with this name. A valid signature is not enough, because the same CA may sign client certificates. A
+//! server that dials a peer expects the same name, regardless of the address.
 
 use std::fmt;
 use std::io;
@@ -222,8 +222,8 @@ impl NodeTls {
             self.seen.note(own, || client_certificates::expiry(verify));
         }
         let names = presented.map(|(own, _)| names(own));
-        // DNS names are case-insensitive. Wildcards do not match, because a client may have a wildcard certificate for its
-        // domain.
+        // DNS names are case-insensitive. Wildcards are deliberately not expanded, so that a client with a wildcard certificate
+        // cannot pass as a peer.
         let is_peers = |name: &String| name.eq_ignore_ascii_case(&self.peer_name.to_str());
         if callers == Callers::Peers && !names.iter().flatten().any(is_peers) {
             let error = format!("the peer's certificate is not valid for {}", self.peer_name.to_str());
@@ -460,7 +460,7 @@ impl AsyncWrite for HandshakingConnection {
         ready!(self.poll_open(cx))?.poll_write_vectored(cx, bufs)
     }
 
-    /// Called before the handshake, so this cannot delegate to the TLS stream, which does support vectored writes.
+    /// The HTTP server calls this before the TLS stream exists. That stream always supports vectored writes.
     fn is_write_vectored(&self) -> bool {
         true
     }

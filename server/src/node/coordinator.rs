@@ -1,5 +1,5 @@
-//! [`Coordinator`]: an embedded server whose API manages locks by name instead of through guards, modeled on the Cachalot
-//! library.
+//! [`Coordinator`]: an embedded server whose API manages locks by name instead of through guards. The API is modeled on Cachalot,
+//! another distributed lock library.
 //!
 //! The coordinator keeps one SDK guard per lock name, and does not renew leases in the background. The SDK and the cluster handle
 //! leases, fencing tokens and the queue; nothing here measures time.
@@ -58,7 +58,7 @@ pub struct CoordinatorLock {
     pub remaining: Duration,
 }
 
-/// An embedded server with a Cachalot-style API that manages locks by name.
+/// An embedded server that manages locks by name, with an API like that of the Cachalot lock library.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -120,7 +120,8 @@ enum NameState {
 
 struct HeldName {
     guard: Arc<LockGuard>,
-    /// Held while a task uses a clone of `guard`, so that a release can take sole ownership of the guard.
+    /// A renewal holds this mutex while it uses a clone of `guard`. A release consumes the guard, so it takes the mutex to wait
+    /// until no clone exists.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -324,7 +325,8 @@ impl Coordinator {
         if let Some(node) = slot.take() {
             node.shutdown().await;
         }
-        // Drop the guards only after their sessions have closed, so that they send no releases.
+        // Dropping a guard normally sends a release. The shutdown has already released all locks, so dropping them now sends
+        // nothing.
         lock(&self.locks).clear();
     }
 
@@ -421,7 +423,8 @@ impl PendingName {
         let token = guard.token();
         let held = HeldName { guard: Arc::new(guard), turn: Arc::default() };
         let mut locks = lock(&self.locks);
-        // If a shutdown has emptied the map, the guard is already lost.
+        // The reservation is gone if the coordinator was shut down in the meantime. The lock is then already lost, so do not
+        // record it.
         if locks.get(&self.name).is_some_and(|slot| self.is_ours(slot)) {
             locks.insert(self.name.clone(), NameState::Granted(held));
         }

@@ -1,13 +1,15 @@
 //! Monitors free disk space, and reacts long before a write would fail.
 //!
-//! A write to a full disk stops the server (see `store`). Below the low watermark, the server therefore rejects new locks and
-//! sessions, which saves the remaining space for renewals and releases. It also becomes the least preferred leader, so that
-//! `placement.rs` moves leadership to a server with more space. Below the critical watermark, it deletes its ballast file (space
-//! reserved for this case), so that both database files can be checkpointed. Above the high watermark, it returns to normal. Only
-//! this task measures the free space.
+//! A write to a full disk stops the server (see `store`). To avoid that, this task compares the free space with three watermarks:
 //!
-//! A server whose files were deleted also counts as low on space, because a restart would lose its votes and acknowledged
-//! entries.
+//! - Below the low watermark, the server rejects new locks and sessions, which saves the remaining space for renewals and
+//!   releases. It also becomes the least preferred leader, so that `placement.rs` moves leadership to a server with more space.
+//! - Below the critical watermark, it deletes its ballast file (space reserved for this case), so that SQLite has room to
+//!   checkpoint the log and snapshot databases.
+//! - Above the high watermark, it returns to normal.
+//!
+//! If the data directory is emptied while the server runs, the open files keep working, but a restart would lose its votes and
+//! acknowledged entries. Such a server should not lead or accept new locks either, so it is treated as low on space.
 
 use std::time::Duration;
 
@@ -20,8 +22,8 @@ use crate::system::log_throttle::LogThrottle;
 /// The minimum interval between errors about an emptied data directory.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// Measures the free space before each round of `placement` (about once per second), and acts on it. Never returns. At full load
-/// a server writes about ten megabytes per round, which is far less than the low watermark.
+/// Alternates between checking the free space and running one round of leader placement, about once per second. That is often
+/// enough: at full load a server writes about ten megabytes per second, far less than the low watermark. Never returns.
 pub async fn run(
     raft: &RaftHandle,
     mut placement: Placement<'_>,
@@ -41,7 +43,7 @@ pub async fn run(
                 let (was, is_emptied) = (raft.disk_is_low(), store.is_emptied());
                 let low = gauge.observe(space, marks) || is_emptied;
                 raft.ranks().note_own_disk(space, low);
-                // Pause the lock history well before new locks have to be rejected.
+                // Stop writing the optional lock history (`--history`) well before new locks have to be rejected.
                 raft.machine().past().pause(space.free_bytes < marks.high_bytes.saturating_mul(2) || low);
                 if !is_emptied {
                     report(was, low, space, marks);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::api::log_level::LogControl;
 use crate::config::{Config, ConfigError, IssuerKeys};
 
-/// Raft's thread saturates long before this many connection threads do, so a larger number is a typo.
+/// The upper bound of `threads`. Raft's single thread is the bottleneck long before this, so a larger number is probably a typo.
 const THREADS_MAX: usize = 256;
 
 /// Additional settings for [`Node::start_with`](crate::Node::start_with). Start with the default and override the fields you need.

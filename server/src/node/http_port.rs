@@ -146,7 +146,8 @@ impl HttpEndpoints {
         let Some(raft) = self.admin.raft.get() else { return true };
         tokio::select! {
             biased;
-            // Raft must not be queried once it is shutting down. A failed server may stay in this state for a long time.
+            // Once the server is stopping, Raft may no longer respond, so report the server as live without asking. With
+            // `--stay-when-failed`, a failed server stays in this state, and should not be restarted.
             () = self.stop.cancelled() => true,
             is_live = raft.responds_within(LIVE_LIMIT) => is_live,
         }

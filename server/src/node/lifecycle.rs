@@ -197,12 +197,14 @@ impl NodeTask {
         let was_member = || join::was_member(store);
         let mut stale = links.guard.stale();
         tokio::select! {
-            // The first two branches take priority, because they must store their state even if Raft stops at the same time.
+            // The first two branches store why this server must not restart. They take priority, so that the reason is stored
+            // even if Raft stops at the same time.
             biased;
             why = first_some(&mut stale) => {
                 tracing::error!("this server has stopped serving: {why}");
-                // Stop voting and acknowledging first. Then store the reason, which blocks restarts: each restart increments the
-                // boot counter, so the other servers would eventually accept this stale data directory again.
+                // A peer has found that this data directory was rolled back or cloned. Stop voting and acknowledging first. Then
+                // store the reason, which blocks restarts. Peers recognize a stale directory by its outdated boot counter, and
+                // each restart increments that counter, so enough restarts would make the directory look current.
                 raft.shutdown().await;
                 store.put_value(STALE, why.clone().into()).await?;
                 Err(NodeError::StaleStorage(why))
@@ -246,7 +248,7 @@ async fn report_little_memory(raft: &RaftHandle) {
             None => {}
         }
     };
-    // While a snapshot is loaded, the old table is still in memory.
+    // Installing a snapshot needs room for two tables, because the old one stays in memory until the new one is loaded.
     let needed = max.saturating_mul(2);
     if let Some(memory) = host::memory_bytes().filter(|memory| *memory < needed) {
         tracing::warn!(

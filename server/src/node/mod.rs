@@ -148,9 +148,9 @@ pub enum NodeError {
         index: u64,
         /// The leader, identified by name if known.
         leader: String,
-        /// This server's running hash.
+        /// The running hash of this server's lock table.
         ours: u64,
-        /// The leader's running hash.
+        /// The running hash of the leader's lock table.
         theirs: u64,
     },
     /// The server asked to leave, but the cluster did not remove it in time.
@@ -205,8 +205,8 @@ impl Node {
     /// Opens the data directory, binds the ports, and starts looking for the cluster.
     ///
     /// # Errors
-    /// Fails if the configuration is invalid, or the disk or a port is unusable. Only the data directory may have been
-    /// modified.
+    /// Fails if the configuration is invalid, or the disk or a port is unusable. A failed start may have written to the data
+    /// directory, but has no other effect.
     pub fn start(config: Config, environment: Environment) -> BoxFuture<'static, Result<Node, NodeError>> {
         Self::start_with(config, ExtraConfig::default(), environment)
     }

@@ -10,7 +10,7 @@ use crate::raft::ChangeRejected;
 /// How long a change waits for a dead member. A server that has just restarted counts as dead until it responds to a ping.
 const DEAD_WAIT: Duration = Duration::from_secs(2);
 
-/// A change stops waiting this long before its deadline, so that the caller learns the cause.
+/// A change stops waiting this long before its deadline, so that the caller gets an error that names the obstacle, not a timeout.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
 /// Why a change cannot start yet, with the name of the member that it needs.
@@ -42,8 +42,9 @@ impl ChangeObstacle {
 /// The last two sets of voters that this server has seen.
 ///
 /// If the leader fails during `members replace OLD NEW`, the next leader finishes promoting NEW, but keeps OLD as a learner. A
-/// retry of the request then looks as if the operator had swapped the two names by mistake. Only the previous set of voters
-/// distinguishes the two cases. A restart loses that set, and the retry is then rejected.
+/// retry of the request then asks to replace a learner with a voter. That is normally rejected, because the operator has probably
+/// swapped the two names. The previous set of voters shows that OLD's vote has just moved to NEW, so the retry can be accepted. A
+/// restart loses that set, and the retry is then rejected.
 #[derive(Debug, Default)]
 pub struct RecentVoters {
     previous: BTreeSet<u64>,
@@ -72,13 +73,14 @@ pub fn check_replacement(
 ) -> Result<Option<ChangeObstacle>, ChangeRejected> {
     let (old_name, new_name) = (&old.name, &new.name);
     let (old_word, new_word) = (argument(old, new), argument(new, old));
-    // `old` may be left over from an interrupted replacement. Or, if it is dead and has the same name as `new`, it is the same
-    // server's identity from before its data directory was wiped.
+    // A voter may replace a learner in two cases. Either an interrupted replacement has already moved the vote from `old` to
+    // `new`. Or a server has rejoined as `new` with a wiped data directory, and `old` is its dead former identity.
     let is_leftover = recent.vote_moved(old.id, new.id)
         || old.name == new.name && old.dead_for.is_some() && new.dead_for.is_none();
     match (old.voter, new.voter) {
         (false, true) if is_leftover => Ok(None),
-        // `force` does not override this check, because replacing the only voter always requires `force`.
+        // `force` does not override this check. An operator who replaces the only voter must always pass `force`, and still needs
+        // protection against swapped names.
         (false, true) => Err(ChangeRejected::Not(format!(
             "{old_name} is a learner and {new_name} is a voter. Did you mean `members replace {new_word} {old_word}`? \
              To remove {old_name}, use `members remove {old_word}`"

@@ -3,14 +3,14 @@
 //! The first rule that applies decides:
 //! - Finish a joint configuration.
 //! - If a member restarted at another address, record the new address.
-//! - If a server came back with an empty disk, it replaces its own former member. Such a server has a new id, is not a voter yet,
-//!   and has the name and address of a dead member.
+//! - If a server came back with an empty disk, it has joined as a learner with a new id. Its old id is still listed, as a dead
+//!   member with the same name and address. Replace that member with the learner.
 //! - With `--remove-dead-after`: replace a voter that has been dead for that long with a learner, and remove a learner that has
 //!   been dead for that long.
 //! - Promote learners up to the target number of voters, but only to an odd number. While a voter is dead, no member is promoted
 //!   or demoted just to reach the target.
-//! - Demote voters only if the operator asks for fewer. If two of three voters are left, both stay voters, so that every
-//!   acknowledged entry is on both disks.
+//! - Demote voters only if the operator asks for fewer, never just to get an odd number. If one of three voters is removed, the
+//!   other two stay voters, so that every acknowledged entry is on two disks.
 //!
 //! Every change keeps the leader a voter. No change promotes a server that is not caught up.
 
@@ -28,7 +28,7 @@ pub struct ClusterView {
     /// Whether the membership is a joint configuration.
     pub joint: bool,
     pub members: Vec<KnownMember>,
-    /// The up-to-date records of the members whose records in the membership are outdated, for example after an address change.
+    /// The current details of each member whose entry in the Raft membership is outdated, for example after an address change.
     pub moved: BTreeMap<u64, Member>,
     /// How long a member may be dead before it is removed.
     pub remove_dead_after: Option<Duration>,
@@ -146,7 +146,7 @@ impl ClusterView {
         voters.into_iter().map(|member| member.id)
     }
 
-    /// Learners that can be promoted, by name.
+    /// Learners that can be promoted, sorted by name.
     fn candidates(&self) -> impl Iterator<Item = &KnownMember> {
         let fit = |member: &&KnownMember| !member.voter && member.caught_up && member.dead_for.is_none();
         let mut fit: Vec<&KnownMember> = self.members.iter().filter(fit).collect();

@@ -3,10 +3,10 @@
 //! Followers ping too, because each side of a partition sees different members, and a server whose leader died must know who else
 //! is alive. The responses also tell a server that it was removed from the cluster.
 //!
-//! Pings and their responses contain the sender's address, which is accepted only once the sender responds at that address. A
-//! server that restarts at another address is therefore found quickly, and a server that reports a wrong address keeps its old
-//! one. While a member is unresponsive, this server asks the seeds and other members for its address, so the members find each
-//! other even if all their addresses change at the same time.
+//! Pings and their responses contain the sender's address, so a server that restarts at another address is found quickly. A new
+//! address is accepted only once the server responds to a ping there, so a wrong address never replaces a working one. While a
+//! member is unresponsive, this server asks the seeds and other members for that member's address. The members therefore find
+//! each other even if all their addresses change at the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -29,7 +29,7 @@ use crate::raft::{Member, RaftHandle};
 use crate::system::clock::{Clock, ticker};
 use crate::system::mutex::lock;
 
-/// While a member is unresponsive, its address is searched for once per this many ping rounds: every second.
+/// The number of ping rounds between two searches for an unresponsive member's address. This amounts to one search per second.
 const SEARCH_EVERY_ROUNDS: usize = 4;
 
 /// How long a search waits for a seed or member. A slower DNS lookup or dial continues, and the next search uses its result.
@@ -43,12 +43,12 @@ pub struct Roster(Arc<RosterShared>);
 struct RosterShared {
     contacts: Mutex<Contacts>,
     views: watch::Sender<Vec<MemberView>>,
-    /// See [`Roster::ask_at`].
+    /// Unconfirmed addresses to ping in the next round, by server id.
     hints: Mutex<BTreeMap<u64, Member>>,
 }
 
 impl Roster {
-    /// All members as of the last ping round, including this server, by id.
+    /// All members as of the last ping round, including this server, sorted by id.
     pub fn views(&self) -> watch::Receiver<Vec<MemberView>> {
         self.0.views.subscribe()
     }
@@ -58,7 +58,8 @@ impl Roster {
         lock(&self.0.contacts).of(id)
     }
 
-    /// Adds one ping to each of these servers in the next round. An address is accepted only if the server responds there.
+    /// Pings each of these servers once in the next round, at the given address. The address is accepted if the server responds
+    /// there.
     pub(crate) fn ask_at(&self, servers: impl IntoIterator<Item = (u64, Member)>) {
         let mut hints = lock(&self.0.hints);
         for (id, server) in servers {
@@ -69,11 +70,12 @@ impl Roster {
         }
     }
 
-    /// Pings every member every [`PING_EVERY`]. Returns only when the leader reports that this server was removed. That report is
-    /// ignored if the server had not joined yet when it sent the ping.
+    /// Pings every member every [`PING_EVERY`]. Returns only when the leader reports that this server was removed. A server that
+    /// is still joining is missing from the membership too, so the report counts only if `was_member` was true when the ping was
+    /// sent.
     ///
-    /// A peer whose membership does not list this server names the leader in its response. This server then pings that leader
-    /// too, because after a long absence it may not know the current one.
+    /// A server that was removed while it was down may not know the current leader. So a peer whose membership does not list this
+    /// server names the leader in its response, and this server then pings that leader too.
     pub async fn run(
         &self,
         raft: &RaftHandle,
@@ -108,7 +110,8 @@ impl Roster {
                 _ = tick.tick() => {
                     let was_member = was_member();
                     let mut others = self.publish(raft, clock, me);
-                    // This server has joined, but has received no log entry yet. It may have moved or been removed since.
+                    // A server that has joined but has received no log entry knows no members. It must find them through the
+                    // seeds: if it has changed its address or been removed since, the leader will never contact it.
                     let is_lost = was_member && others.is_empty();
                     others.retain(|view| view.id != me);
                     rounds += 1;
@@ -183,8 +186,8 @@ impl Roster {
 }
 
 /// The servers to ask for the addresses of unresponsive members: the seeds, and one live member in rotation. Asking all live
-/// members would cost too much in a large cluster. `None` if all members respond, unless this server knows no members
-/// (`is_lost`).
+/// members would cost too much in a large cluster. Returns `None` if all members respond. `is_lost` means that this server knows
+/// no members at all, and forces a search.
 fn servers_to_ask(
     seeds: &[String],
     others: &[MemberView],

@@ -3,7 +3,7 @@
 //!
 //! After the upgrade, older releases cannot read the log. Until then, an operator can downgrade from a bad release, one server at
 //! a time. Each server runs its own countdown, whether or not it is the leader, and only while it is up. The progress is stored,
-//! so a restart loses little of it, and a new leader does not start from zero. The leader's controller performs the upgrade.
+//! so a restart loses little of it, and a new leader does not start from zero. The leader performs the upgrade (`controller.rs`).
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -24,15 +24,17 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How often the progress is stored, which is also the most that a restart can lose.
 const STORE_EVERY: Duration = Duration::from_secs(10 * 60);
 
-/// The store key for the progress: a membership's log index, and the milliseconds for which it has supported a newer version.
+/// The store key for the [`UpgradeProgress`].
 const PROGRESS_KEY: &str = "rules_known";
 
-/// How long a leader must have served before it upgrades the version. During a rolling downgrade, the servers stop one by one,
-/// and each may briefly become the leader.
+/// How long a leader must have served before it upgrades the version. During a rolling downgrade, leadership can pass briefly to
+/// a server whose own countdown has finished. If that server upgraded immediately, the downgrade could not be completed.
 pub const SERVED_FOR: Duration = Duration::from_secs(10 * 60);
 
-/// How long one membership has supported a newer version than the lock table uses. Any membership change restarts the countdown,
-/// because a member may have been downgraded and upgraded again while this server was down.
+/// How long all members have supported a newer version than the lock table uses.
+///
+/// The Raft membership records the newest version that each member supports. Any membership change restarts the countdown, even
+/// if the versions look unchanged: a member may have been downgraded and upgraded again while this server was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct UpgradeProgress {
     /// The index of the membership's log entry.
@@ -65,12 +67,12 @@ impl UpgradeCountdown {
             let passed = now.saturating_sub(std::mem::replace(&mut looked, now));
             let members = raft.membership();
             let used = raft.machine().read_unsynchronized(|table| table.rules());
-            // The index is also `None` after a restart, until the server learns what is committed.
+            // There is no index before the first membership, or after a restart until the server learns what is committed.
             let Some(index) = members.index() else { continue };
             let newer = (members.rules() > Some(used)).then_some(index);
             let progress = lock(&self.0).after(passed, newer);
-            // Store the progress before publishing it, so that a restart cannot undo the start of a countdown that was already
-            // reported.
+            // Store the progress before `left` can report it. Otherwise an operator could see a countdown start, and a restart
+            // could then reset it.
             if progress.membership != stored.membership || progress.time >= stored.time + STORE_EVERY {
                 store.put_value(PROGRESS_KEY, progress.encode()).await?;
                 stored = progress;
