@@ -1,4 +1,4 @@
-//! Signal handling on Unix: shutdown, the signals that `run` forwards to its command, and job control.
+//! Signal handling on Unix: shutdown, job control, and the signals that `raftlock run` forwards to the user's command.
 //!
 //! In a container, this process may be PID 1, to which the kernel delivers only the signals that have a handler.
 
@@ -105,8 +105,8 @@ impl Signals {
         .await
     }
 
-    /// Waits for the next signal in [`FORWARDED`]. With no command to forward it to, such a signal means termination. Cancel
-    /// safe.
+    /// Waits for the next signal in [`FORWARDED`]. Use this while no command is running, when such a signal should terminate this
+    /// process instead of being forwarded. Cancel safe.
     pub async fn next_to_end(&mut self) -> i32 {
         loop {
             if let SignalRequest::Forward(signal) = self.next().await {
@@ -126,8 +126,8 @@ impl Signals {
         }
     }
 
-    /// The last termination signal received. Waits briefly for a signal that arrived just as the command exited, which happens
-    /// when a service manager signals all processes of a service.
+    /// The last termination signal received. Waits briefly first: a service manager signals all processes of a service together,
+    /// so this process may notice its command's exit before its own signal.
     pub async fn asked_to_end(&mut self) -> Option<i32> {
         let all = async {
             loop {
@@ -183,8 +183,8 @@ impl Stops {
     }
 }
 
-/// Blocks the signals in [`RELOADING`] until [`Signals::listen`] has installed their handlers. They stay blocked across an
-/// `exec`.
+/// Blocks the signals in [`RELOADING`], so that they cannot terminate this process before [`Signals::listen`] has installed their
+/// handlers. They stay blocked across an `exec`.
 pub fn defer_reloads() {
     mask_reloads(libc::SIG_BLOCK);
 }
@@ -250,7 +250,7 @@ fn is_ignored(number: i32) -> io::Result<bool> {
     }
 }
 
-/// Stops this process, the SDK's thread included. Returns after SIGCONT.
+/// Suspends this process, including the thread that renews its lease. Returns after SIGCONT.
 pub fn stop_this_process() {
     // SAFETY: `raise` takes no pointers. The signal is delivered before the call returns, and stops all threads.
     unsafe { libc::raise(libc::SIGSTOP) };
@@ -267,7 +267,7 @@ pub fn suspend_job() {
     unsafe {
         libc::sigaction(libc::SIGTSTP, &raw const default, &raw mut before);
         libc::kill(0, libc::SIGTSTP);
-        // Another thread may receive the signal, in which case this thread stops only some microseconds later.
+        // Keep the default action until the signal has taken effect, which takes a moment if another thread receives it.
         std::thread::sleep(Duration::from_millis(10));
         libc::sigaction(libc::SIGTSTP, &raw const before, std::ptr::null_mut());
     }

@@ -77,8 +77,8 @@ impl LogControl for AdjustableFilter {
     }
 }
 
-/// Applies `level` to RaftLock's own targets. `debug` also enables openraft's votes and elections. All other targets are
-/// unchanged, because libraries can log request headers, and the audit log must not be silenced remotely.
+/// Applies `level` to RaftLock's own targets. `debug` also enables openraft's messages about votes and elections. All other
+/// targets are unchanged: libraries could log request headers with auth tokens, and the audit log must not be silenced remotely.
 fn with_level(configured: &Targets, level: Level) -> Targets {
     let others: Targets = configured.iter().filter(|(target, _)| !target.starts_with(OWN_TARGETS)).collect();
     let default = configured.default_level().unwrap_or(LevelFilter::OFF);
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_neither_exposes_headers_nor_silences_the_audit_log() {
+    fn changing_the_level_neither_logs_request_headers_nor_silences_the_audit_log() {
         let configured = SERVER_FILTER.parse().expect("valid");
         let verbose = with_level(&configured, Level::DEBUG);
         assert!(verbose.would_enable("raftlock_server::api", &Level::DEBUG));

@@ -70,8 +70,8 @@ pub fn aside(text: impl Display) {
     let _never_fails = Stderr.write_all(text.as_bytes());
 }
 
-/// Redacts auth tokens. They appear in errors when a user passes one as a file name, or in RAFTLOCK_TOKEN, which is for fencing
-/// tokens.
+/// Redacts auth tokens. Error messages quote invalid input, and a user may mistakenly pass an auth token as a file name or as a
+/// fencing token (RAFTLOCK_TOKEN).
 pub fn without_tokens(text: &str) -> String {
     let mut parts = text.split(TOKEN_PREFIX);
     let first = parts.next().unwrap_or_default().to_owned();

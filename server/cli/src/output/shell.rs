@@ -12,7 +12,8 @@ pub fn word(text: &str) -> String {
     let mut quoted = String::from('\'');
     for c in text.chars() {
         match c {
-            // In fish, a backslash escapes even inside single quotes.
+            // Escape these outside the quotes. That includes the backslash, which the fish shell interprets even in single
+            // quotes.
             '\'' | '\\' => quoted += &format!("'\\{c}'"),
             _ if print::is_escaped(c) => {
                 let octal: String = c.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect();

@@ -1,12 +1,12 @@
 //! Unary calls with failover: tries the endpoints in turn for a few seconds, until one responds.
 //!
-//! A call that got no response may have been executed. It was certainly not executed if there was no connection, or if the server
-//! responded UNAVAILABLE with a RaftLock error reason. In that case, the next server is tried. After any other failure, such as a
-//! broken connection, the outcome is *unknown*, and the call is retried only if it is idempotent.
+//! If there was no connection, or the server responded UNAVAILABLE with a RaftLock error reason, the call was certainly not
+//! executed, and the next server is tried. After a timeout or a broken connection, the call may have been executed. Its outcome
+//! is then *unknown*, and it is retried only if it is idempotent.
 //!
 //! While an idempotent call waits for its response, the server is health-checked. If a check fails, the call is retried on
-//! another server. The old attempt stays open, because canceling it could make the leader drop the caller from the lock's queue,
-//! or release a lock that it has just granted.
+//! another server. The old attempt stays open, because the leader could take its cancellation to mean that the caller has given
+//! up. It would then drop the caller from the lock's queue, or release a lock that it has just granted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -39,7 +39,7 @@ const LAST_MOMENT: Duration = Duration::from_millis(500);
 /// Pause between two rounds over all endpoints. After the leader's process dies, electing a new leader takes about this long.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
-/// How many attempts stay open after their health checks failed. Only the latest attempts can still matter to the leader.
+/// How many attempts stay open after their health checks failed. Older ones are canceled, because retries have superseded them.
 const ABANDONED_MAX: usize = 4;
 
 /// The maximum response size: enough for a lock with a thousand holders and all their metadata.

@@ -1,5 +1,5 @@
-//! Connects to every address of every endpoint. Dials the next address when the previous attempt has failed, or after
-//! [`HEAD_START`], so an unresponsive address delays the others only briefly.
+//! Connects to every address of every endpoint. Dials the next address when the previous attempt has completed, or has been
+//! pending for [`HEAD_START`], so an unresponsive address delays the others only briefly.
 //!
 //! A connection counts as open when the server has sent its first HTTP/2 frame. So no call goes to a frozen server, or to a
 //! server that speaks another protocol.

@@ -27,7 +27,7 @@ use crate::support::{CALM, Processes};
 /// Starts three servers with TLS and this ACL file, and creates certificates for the principals `billing` and `reports`.
 async fn start(acl: &str) -> (Processes, AclFile) {
     let file = AclFile::new(acl);
-    // `CALM` prevents elections, which would fail the calls of a client that does not retry.
+    // `CALM` sets long election timeouts, because an election would fail the calls of a client that does not retry.
     let cluster = Processes::start_with_tls(3, &[CALM, &[&file.flag()]].concat()).await;
     certify(&cluster, "billing,reports");
     (cluster, file)
@@ -197,8 +197,8 @@ async fn a_principal_can_access_only_its_own_locks_on_every_server_and_after_a_f
             denied(reports.admin.status(v1::StatusRequest {}).await);
             denied(reports.admin.change_members(v1::ChangeMembersRequest::default()).await);
 
-            // Another principal's session cannot be resumed, either with the original secret or with the derived one that is on
-            // disk.
+            // Resuming a session requires its secret, which the servers store in a form that is bound to the principal. Neither
+            // the original nor the stored form may let another principal resume the session.
             for stolen in [&secret[..], &on_disk] {
                 let response = reports.resume(session, stolen).await;
                 assert!(

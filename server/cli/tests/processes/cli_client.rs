@@ -235,7 +235,8 @@ fn every_flag_can_be_set_by_the_environment() {
     with(&["lock", "a"], "RAFTLOCK_ID", "me").exits(0);
     assert_eq!(with(&["get", "a"], "RAFTLOCK_JSON", "1").exits(0).json()["holders"][0]["owner"], "me");
     with(&["unlock", "a", "--id", "me"], "RAFTLOCK_TOKEN", "1").exits(75);
-    // In a Kubernetes namespace with a service named raftlock, every container has this variable.
+    // Kubernetes sets this variable in every container if the namespace has a service named raftlock. It must not be taken for
+    // `--port`.
     with(&["get", "a"], "RAFTLOCK_PORT", "tcp://10.0.0.1:50051").exits(0);
 }
 

@@ -105,7 +105,8 @@ pub async fn outlast_an_outage() -> Duration {
     processes.kill(0);
     leader.run.line(|line| line.contains("waiting for the lock again").then_some(()));
     fs::remove_file(leader.dir.path().join("child")).expect("it is there");
-    // The lease expires on the client's clock, but not on the server, which does not count its downtime against leases.
+    // Wait until the client considers its lease expired. The server does not count downtime against leases, so after its restart
+    // it still considers the lock held.
     tokio::time::sleep(TTL).await;
     processes.spawn(0);
     processes.ready().await;

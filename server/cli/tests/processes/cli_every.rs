@@ -24,8 +24,8 @@ async fn an_outage_between_two_runs_skips_neither() {
         format!("once job --every 12s --min-gap 3s --endpoints {} -- echo ran", processes.servers[0].listen);
     assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
     let due = Instant::now() + Duration::from_secs(3);
-    // The server is down until the job is due. It does not count its downtime, so the done mark has not expired after the
-    // restart.
+    // The server is down until the job is due. Downtime does not count toward the expiry of a done mark, so the mark still exists
+    // after the restart. The job must run anyway, because it is due by the wall clock.
     processes.kill(0);
     tokio::time::sleep_until(due).await;
     processes.spawn(0);
@@ -55,7 +55,7 @@ fn a_shorter_period_replaces_a_done_mark_unless_the_keep_flag_set_it() {
 }
 
 #[test]
-fn the_restore_script_keeps_the_start_of_a_periodic_run() {
+fn the_restore_script_keeps_the_start_time_of_a_periodic_run() {
     let mut old = Server::start();
     every(&old, "1d --min-gap 22h --started-at 13h");
     old.stop(libc::SIGTERM);

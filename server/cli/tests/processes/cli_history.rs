@@ -1,5 +1,5 @@
-//! `raftlock history` reports accurately who held a lock and when, and says so when its data is incomplete. Also covers a
-//! `history.db` that has reached its size limit.
+//! `raftlock history` accurately reports each hold (who held a lock, and when), and says so when its data is incomplete. Also
+//! covers a `history.db` that has reached its size limit.
 
 #![cfg(target_os = "linux")]
 
@@ -85,7 +85,7 @@ async fn a_file_that_cannot_be_opened_is_reported() {
 const NO_TEMP_FILES: &str = "/proc/self/fd";
 
 /// The history is split into tables called parts, and a full history drops its oldest part. This is the size of a part with
-/// `--history=1GiB`. It must be this large to test a missing temporary directory: SQLite drops small tables without using one.
+/// `--history=1GiB`. The tests need parts this large, because SQLite may want a temporary file only when it drops a large table.
 const PART_BYTES: i64 = 64 << 20;
 
 /// Fills a new history file with 15 parts that are recorded as full, so that the next hold makes the server drop the oldest part.
@@ -153,7 +153,8 @@ pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64
     (server, first_ms)
 }
 
-/// The two threads share SQLite's global mutexes, so a starved history writer would stall commits.
+/// The threads that write the history and the Raft log share SQLite's global mutexes. A low-priority history writer could be
+/// starved while it holds one, and stall commits.
 #[tokio::test]
 async fn the_history_writer_has_the_priority_of_the_log_writer() {
     let cluster = Processes::start(1, &["--history=64MiB"]).await;

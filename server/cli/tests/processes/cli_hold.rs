@@ -1,4 +1,5 @@
-//! `raftlock hold`: an application in any language holds a lock through a child process.
+//! `raftlock hold`: an application in any language starts this command as a child process, which holds a lock until its stdin
+//! closes.
 
 #![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
 
@@ -111,8 +112,8 @@ fn hold_reports_a_loss_before_the_next_holder_acquires_the_lock() {
     assert_eq!(held.wait().code(), Some(76));
 }
 
-/// On resuming, `hold` sees both the expired lease and the closed stdin, and may handle either first. Ten processes cover both
-/// orders.
+/// On resuming, `hold` sees both the expired lease and the closed stdin, and may handle either first. The test runs ten
+/// processes, so that both orders are likely to occur.
 #[test]
 fn a_holder_frozen_for_longer_than_its_lease_reports_the_loss() {
     let server = Server::start();

@@ -104,8 +104,8 @@ fn a_command_stopped_by_sigterm_is_not_marked_done() {
     assert_eq!(finish(once(&server, &[], "echo ran")).exits(0).stdout, "ran\n");
 }
 
-/// A service manager signals all processes of a service, so `once` may see its command exit before it sees its own signal. Ten
-/// processes cover both orders.
+/// A service manager signals all processes of a service, so `once` may see its command exit before it sees its own signal. The
+/// test runs ten processes, so that both orders are likely to occur.
 #[test]
 fn a_command_is_not_marked_done_if_all_processes_get_sigterm_together() {
     let server = Server::start();

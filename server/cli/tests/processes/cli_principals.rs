@@ -136,7 +136,8 @@ fn memory_and_stream_quotas_are_enforced() {
     until("their quota slots are free", || fixture.principal("wild")["streams"] == 0);
 }
 
-/// A rejected client stays connected, and must not occupy a slot of the `streams` quota. A retried call needs no second slot.
+/// The `streams` quota limits a principal's session streams, watches and waiting calls. A client that was rejected for this quota
+/// stays connected, but must not occupy a slot. The retry of a waiting call must not need a second slot.
 #[tokio::test]
 async fn rejected_clients_and_retries_do_not_count_against_the_stream_quota() {
     let fixture = AclServer::start(&[("wild", "streams = 1")], &[]);

@@ -1,5 +1,5 @@
-//! `raftlock redis`: flags, startup checks, signals, TLS, and how its locks appear in other commands. The gateway crate's own
-//! tests are in `gateway/tests`.
+//! `raftlock redis`, the gateway for Redis clients: flags, startup checks, signals, TLS, and how its locks appear in other
+//! commands. A gateway is *public* if it listens on a non-loopback address. The gateway crate's own tests are in `gateway/tests`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -139,11 +139,11 @@ fn a_public_gateway_never_uses_its_own_certificate_on_behalf_of_clients() {
         serve.args(["--tls", &path("n1"), "--auth", &path("auth.toml")]);
     });
 
-    // A server's certificate has every permission.
+    // A gateway on loopback does use its own certificate. Here that is a server's certificate, which has every permission.
     let (_local, address) = gateway(server.command(["redis", "--listen=127.0.0.1:0"]));
     assert_eq!(ask(&mut connect(&address), "SET shop:1 v NX EX 600"), "+OK");
 
-    // The server would reject this certificate, which is from another CA.
+    // Give the public gateway a certificate from another CA. If the gateway presented it, the server would reject every call.
     finish(raftlock(["cert", &path("foreign"), "--client=gateway"])).exits(0);
     std::fs::copy(path("n1/ca.crt"), path("foreign/gateway/ca.crt")).expect("copied");
     let (_public, address) = gateway(server.command([
@@ -221,7 +221,8 @@ async fn a_clients_expired_jwt_does_not_close_the_shared_connection() {
     let exp = unix_now();
     let reply = ask(&mut expired, &format!("AUTH {}", key.sign(&claims(ISSUER, exp))));
     assert!(reply.starts_with("-NOAUTH") && reply.contains("expired"), "{reply}");
-    // A server never closes a connection within a second of its first request, so wait longer than that.
+    // A server normally closes a connection whose JWT has expired, but not within a second of its first request. Wait longer than
+    // that, to show that the gateway's connection is exempt.
     sleep_until_unix(exp + 3).await;
     assert_eq!(ask(&mut other, "DEL job"), ":1");
     assert_eq!(proxy.connections(), 1);

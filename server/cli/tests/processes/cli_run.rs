@@ -106,8 +106,8 @@ fn run_exits_with_75_if_the_lock_stays_held() {
     finish(run_shell(&server, &["--wait", "0"], "echo ran")).exits(75);
 }
 
-/// A lock that is granted after a wait starts with a lease of only 10 s. That is less than this `--kill-after`, but the command
-/// must still run.
+/// `run` sends SIGTERM early enough to leave its command time (`--kill-after`) to exit before the lease expires. A lock that is
+/// granted after a wait has a lease of only 10 s until its first renewal. `run` must not mistake that for an expiring lease.
 #[test]
 fn a_waiter_with_a_long_kill_after_runs_its_command() {
     let server = Server::start();
@@ -357,7 +357,8 @@ fn if_the_watchdog_is_killed_the_lock_is_left_to_expire() {
     assert_eq!(held.run.wait().code(), Some(76));
     until("the command and its group are dead", || is_dead(child) && is_dead(grandchild));
     assert_eq!(server.run(["get", "k", "--json"]).exits(0).json()["free"], false);
-    // The daemon shares the stderr of `run`, so `rest` would block as long as the daemon is alive.
+    // `STUBBORN` also started a daemon, which has survived. It keeps the stderr of `run` open, so kill it before reading to the
+    // end.
     kill(daemon);
     assert!(held.run.rest().contains("the lock k is not released"));
 }
@@ -377,8 +378,8 @@ fn a_watchdog_that_was_killed_during_the_wait_leaves_the_lock_free() {
     assert_eq!(server.run(["get", "k", "--json"]).exits(0).json()["free"], true);
 }
 
-/// A frozen `run` resumes to find both a dead watchdog and a SIGTERM, and may handle either first. Twenty processes cover both
-/// orders.
+/// A frozen `run` resumes to find both a dead watchdog and a SIGTERM, and may handle either first. The test runs twenty
+/// processes, so that both orders are likely to occur.
 #[test]
 fn if_the_watchdog_is_killed_a_simultaneous_signal_does_not_free_the_lock() {
     let server = Server::start();

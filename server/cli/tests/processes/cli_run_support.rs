@@ -27,9 +27,8 @@ pub const RUN_FOREVER: &str = "echo $$ > child.new; mv child.new child; while :;
 pub const PRINT_ALIVE: &str =
     r#"for process; do grep -Hs "^State:.[^ZX]" /proc/$process/status; done; exit 0"#;
 
-/// With these flags, `raftlock` kills [`STUBBORN`] only when the lease is about to expire. The safety margin grows with the TTL,
-/// and is at its maximum here: `raftlock` sends SIGKILL 1 s before the lease expires. If `raftlock` is frozen, its watchdog
-/// process sends it 0.5 s before.
+/// With these flags, `raftlock` kills [`STUBBORN`] only when the lease is about to expire. It sends SIGKILL 1 s before the
+/// expiry. If `raftlock` is frozen, its watchdog process does so 0.5 s before. A shorter TTL would shrink these margins.
 pub const KILLED_BY_LEASE: &[&str] = &["--ttl=20s", "--kill-after=1h"];
 
 /// A `raftlock` process that runs a script under a lock, in its own working directory.

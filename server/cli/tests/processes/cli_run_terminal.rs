@@ -151,7 +151,8 @@ fn a_command_that_cannot_be_started_leaves_the_terminal_to_the_script() {
 #[test]
 fn a_resumed_job_gets_the_terminal_back() {
     let server = Server::start();
-    // With job control, as at a prompt: the shell continues when the job is suspended, and `fg` resumes the job.
+    // `set -m` enables job control, as in an interactive shell: the script continues when the job is suspended, and `fg` resumes
+    // it.
     const JOB: &str = r#"
         set -m
         "$RAFTLOCK" run k -- sh -c 'echo $$ > child.new; mv child.new child; read x; echo "the command read <$x>"'

@@ -263,7 +263,7 @@ fn a_server_that_is_waiting_for_peers_exits_on_sigterm() {
     assert_eq!(server.wait().code(), Some(0));
 }
 
-/// The process that reads the log has exited, or is frozen while its pipe is full.
+/// Covers two cases: the reader of the server's stderr has exited, or it has stopped reading and the pipe is full.
 #[test]
 fn a_server_keeps_serving_if_its_log_output_is_not_read() {
     for has_ended in [true, false] {

@@ -1,4 +1,4 @@
-//! Finds and signals the command's process tree: the command and all its descendants.
+//! Finds and signals the process tree of `raftlock run`: the user's command and all its descendants.
 //!
 //! The command's parent is the watchdog process (`watchdog.rs`). On Linux the watchdog is a subreaper, so orphans become its
 //! children, and all descendants are found, even after a double fork or in another process group or session. On other systems
@@ -96,8 +96,8 @@ fn kill(id: i32, signal: i32) -> io::Result<()> {
     }
 }
 
-/// Checks that `/proc` belongs to the PID namespace of this process. Otherwise its ids would be those of other processes. A new PID
-/// namespace needs a new mount of `/proc`.
+/// Checks that `/proc` was mounted for this process's PID namespace. Otherwise it lists the process IDs of another namespace, and
+/// signals sent to those IDs would hit the wrong processes.
 #[cfg(target_os = "linux")]
 pub fn check_proc() -> Result<(), Failure> {
     match std::fs::read_link("/proc/self") {

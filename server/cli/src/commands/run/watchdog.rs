@@ -1,5 +1,6 @@
-//! The watchdog is a second process between `run` and the command. It starts the command, and terminates all of the command's
-//! processes when `run` tells it to, when the lease is about to expire, or when `run` has died.
+//! `raftlock run` runs a user's command while it holds a lock. The watchdog is a process between the two. It starts the command,
+//! and terminates all of the command's processes when `run` tells it to, when the lease is about to expire, or when `run` has
+//! died.
 //!
 //! `run` forks the watchdog before it starts any thread, and a socket connects the two. After each renewal, `run` sends the
 //! command's new deadline. So the command is killed in time even if `run` is killed, is stopped, or hangs.
@@ -22,7 +23,8 @@ use super::terminal::Terminal;
 use super::tree::{self, Tree};
 use crate::output::{print, stderr};
 
-/// How often the watchdog reads the clock. Timers stop while the machine is suspended, but the lease does not.
+/// How often the watchdog reads the clock. One long timer would fire too late after a system suspend, which pauses timers but not
+/// the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Pause between two rounds of SIGKILL. A killed process exits within milliseconds, but may have forked just before.
@@ -40,7 +42,8 @@ const MESSAGE_BYTES: usize = 16;
 pub enum Message {
     /// To the watchdog: start the command, with this fencing token.
     Start(u64),
-    /// To the watchdog: kill all processes of the command at this time, in nanoseconds of the lease clock.
+    /// To the watchdog: kill all processes of the command at this time, in nanoseconds of [`LeaseClock`], which both processes
+    /// share.
     KillAt(u64),
     /// To the watchdog: send SIGTERM to all processes of the command.
     Terminate,
@@ -312,8 +315,8 @@ fn start(command: &mut Command, signals: libc::sigset_t) -> io::Result<i32> {
     }
     let started = command.spawn();
     if let (Err(_), Some(terminal)) = (&started, terminal) {
-        // The failed child had taken the terminal. A shell script that started `run` is in our group, and needs the terminal
-        // back.
+        // The child made itself the terminal's foreground group before its `exec` failed. Return the terminal to our group, which
+        // may include a shell script that started `run`.
         terminal.take_back();
     }
     // Leave the group of `run`, so that a signal to the whole job does not kill the watchdog.

@@ -1,5 +1,6 @@
-//! Simulates a year of `raftlock once` cron jobs on three hosts, with the real lock table and the real retention logic. A
-//! successful run leaves a *done mark* on the lock, which makes the other hosts skip that run.
+//! Simulates a year of `raftlock once` cron jobs on three hosts. A successful run leaves a *done mark* on the lock, which makes
+//! the other hosts skip that run. The simulation uses the real lock table, and the real code that decides how long a mark is
+//! kept.
 //!
 //! The lock table's clock stops during an outage, while the wall clock keeps running. A host retries until the cluster is back,
 //! as with a long `--wait`.
@@ -307,8 +308,8 @@ fn every_run_of_a_year_happens_once_despite_outages_disasters_and_daylight_savin
     }
 }
 
-/// Shows that the test above passes only because the lock table stores the job's schedule, which state machine version 2 does not
-/// do.
+/// A control for the test above. State machine version 2 does not store the job's schedule, so a done mark expires only by the
+/// lock table's clock. An outage stops that clock, and the mark can then last long enough to block the next run.
 #[test]
 fn outages_cause_skipped_runs_under_state_machine_version_2() {
     let (mut random, times) = (StdRng::seed_from_u64(0), cron_times(DAY));

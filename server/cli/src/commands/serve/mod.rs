@@ -100,8 +100,9 @@ fn start(
     let home = std::env::var("HOME").ok();
     let odd_dir = data_dir::oddity(&config.data_dir, home.as_deref()).map(|why| format!("--data-dir: {why}"));
     let warnings: Vec<String> = [empty, odd_dir].into_iter().flatten().collect();
-    // A suspicious setting is fatal for a new server, which might otherwise bootstrap a separate cluster by accident. A server
-    // that has data only warns, because settings that an earlier release accepted must keep working after an upgrade.
+    // An empty configuration file or a mangled data directory path is fatal for a server without data, which might otherwise
+    // bootstrap a separate cluster by accident. A server that has data only warns, because settings that an earlier release
+    // accepted must keep working after an upgrade.
     if !has_data(&config.data_dir)
         && let Some(warning) = warnings.first()
     {
@@ -210,8 +211,8 @@ fn exit_on_failure(error: &NodeError) -> Failure {
     }
 }
 
-/// Whether the disk itself failed. That excludes a wrong path, missing permissions, an unsuitable file system, data that another
-/// process uses or another server wrote, and a full disk, after which a restart is safe once there is space.
+/// Whether the disk failed or its data is corrupt. Setup errors do not count, such as a wrong path, missing permissions or
+/// another server's directory. Neither does a full disk, because a restart is safe once there is space.
 fn is_disk(error: &StoreError) -> bool {
     match error {
         StoreError::Corrupt { .. } | StoreError::Io { .. } => true,

@@ -1,7 +1,8 @@
 //! The settings of `raftlock serve`, and how they become a server's configuration.
 //!
-//! The sources, from lowest to highest precedence: defaults, the `--config` file, the two variables of `compose_env`, RAFTLOCK_
-//! variables, flags. The server library validates the merged result, and its errors name the flag.
+//! The sources, from lowest to highest precedence: defaults, the `--config` file, `NODE_ID` and `CLUSTER_NODES`
+//! (`compose_env.rs`), `RAFTLOCK_*` variables, flags. The server library validates the merged result, and its errors name the
+//! flag.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -250,8 +251,8 @@ pub fn layered(
     let hosts = hosts.unwrap_or_default();
     from_compose(name, &hosts).lay_over(&mut config);
     flags.lay_over(&mut config);
-    // Prefer this server's entry in CLUSTER_NODES. A container's own host name may be a random ID, which other hosts cannot
-    // resolve and which changes when the container is recreated.
+    // Advertise this server's host from CLUSTER_NODES, if it is listed there. A container's own host name may be a random ID,
+    // which other hosts cannot resolve and which changes when the container is recreated.
     let host = hosts.iter().find(|known| **known == config.node_name).map_or(host, String::as_str);
     config.advertise = config.advertise.or_else(|| behind_wildcard(&config.listen, host));
     config.peer_advertise = config.peer_advertise.or_else(|| behind_wildcard(&config.peer_listen, host));
@@ -270,7 +271,7 @@ fn from_compose(node_name: Option<String>, hosts: &[String]) -> ServeSettings {
 }
 
 /// The address to advertise if `listen` is a wildcard address: the host name with the same port. Returns `None` for port 0,
-/// because that port is chosen at startup, and the server library then advertises it under the server's name.
+/// because the real port is not known yet. The server library then derives the address once it is listening.
 fn behind_wildcard(listen: &str, host: &str) -> Option<String> {
     let (address, port) = listen.rsplit_once(':')?;
     let wildcard = matches!(address, "0.0.0.0" | "[::]");

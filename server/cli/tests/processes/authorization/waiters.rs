@@ -123,7 +123,8 @@ async fn a_waiting_unary_call_is_canceled_when_its_permission_is_removed() {
             let mut locks = locks.clone();
             calls.push(async move { denied(locks.lock(request).await) });
         }
-        // The second operation keeps its permission, and so keeps the call open.
+        // One `Batch` call with two waits. The shared wait stays permitted, so the other must be canceled while the call is still
+        // open.
         let (mut locks, id) = (locks.clone(), format!("batch{at}"));
         let shared = v1::LockRequest { mode: v1::Mode::Shared.into(), ..waiting("shared", &id) };
         let operations = [waiting("lost", &id), shared].map(Operation::Lock);
