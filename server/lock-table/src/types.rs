@@ -48,7 +48,8 @@ number_types! {
     pub RenewalNumber;
     /// Distinguishes unary calls by the same owner for the same lock. Chosen by the server that executes the call.
     pub CallId;
-    /// The version of a unary lock's lease. Each response that confirms a lease carries a new version, unique across all locks.
+    /// The version of a unary lock's lease. Each response that confirms a lease carries a new version, unique across all locks. A
+    /// renewal that carries an outdated version may have been delayed, so it is not allowed to shorten the lease.
     pub LeaseVersion;
     /// Cluster time in milliseconds. It does not advance while there is no leader.
     pub ClusterTime;
@@ -127,8 +128,8 @@ impl fmt::Debug for Secret {
 /// Key-value pairs that other clients see alongside the holder's owner name. The table does not interpret them. Code that prints
 /// them must escape them.
 ///
-/// Empty metadata takes one machine word. Cloning and measuring take constant time, because one batch can report the same metadata, with
-/// thousands of entries, to thousands of callers.
+/// Empty metadata takes one machine word. `clone` and `byte_count` take constant time. That matters because one batch can report
+/// the same metadata, with thousands of entries, to thousands of callers.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Metadata(Option<Arc<MetadataEntries>>);
 
@@ -187,8 +188,8 @@ pub enum LockMode {
     Exclusive,
     /// Compatible with other shared holders.
     Shared,
-    /// A semaphore: granted if the requested and held permits together fit within this request's `capacity`. Because each request
-    /// specifies the capacity, a service can change it while its old instances are still running.
+    /// A semaphore: granted if the requested and held permits together fit within this request's `capacity`. The capacity belongs
+    /// to the request, not to the lock. So a service can roll out a new capacity while its old instances still run.
     Permits {
         /// How many permits the request takes: 1 to `capacity`.
         permits: u32,
@@ -376,8 +377,9 @@ impl Text {
 }
 
 impl Ord for Text {
-    /// Orders bytewise. Zero padding preserves that order: if one string is a prefix of the other, its padding never exceeds the
-    /// other's remaining bytes, and the lengths break a tie.
+    /// Orders bytewise. Two inline strings are compared eight bytes at a time, including their zero padding. Zero is the lowest
+    /// byte, so padding never sorts a string after a longer one that starts with it. If the padded bytes are equal, the shorter
+    /// string comes first.
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
@@ -390,8 +392,8 @@ impl Ord for Text {
     }
 }
 
-/// The offset of an inline string's last word. It overlaps the previous word, which is harmless because it is compared only if
-/// the previous words are equal.
+/// The offset of an inline string's last eight bytes. `INLINE_BYTES` is not a multiple of 8, so this word overlaps the previous
+/// one. That is harmless: by the time `cmp` reaches the last word, it has found the overlapping bytes equal.
 const LAST_WORD: usize = INLINE_BYTES - 8;
 
 /// Eight bytes as a big-endian number, which has the same order as the bytes. Comparing numbers is faster than
@@ -445,7 +447,7 @@ fn is_forbidden(c: char) -> bool {
         // Unicode noncharacters: this range, and the last two code points of every plane.
         '\u{FDD0}'..='\u{FDEF}' => true,
         _ if c as u32 & 0xFFFE == 0xFFFE => true,
-        // C0, DEL and C1.
+        // Control characters: U+0000 to U+001F, and U+007F to U+009F.
         _ => c.is_control(),
     }
 }

@@ -35,7 +35,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// How many records of each kind a table gets. Enough for the maps to be as full as they are in a large table.
+/// How many records of each kind a table gets. Enough for the maps' overhead per record to match that of a large table.
 const MANY: u64 = 20_000;
 
 fn apply(table: &mut LockTable, commands: Vec<Command>) {

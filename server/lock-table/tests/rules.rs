@@ -1,5 +1,5 @@
-//! Checks that current code reads the logs and snapshots of older servers with identical results. For each state machine version,
-//! `tests/rules` has a log, a snapshot, and the fingerprint (state hash) of the resulting table.
+//! Checks that current code reads the logs and snapshots of older releases with identical results. For each state machine version
+//! (`rules` in the code), `tests/rules` has a log, a snapshot, and the fingerprint (state hash) of the resulting table.
 //!
 //! `UPDATE_RULES=1 cargo test -p lock-table --test rules` writes the files of an unreleased version. It never overwrites those of
 //! a released version, because that would hide the incompatibilities that this test must detect.
@@ -142,7 +142,7 @@ fn read(rules: u32) {
         restore.push(chunk).expect("it was written by a server");
     }
     assert!(restore.finish().expect("a valid table") == table, "version {rules}");
-    // Older servers must be able to load the snapshots that current code writes under their state machine version.
+    // Current code must also write the same bytes, because it may send its snapshot to a server of an older release.
     assert_eq!(snapshot(&mut table), golden("snapshot"), "version {rules}");
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A script consists of blocks separated by blank lines. Each block has comments and commands, a `---` line, and the expected
 //! outputs. `interpreter/mod.rs` documents the commands. All invariants are checked after each batch. Finally, all batches are
-//! encoded, decoded and replayed on a second table in the smallest steps, which must produce the same outputs and state.
+//! encoded, decoded and replayed on a second table, which pauses after every unit of work. The replay must produce the same
+//! outputs and state.
 //!
 //! `UPDATE_SCRIPTS=1 cargo test -p lock-table --test scripts` writes the outputs into the files. Review the diff.
 

@@ -194,14 +194,16 @@ impl Admin for AdminService {
         let remote = async |leader, request| AdminClient::new(leader).change_members(request).await;
         let change = request.get_ref().change.as_ref().map(in_words).unwrap_or_default();
         let audited = requester(&request)?.audit(change);
-        // This call may wait for a learner to catch up, but it is not forwarded as a `CallKind::Wait`. Those calls share a
-        // concurrency limit, which clients that wait for locks could exhaust. Membership changes are too rare to need a limit.
+        // This call may wait for a learner to catch up, yet it uses `CallKind::Write`. A follower limits how many
+        // `CallKind::Wait` calls it forwards, so clients that wait for locks could crowd this call out. Membership changes are
+        // too rare to need a limit.
         let response =
             execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, remote).await;
         if let Some(mut line) = audited {
             line.answer = match &response {
                 Ok(_) => Some("done".to_owned()),
-                // A denial has already been logged. After `Unavailable`, nothing was executed, and the caller keeps retrying.
+                // `None` omits the audit log line. A denial has already been logged. After `Unavailable`, nothing was executed,
+                // and the caller's retries would each add a line.
                 Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unavailable) => None,
                 Err(status) => Some(status.message().to_owned()),
             };

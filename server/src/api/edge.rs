@@ -194,8 +194,8 @@ impl Edge {
     }
 
     /// Asks all clients to switch servers whenever this server is [leaderless](Self::leaderless), because another server may
-    /// still reach a leader. A client that finds no better server keeps its stream, and receives `Moved` once there is a route
-    /// again. Never returns.
+    /// still reach a leader. A client that finds no better server keeps its stream. Once there is a route again, a `Moved` event
+    /// tells that client to resume its sessions. Never returns.
     pub async fn drain_when_leaderless(&self) {
         loop {
             self.leaderless().await;

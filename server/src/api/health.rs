@@ -1,8 +1,8 @@
 //! The gRPC health service, which clients use to probe a server that has stopped responding.
 //!
-//! A partitioned leader stays ready for three election timeouts, so that a short pause does not make every client resume its
-//! sessions. But the majority may elect a new leader after a single timeout. So once a leader has not heard from a quorum for one
-//! timeout, `Check` reports NOT_SERVING, and a probing client tries another server.
+//! `Check` is stricter than the server's readiness. A leader that loses contact with its quorum stays ready for three election
+//! timeouts, so that a brief interruption does not disrupt every client. But the majority may elect a new leader after a single
+//! timeout. So `Check` already reports NOT_SERVING after one timeout, and a probing client tries another server.
 
 use std::sync::{Arc, OnceLock};
 
@@ -40,8 +40,8 @@ impl Health for QuorumHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        // Run an empty task on Raft's thread. If that thread has stalled, the health status is stale. The probe then times out
-        // here, and the client switches servers.
+        // Raft's thread updates the health status. If that thread has stalled, this one would keep reporting SERVING. So wait for
+        // an empty task to run on Raft's thread. A stall then makes the probe time out, and the client switches servers.
         if is_connection_thread() {
             let _ = self.raft_runtime.spawn(async {}).await;
         }

@@ -108,8 +108,8 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::AnnotateRequest>,
     ) -> Result<Response<v1::AnnotateResponse>, Status> {
-        // Check the state machine version before forwarding. An older leader does not implement this method, and its error would
-        // be mistaken for a broken connection.
+        // Check that the cluster's state machine version supports this method before forwarding. If it does not, the leader may
+        // run an older release and respond with UNIMPLEMENTED, which `relay.rs` would mistake for a broken connection.
         let check = |table: MidBatchView<'_>| table.settings().map(|_| table.check_unary_annotations());
         if let Some(Err(unsupported)) =
             self.raft.get().and_then(|raft| raft.machine().read_unsynchronized(check))

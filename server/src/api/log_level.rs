@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_latest_change_expires() {
+    async fn a_new_change_cancels_the_expiry_of_the_previous_one() {
         let current = Arc::new(Mutex::new(None));
         let log_level = LogLevel::new(Some(current.clone()));
         log_level.set(&request("warn", 1000)).expect("valid");

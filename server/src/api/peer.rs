@@ -1,8 +1,8 @@
 //! The receiving side of the peer protocol, which servers use to talk to each other. Before a message is processed, the identity
 //! guard (`peers/identity.rs`) checks its envelope, a header that names the cluster, the sender and the recipient.
 //!
-//! Until this server belongs to a cluster, it responds only to `Hello`. It becomes a member when it receives the first Raft
-//! message from the cluster that it promised to join.
+//! Until this server belongs to a cluster, it responds only to `Hello`, the discovery call. Through `Hello`, a peer can propose a
+//! new cluster, and this server can promise to join it. This server becomes a member at that cluster's first Raft message.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -104,8 +104,8 @@ impl Context {
     /// this server promised to join.
     async fn contacted(&self, envelope: &Envelope) -> Result<(), Status> {
         let me = self.bootstrap.me().0;
-        // The message is for this server's former ID, from before its data directory was wiped. A server never acts under an old
-        // ID.
+        // A server gets a new ID when its data directory is wiped, but peers may still address the old ID. Reject such messages,
+        // because the log and the vote that belonged to the old ID are gone.
         if envelope.target != me {
             return Err(rejection_status(&PeerRejection::WrongNode { meant: envelope.target, me }, None));
         }
@@ -254,8 +254,8 @@ impl Peer for PeerService {
         let envelope = member.envelope(request.envelope.as_ref());
         let reply = member.raft.take_vote(request).await?;
         if is_pre_vote && !reply.granted {
-            // A peer has lost contact with the leader, but this server has not, so check on the leader. Only one such check runs
-            // at a time.
+            // The pre-vote shows that a peer has lost the leader. The leader may have crashed without this server noticing yet,
+            // so check whether its port still accepts connections. Only one such check runs at a time.
             let (raft, links) = (member.raft.clone(), member.links.links.clone());
             tokio::spawn(async move { raft.on_leader_suspected(&links).await });
         }
@@ -383,8 +383,9 @@ impl Peer for PeerService {
         let member = self.0.member(request.envelope.as_ref()).await?;
         let sender = request.envelope.as_ref().map_or(0, |envelope| envelope.sender);
         member.members.ask_at(members::introduced(request.envelope.as_ref(), request.me.as_ref()));
-        // A server that is told `removed` treats that as permanent. So only a leader reports a removal, only after a ReadIndex,
-        // and never while a membership that lists the sender is still being committed.
+        // A sender that is told `removed` treats that as permanent, so the response must never rest on stale state. The sender
+        // must be absent from both the applied membership and the latest one, which may be uncommitted. `read_point` (ReadIndex)
+        // then confirms that this server is the leader and is up to date, and the memberships are checked again.
         let listed =
             || member.raft.machine().lists(sender) || member.raft.membership().members.contains_key(&sender);
         let removed = !listed() && member.raft.read_point().await.is_ok() && !listed();

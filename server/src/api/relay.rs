@@ -87,7 +87,8 @@ pub struct RelayLink {
     broken: CancellationToken,
     /// Canceled when the leader has stopped responding.
     abandoned: CancellationToken,
-    /// Cleared when the leader turns out to run an older release without `Batch`. An upgraded leader gets a new link.
+    /// Cleared when the leader turns out to run an older release without `Batch`. It never needs to be set again, because
+    /// upgrading that server restarts it, which replaces this `RelayLink`.
     takes_batches: AtomicBool,
 }
 
@@ -102,8 +103,8 @@ impl RelayLink {
         let (envelope, has_acl_file) = (links.identity().envelope(target), shared.has_acl_file);
         let request = peer::LeadRequest { envelope, checks_rights: has_acl_file };
         let lead = async |mut peer: crate::peers::links::Peer| peer.client.lead(request).await;
-        // Connect ahead of time. Otherwise the first forwarded call would wait for the dial, which takes three round trips with
-        // TLS.
+        // Unary calls use a separate connection (`Lane::Forward`), so open it now. Otherwise the first forwarded call would wait
+        // for the dial, which takes three round trips with TLS.
         links.links.dial_ahead(Lane::Forward, address);
         let mut leading = match links.links.call(Lane::Relay, address, ACCEPT_LIMIT, lead).await {
             Ok(leading) => leading,
@@ -191,8 +192,8 @@ impl RelayLink {
     pub async fn session(&self, requests: mpsc::Receiver<SessionRequest>, events: &EventQueue) {
         let Err(status) = self.forward_stream(requests, events).await else { return };
         match status.code() {
-            // The leader closed only this stream, because the client is not reading or there are too many streams. An HTTP/2
-            // error can have the same code but has no details, and means that the connection is broken.
+            // A status with details comes from the leader's service. The leader closed only this stream, because the client is
+            // not reading or there are too many streams. Without details, these codes mean that the HTTP/2 connection broke.
             Code::Aborted | Code::ResourceExhausted if !status.details().is_empty() => {
                 events.end(Ending::Failed(without_metadata(&status)));
             }
@@ -214,7 +215,8 @@ impl RelayLink {
         let mut responses = RaftLockClient::new(channel).session(request).await?.into_inner();
         while let Some(response) = responses.message().await? {
             for event in response.events.into_iter().filter_map(|event| event.event) {
-                // When the leader drains, this server's clients need not move: this server will route them to the next leader.
+                // `Draining` asks the leader's own clients to switch servers. This server's clients can stay, because it will
+                // route them to the next leader.
                 if !matches!(event, Event::Draining(_)) {
                     events.push(event);
                 }
@@ -237,9 +239,10 @@ impl RelayLink {
     }
 }
 
-/// Whether `status` came from the leader's service rather than from the transport. Only that service sends the cluster ID. But if
-/// the connection breaks after the response headers, tonic copies them, with the ID, into its own error. Such an error is
-/// recognized by its `source()`.
+/// Whether `status` came from the leader's service rather than from the transport.
+///
+/// Only the service sends the cluster ID, but the ID alone is no proof. If the connection breaks after the response headers,
+/// tonic copies those headers into its transport error. Unlike a status from the leader, that error has a `source()`.
 fn is_from_leader(status: &Status) -> bool {
     status.metadata().contains_key(CLUSTER_ID_KEY) && std::error::Error::source(status).is_none()
 }

@@ -133,7 +133,7 @@ fn ttl() -> impl Strategy<Value = u64> {
 fn op() -> impl Strategy<Value = Op> {
     let names = || prop::sample::subsequence(vec![0u8, 1, 2], 1..=3).prop_shuffle();
     let (pick, who, name) = (0u64..6, 0u8..5, 0u8..3);
-    // Each client uses few tickets, so that many commands are retries.
+    // A ticket numbers a request within its session, and reusing one makes a retry. The small range makes that common.
     let (ticket, acked) = (0u64..9, prop_oneof![3 => Just(0u64), 1 => 0u64..6]);
     let id = prop::option::of(0u8..2);
     let token_back = || prop::option::of(0u64..5);
@@ -155,7 +155,7 @@ fn op() -> impl Strategy<Value = Op> {
         ticket,
         acked,
     });
-    // The range includes retention periods below the minimum, which are rejected.
+    // `keep` marks a released lock as done for this many milliseconds. Some values are below the minimum, and are rejected.
     let keep = || prop::option::weighted(0.2, 900u64..6_000);
     let release =
         (pick.clone(), ticket.clone(), prop::option::weighted(0.2, 0u64..4), acked, keep()).prop_map(
@@ -355,7 +355,8 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
                 token: None,
                 ttl: (!is_at_least).then_some(Ttl::new(ttl)),
                 at_least: is_at_least.then_some(Ttl::new(ttl)),
-                // Never `NONE`, so that batches of state machine versions 1 and 2 carry lease versions too.
+                // Under state machine versions 1 and 2, the model's lease version is always 0 (`NONE`). Send at least 1, to check
+                // that those state machine versions ignore the field.
                 version: LeaseVersion::new(version.get().saturating_sub(version_back).max(1)),
             }
         }

@@ -1,8 +1,8 @@
 //! The interpreter for the scripts in `tests/scripts`.
 //!
 //! Each line is one batch: a command, its subject (a session S, an owner O or a lock name K), then `key=value` pairs and flags.
-//! Times are in seconds. The indented lines below `batch` form a single batch. A session is opened by its first `acquire`, and
-//! tickets are numbered automatically.
+//! Times are in seconds. The indented lines below `batch` form a single batch. A session is opened by its first `acquire`.
+//! Tickets, which number the requests of a session, are assigned automatically.
 //!
 //! ```text
 //! acquire S name=K,.. [shared | permits=1/3] [wait | wait=T] [ttl=T] [ticket=N] [acked=N] [meta=M]
@@ -21,9 +21,14 @@
 //! wall T       sets the leader's wall clock           acquire and lock also take [every=T [gap=T] [elapsed=T]]
 //! ```
 //!
-//! `lock`, `unlock`, `extend` and `abandon` are unary calls, and `keep` is the server's renewal of a waiting call. `fresh` starts
-//! over with an unconfigured table, and `rules` sets the state machine version. In a value, `x*600` expands to 600 `x`
-//! characters.
+//! - `lock`, `unlock` and `extend` are unary calls. The leader itself sends `keep`, to keep a waiting call queued, and `abandon`,
+//!   when the caller has gone away.
+//! - The argument `keep=T` is unrelated to that command: it marks the released lock as done for T seconds.
+//! - `incomplete` means that the leader left some renewals out of the batch, so nothing may expire in it.
+//! - `stranger` resumes the session with the wrong secret.
+//! - `fresh` starts over with an unconfigured table, and `rules` sets the state machine version.
+//! - `floor` makes all later fencing tokens higher than N.
+//! - In a value, `x*600` expands to 600 `x` characters.
 
 mod arguments;
 mod parse;
@@ -39,7 +44,8 @@ use lock_table::*;
 pub struct Interpreter {
     table: LockTable,
     sessions: BTreeMap<String, Client>,
-    /// Labels of the sessions, for the outputs. A unary session gets its label from its first outcome.
+    /// The name under which each session appears in the output. Each unary lock is a session too, and is added here when its
+    /// `lock` call is granted or queued.
     labels: BTreeMap<SessionId, String>,
     /// Every applied batch, for [`Self::replay`].
     batches: Vec<Batch>,
@@ -117,8 +123,8 @@ impl Interpreter {
         self.table
     }
 
-    /// Encodes and decodes all batches and applies them to a second table in the smallest steps. Panics if
-    /// the outputs or the tables differ.
+    /// Encodes and decodes all batches, and applies them to a second table, pausing after every unit of work. Panics if the
+    /// outputs or the tables differ.
     #[allow(dead_code, reason = "not every test needs it")]
     pub fn replay(&self) {
         let mut table = LockTable::new();

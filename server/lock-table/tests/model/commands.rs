@@ -211,7 +211,8 @@ impl Model {
         }
     }
 
-    /// The index of the request that holds its locks under this ticket and token.
+    /// Returns the index of the request with this ticket, if it holds its locks with this fencing token. Otherwise returns the
+    /// outcome to report to the client.
     fn held_under(
         &mut self,
         session: SessionId,
@@ -234,7 +235,7 @@ impl Model {
         }
     }
 
-    /// Replaces the hold at index `at` with a done mark, and ends all waits for the lock.
+    /// Replaces the hold at index `at` with a done mark, which blocks new grants for `keep`. Ends all waits for the lock.
     pub(super) fn mark_done(
         &mut self,
         at: usize,

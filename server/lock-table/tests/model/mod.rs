@@ -1,7 +1,7 @@
 //! A naive reference model of the lock table, built from lists and linear searches. The tests compare the real table with it.
 //!
-//! The model follows the documented behavior rather than the table's code, so it has no indexes and no incremental steps. After
-//! each change, it searches all requests for one that can be granted.
+//! The model follows the documented behavior rather than the table's code. It has no indexes, and applies each batch in one go.
+//! After each change, it searches all requests for one that can be granted.
 
 mod commands;
 mod picks;
@@ -20,7 +20,8 @@ struct Session {
     heard: u64,
     number: RenewalNumber,
     acked: u64,
-    /// For a unary lock, the call that requested it; [`CallId::NONE`] once another call relies on the lock.
+    /// For a unary lock, the call whose cancellation ends this session. [`CallId::NONE`] once a second call relies on the lock,
+    /// so that canceling either call leaves the lock alone.
     call: CallId,
     /// For a unary lock, the version in the last response that confirmed its lease.
     version: LeaseVersion,
@@ -32,18 +33,20 @@ struct Session {
 enum Kind {
     Stream(Secret),
     Unary(Name, Option<RequestId>),
-    /// A done mark.
+    /// A done mark: a placeholder that holds a released lock for a while, so that a finished job does not run again.
     Done,
 }
 
-/// This duration has three uses: the lease of a waiting unary call, the cap on that call's lease right after its grant, and the
-/// time that a stream client has to confirm a grant that followed a wait.
+/// Limits how long a dead waiter can block others. It is:
+/// - the lease of a unary call while it waits;
+/// - the longest lease that such a call gets with its grant;
+/// - the time in which a stream client that waited must confirm its grant, by renewing or retrying.
 const WAIT_LEASE_MS: u64 = 10_000;
 
 /// The time to confirm a grant if the client had already been silent for longer than [`WAIT_LEASE_MS`].
 const ABSENT_LEASE_MS: u64 = 1_000;
 
-/// A request with the same ticket and the same arguments is a retry. The wait is `None` for a unary call.
+/// The arguments of an acquire, which a retry must repeat exactly. The wait is `None` for a unary call.
 type Arguments = (Vec<Name>, LockMode, Metadata, Option<Wait>);
 
 #[derive(Clone, Debug)]
@@ -104,7 +107,7 @@ pub struct Model {
     session_last: u64,
     sessions: Vec<Session>,
     requests: Vec<Request>,
-    /// Request IDs that an `Unlock` has finished, with their expiry times.
+    /// Request IDs that an `Unlock` has finished, with their expiry times. Until then, a `Lock` with the same ID is rejected.
     finished_ids: Vec<((Owner, Name, RequestId), u64)>,
 }
 

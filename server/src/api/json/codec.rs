@@ -48,7 +48,7 @@ pub enum Codec {
 pub enum ContentKind {
     /// The body is one message.
     Bare(Codec),
-    /// Connect's streaming protocol: each message is in an envelope, which has the layout of a gRPC frame.
+    /// The streaming format of the Connect RPC protocol: each message is in an envelope, which has the layout of a gRPC frame.
     Enveloped(Codec),
 }
 
@@ -147,8 +147,8 @@ impl Codec {
         let message =
             DynamicMessage::decode(method.output(), message).expect("this server encoded the message");
         let mut serializer = serde_json::Serializer::new(&mut json);
-        // Scripts need `success` to be present even when it is false. `Batch` omits default values, because only libraries call
-        // it, and the defaults would triple the size of its responses.
+        // Include fields that have their default value, because scripts expect `success` even when it is false. `Batch` is the
+        // exception: only libraries call it, and the defaults would triple the size of its responses.
         let options = SerializeOptions::new().skip_default_fields(is_batch);
         message
             .serialize_with_options(&mut serializer, &options)

@@ -104,7 +104,8 @@ pub fn of_batch_error(error: BatchError) -> Status {
     crate::leader::status::with_reason(code, &error.reason, error.message, retry)
 }
 
-/// Builds one entry of an error's `details`. Generated clients read `value`, and all other clients read `debug`.
+/// Builds one entry of an error's `details`. The content appears twice: as protobuf in `value`, for generated Connect clients,
+/// and as plain JSON in `debug`, for all other clients.
 fn detail(kind: &str, value: &impl Message, debug: Value) -> Value {
     json!({ "type": kind, "value": BASE64_STANDARD_NO_PAD.encode(value.encode_to_vec()), "debug": debug })
 }

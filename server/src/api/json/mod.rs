@@ -52,7 +52,8 @@ pub struct Json {
 
 impl Step for Json {
     fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future> {
-        // Without TLS, browsers use only HTTP/1. Requiring HTTP/2 keeps them off the gRPC path, which has no origin check.
+        // gRPC requests skip `check_origin`, which keeps web pages out. A page could fake the gRPC content type, so also require
+        // HTTP/2, which browsers never use without TLS.
         if is_grpc(request.headers()) && request.version() == Version::HTTP_2 {
             return Either::Right(inner.call(request));
         }
@@ -167,9 +168,12 @@ fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
     }
 }
 
-/// Rejects requests from browsers. Otherwise a web page that is open on this machine could release locks through 127.0.0.1. By
-/// pointing its own DNS name at that address (DNS rebinding), it could also read the responses. So the request's host name must
-/// be one that an attacker cannot control. With TLS, the server's certificate already guarantees that.
+/// Rejects requests from browsers. Otherwise a web page that is open on this machine could release locks through 127.0.0.1.
+///
+/// The first check is for the `origin` header, which browsers add. The second prevents DNS rebinding, in which an attacker points
+/// the page's own host name at this server, so that the page can also read the responses. The request's host name must therefore
+/// be one that an attacker cannot control. TLS connections skip the second check, because the server's certificate would not
+/// match the attacker's name.
 fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
     let forbidden = |text| Err(CallError::new(StatusCode::FORBIDDEN, Code::PermissionDenied, text));
     if head.headers.contains_key(ORIGIN) {

@@ -28,8 +28,8 @@ enum LastJwt {
 }
 
 impl ConnectionJwt {
-    /// Adds this tracker to the extensions of a request that may carry a JWT. Static auth tokens contain no dot, so their
-    /// requests are skipped, which saves an allocation.
+    /// Adds this tracker to the extensions of a request that may carry a JWT. A JWT always contains dots, and a static auth token
+    /// never does. Skipping requests without a dot saves an allocation.
     pub fn attach(&self, request: &mut Request<Body>) {
         let has_jwt =
             request.headers().get(AUTHORIZATION).is_some_and(|header| header.as_bytes().contains(&b'.'));

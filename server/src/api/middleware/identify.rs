@@ -80,8 +80,8 @@ async fn after_reload(
         }
         Err(denial) => {
             let mut status = status::access_denied(&denial);
-            // Include the cluster ID. A client that is connecting for the first time keeps retrying only if the response shows
-            // that it has reached a cluster.
+            // The key may still appear, so the client should retry. But a client that is connecting for the first time retries
+            // only if it knows that it has reached a cluster. The cluster ID tells it so.
             if let (AccessDenied::NewKey(_), Some(cluster)) = (&denial, edge.cluster()) {
                 status.metadata_mut().insert(CLUSTER_ID_KEY, cluster.clone());
             }
@@ -95,8 +95,9 @@ fn identified(
     requester: Result<Requester, AccessDenied>,
 ) -> Result<Request<Body>, AccessDenied> {
     ConnectionJwt::note(&request, &requester);
-    // A proxy would treat `UNAVAILABLE` as a failure of this server, and drop the connection that its other clients use. So on a
-    // shared connection, retryable authentication errors become final.
+    // The errors below are normally sent as `UNAVAILABLE`, so that the client retries. A proxy that shares one connection among
+    // its clients would take that code for a server failure, and drop the connection for all of them. So on a shared connection,
+    // send the non-retryable equivalents.
     let is_shared = || request.headers().contains_key(SHARED_CONNECTION_KEY);
     let requester = requester.map_err(|denial| match denial {
         AccessDenied::Expiring(why) if is_shared() => AccessDenied::Expired(why),

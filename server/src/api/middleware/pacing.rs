@@ -6,8 +6,8 @@
 //! here instead of in tokio's run queue, and are resumed in groups after all other tasks have run.
 //!
 //! Waiting polls are sorted into FIFO queues called lanes, by the approximate size of their connection's recent requests and
-//! responses. The lanes are served round-robin, so a holder's renewals do not wait behind other clients' large requests. Sizes
-//! predict cost better than past durations, which include any time for which the thread was preempted.
+//! responses. The lanes are served round-robin, so a holder's renewals do not wait behind other clients' large requests. Lanes go
+//! by size because measured durations are noisy: a cheap poll looks expensive if the OS preempts the thread during it.
 //!
 //! Pacing never rejects a request or delays its cancellation. It has no effect in simulation tests, where polls take no time.
 
@@ -31,12 +31,12 @@ use tonic::body::Body;
 use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::system::mutex::lock;
 
-/// How long client requests may run before they yield to Raft. A commit takes about ten steps of Raft's tasks, and each step can
-/// be delayed by this long.
+/// How long client requests may run before they yield to Raft. Raft's tasks must be scheduled about ten times per commit, and may
+/// wait this long each time.
 const SLICE: Duration = Duration::from_millis(2);
 
-/// The maximum number of polls resumed per slice. Enough to fill a slice with ordinary requests, whose responses then share
-/// packets.
+/// The maximum number of polls resumed per slice. Enough to fill a slice with ordinary requests. Running them together lets their
+/// responses share network packets.
 const GROUP_MAX: usize = 64;
 
 /// The path prefix of the peer protocol, which is never paced.
@@ -163,8 +163,8 @@ impl Breaks {
         Breaks { last: Instant::now() }
     }
 
-    /// Returns the loop's next input. Having to wait for it counts as a yield, because an unnecessary yield would split commands
-    /// that arrive together across two log entries.
+    /// Returns the loop's next input. If the input was not ready, the task has yielded by waiting, so the time until the next
+    /// forced yield starts over. Needless yields are costly: they split commands that arrived together across two log entries.
     pub async fn next_input<T>(&mut self, input: impl Future<Output = T>) -> T {
         let (mut input, mut polls) = (pin!(input), 0u64);
         let input = poll_fn(|context| {
@@ -191,7 +191,8 @@ struct PacedRequest {
     connection: PacedConnection,
     /// The request's key in `waiting`, while one of its polls is delayed. The dispatcher resumes the poll by removing that entry.
     position: Option<LanePosition>,
-    /// The slice in which the request last ran. It may continue in that slice, for example with the body of its response.
+    /// The slice in which the request last ran. Within that slice, it may be polled again without queueing, for example to send
+    /// the body of its response.
     slice: Option<u64>,
 }
 

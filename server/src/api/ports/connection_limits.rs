@@ -26,11 +26,12 @@ pub const PREFACE_LIMIT: Duration = Duration::from_secs(5);
 /// The maximum total size of a request's headers.
 pub const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-/// The length of the HTTP/2 preface (RFC 9113, section 3.4). An HTTP/1 request is longer, so it also satisfies this check.
+/// The length of the HTTP/2 preface (RFC 9113, section 3.4). Any bytes count toward it, so an HTTP/1 client meets the deadline by
+/// sending its first request, which is longer.
 const PREFACE_BYTES: usize = 24;
 
-/// The maximum number of bytes that an HTTP/1 client may send before it receives a response: twice the largest request, because
-/// the server reads ahead. HTTP/2 relies on flow control instead.
+/// The maximum number of bytes that an HTTP/1 client may send before it receives a response. Twice the largest request, because
+/// the server may read the next request before responding to the current one. HTTP/2 relies on flow control instead.
 const READ_AHEAD_MAX: usize = 2 * (HEADER_BYTES_MAX as usize + SESSION_REQUEST_BYTES_MAX);
 
 /// The maximum number of connections per port, regardless of the file descriptor limit. Each connection uses tens of kilobytes,
@@ -77,7 +78,7 @@ impl Gate {
     }
 
     /// The gate of the port for probes and metrics, which a few monitors poll every few seconds. The per-address limit is low, so
-    /// that other clients cannot crowd them out.
+    /// that one misbehaving client cannot take the connections that the monitors need.
     pub fn http() -> Arc<Gate> {
         Gate { max_per_address: 32, ..Gate::of("http", 256) }.into()
     }
@@ -257,15 +258,15 @@ impl AsyncRead for LimitedConnection {
 }
 
 impl AsyncWrite for LimitedConnection {
-    /// The deadline also applies to writes: if the server writes first, that write waits for the TLS handshake.
+    /// The preface deadline also applies to writes. A write waits for the TLS handshake, which a silent client never completes.
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.check_deadline(cx)?;
         self.note_response(buf);
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
-    /// The server flushes a connection before closing it. Without the deadline, that would wait forever for a silent client's
-    /// handshake.
+    /// The server flushes a connection before closing it. Like a write, the flush waits for the TLS handshake, so it needs the
+    /// deadline too.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_deadline(cx)?;
         Pin::new(&mut self.stream).poll_flush(cx)

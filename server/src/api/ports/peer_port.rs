@@ -1,9 +1,9 @@
 //! Serves the peer port, to which the other servers connect.
 //!
 //! Each connection starts on the thread that runs Raft, so that heartbeats and appends never wait behind client traffic. A
-//! follower forwards its clients' requests on separate connections (`Lane` in `peers/links.rs`). At its first request, such a
-//! connection moves to one of the threads that serve clients. After that, Raft's thread handles only the socket's readiness
-//! events.
+//! follower forwards its clients' requests on separate connections (`Lane` in `peers/links.rs`). Such a connection is recognized
+//! by its first request, and then moves to one of the threads that serve clients. Its socket stays registered with Raft's
+//! runtime, which only has to wake the other thread when the socket is ready.
 
 use std::sync::Arc;
 

@@ -37,8 +37,8 @@ impl PortThreads {
         if let [only] = &self.0[..] { Some(only.pacer.clone()) } else { None }
     }
 
-    /// Returns the thread with the fewest open connections. Round-robin could put all long-lived connections on one thread, if
-    /// health checks connect in between.
+    /// Returns the thread with the fewest open connections. Round-robin would not do: if long-lived clients and brief health
+    /// checks connected alternately, one of two threads would get all the clients.
     pub fn least_loaded(&self) -> PortThread {
         let least = self.0.iter().min_by_key(|thread| Arc::strong_count(&thread.connections));
         least.expect("there is at least one thread").clone()

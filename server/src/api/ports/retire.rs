@@ -37,9 +37,9 @@ enum Usage {
     /// No request yet. Such a connection is not retired, because closing it now would amount to rejecting it.
     Unused,
     Calls,
-    /// A session stream. Such a connection is not retired during an outage: the client gets `Draining` on the stream instead.
-    /// Released SDKs send their reads on the same connection, and after a GOAWAY those reads would fail for as long as the stream
-    /// stays open.
+    /// A session stream. Such a connection is not retired during an outage. A `Draining` event on the stream asks the client to
+    /// switch servers instead. A GOAWAY would forbid new calls on the connection, but the SDKs already released keep sending
+    /// their reads there for as long as the stream stays open. All those reads would fail.
     Session,
 }
 
@@ -62,7 +62,7 @@ pub async fn serve(
             let connection = serve::accept(&mut *port, &gate, &thread.runtime).await;
             while connections.try_join_next().is_some() {}
             let (server, service, runtime) = (server.clone(), service.clone(), thread.runtime.clone());
-            // Each connection gets its own child cancellation token, because every poll of the connection locks that token.
+            // Every poll of a cancellation token locks a mutex inside it. A child token per connection avoids contention.
             let served =
                 serve_client(server, service, connection, thread, is_retiring.clone(), stop.child_token());
             connections.spawn_on(served, &runtime);
@@ -131,7 +131,7 @@ async fn due(mut usage: watch::Receiver<Usage>, mut retiring: watch::Receiver<bo
     tokio::select! {
         biased;
         () = unready => {}
-        // This also applies to a connection with a session stream: the stream uses the same JWT, so it closes at the same time.
+        // Here, a connection with a session stream is retired too. The stream uses the same JWT, so it is closing anyway.
         () = jwt.expired() => {}
     }
 }

@@ -55,9 +55,9 @@ pub type HttpServer = auto::Builder<TokioExecutor>;
 
 /// Returns an HTTP server with RaftLock's limits, which allows at most `streams` streams per connection.
 ///
-/// The connection's flow-control window scales with `streams`. As flood protection, h2 closes a connection when its small unread
-/// DATA frames exhaust a budget of half the window. Each frame under 256 bytes is charged 256 bytes minus its payload. The window
-/// chosen here allows one such frame per stream.
+/// The connection's flow-control window is sized so that ordinary load does not trigger the flood protection of the h2 crate. h2
+/// charges each small unread DATA frame up to 256 bytes (256 minus its payload), and closes the connection when the charges
+/// exceed half the window. A window of `2 * 256 * streams` thus lets every stream have one such frame.
 pub fn builder(streams: u32) -> HttpServer {
     let mut server = HttpServer::new(TokioExecutor::new());
     // Without a timer, hyper does not limit the time for the headers of a request.
@@ -68,8 +68,8 @@ pub fn builder(streams: u32) -> HttpServer {
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .max_concurrent_streams(streams)
-        // h2 counts stream resets over a connection's whole lifetime, so any limit would eventually disconnect a follower or a
-        // proxy.
+        // h2 can close a connection after a number of stream resets, but it counts them over the connection's whole lifetime. The
+        // long-lived connection of a follower or a proxy would eventually reach any limit.
         .max_local_error_reset_streams(None)
         .initial_connection_window_size(2 * 256 * streams)
         .max_header_list_size(HEADER_BYTES_MAX);

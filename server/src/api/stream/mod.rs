@@ -2,7 +2,8 @@
 //!
 //! A client's stream stays open while the leader changes. Its messages follow the current [`Route`]: to this server's own lock
 //! table while it leads, to another leader, or nowhere during an election. After each change of the route, the client receives
-//! `Moved` and resumes its sessions on the same stream. Messages in flight may be lost, so the client retries them.
+//! a `Moved` event. It then resumes its sessions on the same stream, which attaches them to the new leader and returns their
+//! state. Messages in flight may be lost, so the client retries them.
 
 mod wait_gate;
 
@@ -26,8 +27,8 @@ use crate::raft::RaftHandle;
 use crate::responses::event_queue::{Ending, EventQueue};
 use crate::responses::streams::StreamId;
 
-/// How long a message whose authorization needs the lock table waits for this server to catch up with the leader, including the
-/// ReadIndex. The stream's renewals are blocked behind that message, so the limit is half of the shortest TTL.
+/// How long [`Edge::admit_all`] waits for this server's lock table to catch up with the leader, including the ReadIndex. The
+/// stream's later messages wait too, including its renewals, so the limit is half of the shortest TTL.
 const STREAM_CATCH_UP_LIMIT: Duration = Duration::from_millis(500);
 
 impl Edge {
@@ -124,6 +125,9 @@ impl Edge {
     }
 
     /// Removes the operations that the requester is not permitted to perform, and returns their error responses.
+    ///
+    /// A client that has lost a permission may still retry an acquire that was already granted. Recognizing such a retry requires
+    /// the lock table.
     async fn admit_all(
         &self,
         requester: &Requester,
@@ -184,7 +188,7 @@ impl StreamRoute {
     async fn send(&self, request: SessionRequest) {
         match self {
             StreamRoute::Here { leader, stream } => leader.take(*stream, request).await,
-            // An error means that the connection to the leader broke. The client is told to resume.
+            // An error means that the connection to the leader broke. The route then changes, and `Moved` makes the client retry.
             StreamRoute::There { requests, .. } => drop(requests.send(request).await),
             // The request is dropped without a response. Once there is a route again, the client receives `Moved`, resumes and
             // retries. If the outage lasts, the client is asked to switch servers ([`Edge::drain_when_leaderless`]).

@@ -1,15 +1,17 @@
 //! Cancels the waiting acquires of a session stream when its principal loses the permission for them. `api/unary/wait.rs` does
 //! the same for unary calls. Each acquire is identified by its ticket, which is its number within the session.
 //!
-//! A `Cancel` also releases a granted lock, so canceling a ticket whose `Granted` event reaches the client would result in two
-//! holders. The gate therefore filters the stream's outgoing events, and cancels only tickets that it last reported as queued:
+//! The leader may grant the lock just before the `Cancel` arrives, and the `Cancel` then releases it. A client that saw this
+//! grant would believe that it holds a lock that others can acquire. So [`WaitGate`] filters the stream's outgoing events, and
+//! cancels only tickets that the client last saw as queued:
 //!
 //! 1. It marks the ticket as denied, and sends the client `PERMISSION_DENIED`.
-//! 2. From then on it withholds the ticket's grant, even in the response to a resume.
+//! 2. From then on it withholds the ticket's grant. That includes the list of held tickets that the client gets when it resumes
+//!    its session after a leader change.
 //! 3. It sends `Cancel` to the leader, and retries until the ticket has finished.
 //!
-//! If the client moves to another stream meanwhile, the leader either rejects the `Cancel` or applies it before the resume
-//! (`responses/streams.rs`).
+//! The client may meanwhile resume its session on another stream, which this gate does not filter. That is safe: the leader
+//! either rejects the `Cancel`, or applies it before reporting the session's state (`responses/streams.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,12 +31,12 @@ use crate::raft::Machine;
 use crate::responses::convert::ticket_error;
 use crate::responses::event_queue::{Ending, EventQueue};
 
-/// The delay before a new waiter is checked, by which time it has usually been replicated to this server's lock table. Also the
-/// delay before a `Cancel` is retried.
+/// The delay before a new waiter's permission is checked. The check reads the waiter from this server's lock table, so
+/// replication needs time to deliver it. Also the delay before a `Cancel` is retried.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The maximum number of tickets that one round checks or cancels, so that the round locks the table only briefly and its errors
-/// fit into the event queue.
+/// The maximum number of tickets that one [`WaitGate::round`] checks or cancels, so that it locks the table only briefly and its
+/// errors fit into the event queue.
 const ROUND_MAX: usize = 128;
 
 /// A session and one of its tickets.
@@ -97,8 +99,8 @@ impl WaitGate {
         }
     }
 
-    /// Checks or cancels up to [`ROUND_MAX`] tickets that are due. If none of them is left over, the next round follows
-    /// immediately.
+    /// Checks or cancels up to [`ROUND_MAX`] tickets that are due. If that succeeds for all of them, the next round follows
+    /// immediately, and otherwise after [`PAUSE`].
     async fn round(&mut self, queue: &EventQueue) {
         let tickets: Vec<TicketKey> = self.waits.due.iter().take(ROUND_MAX).copied().collect();
         self.check(&tickets, queue).await;
@@ -107,8 +109,8 @@ impl WaitGate {
         let cancel = |&(session, ticket): &TicketKey| SessionOp {
             op: Some(Op::Cancel(v1::Cancel { session, ticket, acked: 0 })),
         };
-        // Blocking here could deadlock: a follower's requests wait for the leader, which waits for this task to consume its
-        // events.
+        // Waiting for room in `cancels` could deadlock. On a follower, that channel drains only while the leader reads the
+        // stream's requests. The leader may in turn be waiting for this task to consume its events.
         if !denied.is_empty()
             && self.cancels.try_send(SessionRequest { ops: denied.iter().map(cancel).collect() }).is_ok()
         {
@@ -231,7 +233,8 @@ impl QueuedTickets {
                     return self.passes((*session, *ticket), outcome);
                 }
                 Some(Event::Resumed(part)) => self.filter_resumed(part),
-                // Key 0 means that this stream has lost the session. A nonzero key only identifies a resume request that failed.
+                // With key 0, this stream has lost the session. With any other key, the event only reports that the resume
+                // request with that key failed.
                 Some(Event::Lost(lost)) if lost.key == 0 => {
                     let tickets = self.all.range((lost.session, 0)..=(lost.session, u64::MAX));
                     tickets
@@ -263,7 +266,7 @@ impl QueuedTickets {
             Outcome::Error(error) if self.is_denied(key) => {
                 self.due.extend((error.retry_after_ms > 0).then_some(key));
             }
-            // A retry of the waiting request was denied.
+            // The client retried its waiting acquire, and the retry was denied. The original is still queued, so cancel it.
             Outcome::Error(error)
                 if error.reason == reason::PERMISSION_DENIED && self.all.contains_key(&key) =>
             {
@@ -279,7 +282,8 @@ impl QueuedTickets {
         true
     }
 
-    /// Reports denied tickets as finished, and cancels them again: the first `Cancel` may have been lost with its leader.
+    /// Rewrites the response to a resume so that it lists denied tickets as finished. Also cancels them again, because the first
+    /// `Cancel` may have been lost in a leader change.
     fn filter_resumed(&mut self, part: &mut v1::SessionResumed) {
         let v1::SessionResumed { session, held, queued, finished, acked, .. } = part;
         finished.iter().for_each(|ticket| self.forget((*session, *ticket)));
@@ -377,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_has_moved_away_is_forgotten() {
+    fn a_session_that_moved_to_another_stream_is_forgotten() {
         let mut waits = cancelled();
         sent(&mut waits, &[convert::lost(0, SessionId::new(SESSION), v1::session_lost::Reason::Superseded)]);
         assert!(waits.all.is_empty());

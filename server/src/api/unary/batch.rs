@@ -67,7 +67,8 @@ pub(crate) struct BatchCall {
 }
 
 impl BatchCall {
-    /// Starts all operations. Returns once the first results are ready, so that the response headers need no packet of their own.
+    /// Starts all operations. Returning sends the response headers, so this waits for the first results, which can then share a
+    /// network packet with the headers.
     pub async fn start(
         self,
         request: BatchRequest,
@@ -141,7 +142,7 @@ fn in_background(
     mut responses: BoxStream<'static, BatchResponse>,
     mut is_open: Vec<bool>,
 ) -> impl Stream<Item = BatchResponse> {
-    // Sending never blocks, because each operation has only one result.
+    // Sending never blocks: the channel has room for one result per operation.
     let (sender, mut receiver) = mpsc::channel(BATCH_OPERATIONS_MAX);
     let task = AbortOnDropHandle::new(pacing::spawn(async move {
         let room = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
@@ -188,7 +189,8 @@ fn responses(
             bytes += metadata_bytes(&result);
             results.push(result);
             if bytes >= RESPONSE_BYTES_MAX {
-                // Return without polling the forwarded calls, so that further results stay on the leader for now.
+                // The response is full. On a follower, skip reading more results from the leader, so that they do not pile up in
+                // this server's memory.
                 return Poll::Ready(Some(BatchResponse { results }));
             }
         }

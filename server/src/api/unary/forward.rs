@@ -1,7 +1,7 @@
 //! Forwards `Lock`, `Unlock` and `Renew` to the leader: the operations of a `Batch` together, and all others one by one.
 //!
-//! When operations are resent after a leader change, those of the same call that are ready together form a new batch. A leader
-//! that runs an older release without `Batch` receives unary calls instead.
+//! After a leader change, each operation of a `Batch` is retried independently. Retries that are ready at the same moment are
+//! again forwarded together. A leader that runs an older release without `Batch` receives unary calls instead.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -110,8 +110,9 @@ impl BatchRelay {
         Some(ForwardedBatch { link, operations, cancel: lock(&self.cancel).clone() })
     }
 
-    /// Cancels all forwarded calls, because a single operation cannot be canceled on the leader. The other operations of those
-    /// calls get an unknown outcome. Any that were waiting for a lock are resent, and keep their queue positions.
+    /// Cancels all forwarded calls. Used when one waiting operation loses its permission, because gRPC can cancel only a whole
+    /// call. The other operations get an unknown outcome. Any that were waiting for a lock are resent, and keep their queue
+    /// positions.
     pub fn cancel_calls(&self) {
         std::mem::take(&mut *lock(&self.cancel)).cancel();
     }
@@ -191,8 +192,8 @@ async fn deliver_results(
     Ok(Response::new(BatchSupport::Present))
 }
 
-/// Estimates the memory used by a result's metadata, which is present if the lock is marked done. No other part of a result can
-/// be large.
+/// Estimates the memory used by a result's metadata, the only part of a result that can be large. A `Lock` result has metadata
+/// only if an earlier holder marked the lock as done.
 pub(crate) fn metadata_bytes(result: &BatchResult) -> usize {
     const ENTRY_BYTES: usize = 100;
     let Some(Outcome::Lock(response)) = &result.outcome else { return 0 };
