@@ -10,8 +10,9 @@ use crate::history::{AcquireOutcome, History, HoldId};
 use crate::tally::Tally;
 use crate::world::lock;
 
-/// The ranges that TTLs are drawn from. Most are short. The long range covers a special case: the leader frees a lock that was
-/// granted after a wait if the client does not confirm the grant within 10 s, even though the lease has not expired.
+/// The ranges that TTLs are drawn from. Most are short, but one exceeds 10 s to cover a special case. A client that waited for a
+/// lock must confirm the grant within 10 s, to show that it is still alive. Otherwise the leader frees the lock before its TTL is
+/// over.
 const TTL_MS: [std::ops::Range<u64>; 4] = [1_000..4_000, 1_000..4_000, 1_000..4_000, 11_000..15_000];
 
 /// The longest TTL that an application uses.
@@ -20,7 +21,8 @@ pub(super) const TTL_MAX: Duration = Duration::from_millis(TTL_MS[3].end);
 /// If a guard is released with less time than this left, its lease may expire before the release is sent.
 const LAST_MOMENT: Duration = Duration::from_millis(20);
 
-/// How long a lock stays marked done after `finish`. It is short, so that other clients can acquire the lock again.
+/// How long a lock stays *marked done* after `finish`. The mark says that the lock's job has run, and makes acquires fail. The
+/// period is short, so that other clients can soon acquire the lock again.
 const KEEP: Duration = Duration::from_secs(1);
 
 /// The counter of acquires that found the lock marked done.

@@ -59,8 +59,8 @@ impl InstantLeader {
         self.streams.close(stream.id);
     }
 
-    /// Advances cluster time, in which leases are measured, by `dt_ms`. The step must be at most
-    /// `raftlock_server::clock::DT_MAX`.
+    /// Advances cluster time, in which leases are measured, by `dt_ms`. That must be at most `raftlock_server::clock::DT_MAX`,
+    /// the most that a real leader adds in one batch.
     pub fn pass(&mut self, dt_ms: u64) {
         self.apply(Batch::new(dt_ms), Vec::new());
     }
@@ -74,7 +74,8 @@ impl InstantLeader {
         }
     }
 
-    /// Revokes a lock, or clears the mark if the lock is marked done. Returns whether the lock was held.
+    /// Revokes a lock. If the lock is instead marked done (its job has finished), clears that mark. Returns whether the lock was
+    /// held.
     pub fn revoke(&mut self, name: &str) -> bool {
         let Some(holder) = self.table.get(name, 1).holders.pop() else { return false };
         let (name, by) = (Name::new(name).expect("a held lock has a valid name"), holder.owner);

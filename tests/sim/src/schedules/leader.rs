@@ -83,7 +83,8 @@ impl Leader {
         Ok(state.log.clone())
     }
 
-    /// The fencing token of the lock's holder, or of its last holder if the lock is marked done.
+    /// The fencing token of the lock's holder. If the lock is marked done (its job has finished), the token of the holder that
+    /// marked it.
     pub(super) fn token(&self, name: &str) -> Option<u64> {
         let state = lock(&self.0);
         state.instant.table().get(name, 1).holders.first().map(|holder| holder.token.get())

@@ -4,8 +4,8 @@
 //!
 //! - Syncing a file makes its data and size durable. Until then, each 512-byte sector may or may not survive, in any order.
 //! - The directory is journaled, so a prefix of its unsynced changes survives.
-//! - A *failed* sync makes none, half or all of the sectors durable. The others never reach the disk: their pages are marked
-//!   clean, so no later sync writes them, although reads still return them.
+//! - A *failed* sync makes none, half or all of the sectors durable. The others never reach the disk, because Linux marks their
+//!   cached pages clean and no later sync writes them. Reads still return the lost data from the page cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,10 @@
 //! The SQLite VFS (a table of C callbacks) that gives SQLite access to the simulated disks.
 //!
-//! Files support neither shared memory nor mmap (`iVersion` 1). WAL mode therefore requires `locking_mode=EXCLUSIVE`, which the
-//! store sets anyway. The device characteristics match the unix VFS, so that SQLite takes the same code paths as in production. A
-//! panic in a callback would abort the process, so the callbacks avoid indexing and unwrapping.
+//! Files support neither shared memory nor mmap (`iVersion` 1). Without shared memory, SQLite's WAL mode requires
+//! `locking_mode=EXCLUSIVE`, which the server's store sets anyway. The device characteristics match the unix VFS, so that SQLite
+//! takes the same code paths as in production.
+//!
+//! A panic in a callback would abort the process, so the callbacks avoid indexing and unwrapping.
 
 use super::disk::Disk;
 use super::{SharedDisk, mounted};

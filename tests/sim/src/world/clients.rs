@@ -1,7 +1,8 @@
 //! The simulated applications. Each is a process with one SDK client that acquires locks, writes to a fenced resource, and
-//! releases the locks in every possible way. While faults are injected (the chaos phase), its actions are random. In the
-//! fault-free calm phase that follows, each client must acquire every lock once, which fails if the cluster has forgotten a
-//! waiter.
+//! releases the locks in every possible way. It records what it sees in the *history*, which is checked after the run.
+//!
+//! While faults are injected (the *chaos phase*), a client's actions are random. In the fault-free *calm phase* that follows,
+//! each client must acquire every lock once. That detects a stuck lock or a forgotten waiter.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,8 +33,9 @@ const LOCK_DELAY: Duration = Duration::from_millis(500);
 /// other clients can acquire the lock again.
 const KEEP_MS: std::ops::Range<u64> = 1_000..3_000;
 
-/// The retention period when all servers lose power just before the lock is marked done. It is longer than most leases, so if the
-/// mark were lost, another client would run the job again within the period and fail the history check.
+/// The retention period of a job during which the client triggers a power cut of all servers. If the done mark were lost, another
+/// client would acquire the lock once the lease expires. The history check detects that only within the retention period, so this
+/// period is longer than most leases.
 const LONG_KEEP_MS: std::ops::Range<u64> = 8_000..15_000;
 
 /// The highest fencing token that each resource has seen.
@@ -347,9 +349,11 @@ impl Process {
         self.hold(&names, guard.map(Some), asked, acquire).await;
     }
 
-    /// Builds an acquire with a lock delay. If such an acquire has to wait, the SDK sends it again to confirm the grant. These
-    /// acquires all have the same TTL, so they share a session that is continually renewed. A grant that the SDK leaks therefore
-    /// never expires, which exposes the leak.
+    /// Builds an acquire with a lock delay. If such an acquire has to wait, the SDK sends it a second time to confirm the grant.
+    /// A bug there could leak the grant: the session would hold a lock that has no guard.
+    ///
+    /// To expose such a leak, these acquires all have the same TTL, and therefore share one session. Later acquires keep that
+    /// session alive, so a leaked lock blocks other clients instead of quietly expiring.
     fn delayed(&self, name: &str) -> LockBuilder {
         let ttl = Duration::from_millis(self.shared.plan.ttl_ms.start);
         self.client.lock(name).ttl(ttl).lock_delay(LOCK_DELAY)

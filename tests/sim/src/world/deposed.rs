@@ -1,6 +1,9 @@
-//! A scripted test for stale reads. The followers' acknowledgements to the leader are held back until a new leader has been
-//! elected and has granted a lock. They are then delivered while the old leader is serving a read of that lock. The history
-//! checks verify that the read is not stale.
+//! A scripted test for stale reads. Before a leader responds to a read, a quorum must confirm that it is still the leader. This
+//! test checks that acknowledgements from before the read do not count as that confirmation.
+//!
+//! The followers' acknowledgements are held back until a new leader has been elected and has granted a lock. They are then
+//! delivered while the old leader is serving a read of that lock, sent by `reader.rs`. If the old leader reports the lock as
+//! free, the history checks at the end of the run fail.
 
 use std::time::Duration;
 
@@ -13,7 +16,8 @@ use super::run::{QUIET_LIMIT, World};
 const WARM_UP: Duration = Duration::from_secs(1);
 
 /// How long the leader's requests still reach its followers while their responses are held back. In this time the leader reaches
-/// its limit of uncommitted entries and stops appending, so the held responses acknowledge its whole log.
+/// its limit of uncommitted entries and stops appending, so the held responses acknowledge its whole log. That is the dangerous
+/// case: openraft mistakes them for responses to newer requests that end at the same entry.
 const ONE_WAY: Duration = Duration::from_millis(400);
 
 /// The time from the election until the first follower's responses are delivered. The new leader has granted the lock by then.

@@ -114,8 +114,8 @@ impl World {
         let began = self.now();
         let what = format!("a failover after {signal}");
         self.until(&what, FAILOVER_MAX, faults, |world| world.checker.last_term() > old_term)?;
-        // The old leader's last responses arrive before the new leader commits its first entry, so later ones come from the new
-        // leader.
+        // The new leader has now committed its first entry, and the old leader's last responses arrived before that. So any
+        // response from now on comes from the new leader.
         let elected = Some(self.now());
         let left = FAILOVER_MAX.saturating_sub(self.now() - began);
         self.until(&format!("the rest of {what}"), left, faults, |world| {

@@ -49,8 +49,9 @@ pub(crate) type ClosedHosts = Arc<Mutex<BTreeSet<&'static str>>>;
 /// The hosts whose disks have little free space.
 pub(crate) type LowDisks = Arc<Mutex<BTreeSet<&'static str>>>;
 
-/// The peer ports of servers that restarted on a different port, which simulates a change of address. Only name resolution uses
-/// this map, like DNS: a seed's name resolves to the current port, but addresses that servers have stored keep the old port.
+/// The peer ports of servers that restarted on a different port, which simulates a change of address. This map plays the role of
+/// DNS. A server that resolves a seed's name gets the new port. A server that dials a peer's stored address still uses the old
+/// one.
 pub(crate) type Moved = Arc<Mutex<BTreeMap<&'static str, u16>>>;
 
 /// How long a dial takes to fail with "connection refused": the shortest round trip.

@@ -5,8 +5,8 @@
 //! 2. Chaos: random faults are injected, as in the `safety` suite.
 //! 3. Majority: a random majority is healed. All other faults remain, and more are added. A new client must get a grant and a
 //!    read within 10 s, and the other clients must each acquire every lock.
-//! 4. Idle: no lock is held, so only heartbeats renew the leader's lease, and the network pauses once. A new client must again
-//!    get a grant and a read within 10 s. If the leader is in the majority, it must remain the leader.
+//! 4. Idle: no lock is held, so the leader appends no entries, and only heartbeats confirm its quorum. The network pauses once. A
+//!    new client must again get a grant and a read within 10 s. If the leader is in the majority, it must remain the leader.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -40,15 +40,16 @@ impl World {
 
         self.say("idle");
         let (index, term) = (self.checker.last_index(), self.checker.last_term());
-        // Exempt a leader that runs with `--last-resort-leader`, because it is expected to step down.
+        // Exempt a leader that runs with `--last-resort-leader`. That flag makes it hand leadership to another server when it
+        // can.
         let leader =
             majority.iter().find(|host| self.leads(host, term) && Some(**host) != self.plan.last_resort);
         faults.pause_links(self, &majority, LATE_HEARTBEAT);
         self.run_for(IDLE, faults)?;
         faults.tally.add("idle periods without appends", (self.checker.last_index() == index).into());
         self.must_serve("after an idle period", faults)?;
-        // A new leader serves briefly even if its heartbeats fail, so successful requests alone do not rule out endless
-        // elections.
+        // Also check that the term is unchanged. If heartbeats were broken, there would be one election after another. Each new
+        // leader would still serve briefly, so the requests above could succeed anyway.
         if let Some(leader) = leader.filter(|_| self.checker.last_term() != term) {
             return Err(format!(
                 "liveness: the healthy leader {leader} was replaced while idle; {}",

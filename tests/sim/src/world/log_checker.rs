@@ -197,8 +197,9 @@ impl Replay {
         });
     }
 
-    /// Checks that a lease expires one TTL of cluster time after its last renewal, or at most `DT_MAX` later (H8 in
-    /// `tests/sim/README.md`). In the calm phase this must also hold in real time, allowing for a stall of [`STALL_MAX`].
+    /// Checks that a lease expires one TTL of cluster time after its last renewal (check H8 in `tests/sim/README.md`). It may be
+    /// late by `DT_MAX`, the most that one entry advances cluster time. In the calm phase, the upper bound must also hold in real
+    /// time, allowing for a stall of [`STALL_MAX`].
     fn note_leases(
         &mut self,
         at: Duration,

@@ -1,6 +1,9 @@
-//! The work that simulated applications pass to the SDK's `lead` and `once`. The SDK acquires the lock, runs the work, and
-//! cancels it if the lock is lost. The application does not see the acquires, so this module records them in the history on the
-//! SDK's behalf.
+//! The work that simulated applications pass to the SDK's `lead` (leader election) and `once` (run a job once). The SDK acquires
+//! the lock, runs the work, and cancels the work if the lock is lost.
+//!
+//! Every acquire must appear in the *history*, the record of client operations that is checked after the run. The application
+//! cannot see when the SDK sends one. So this module always keeps one acquire pending in the history, and completes it when the
+//! work starts.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

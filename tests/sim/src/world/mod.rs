@@ -30,7 +30,7 @@
 //! - `log_checker`: checks each log entry that a server applies.
 //! - `liveness`: heals only a majority, which must then serve requests.
 //! - `failover`: checks failover time and leader stability with default settings.
-//! - `placement`: checks that leadership moves away from a distant last-resort server and does not flap.
+//! - `placement`: checks that leadership moves away from a server with `--last-resort-leader`, and does not flap.
 //! - `deposed`: checks that late acknowledgements do not make a deposed leader serve a stale read.
 //! - `scenario`: support for tests that script their own servers, faults and clients.
 
@@ -64,8 +64,9 @@ pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// Advances tokio's task ID counter to a multiple of 64, so that earlier tasks in this process do not affect a run. The IDs
-/// determine the order in which a crashed host's tasks are dropped, and therefore the order of events at its peers.
+/// Advances tokio's task ID counter to a multiple of 64, so that earlier tasks in this process do not affect a run. tokio shards
+/// its task list by the low bits of the ID. These bits therefore determine the order in which a crashed host's tasks are dropped,
+/// and so the order in which its peers see their connections close.
 pub(crate) fn align_task_ids() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     runtime.block_on(async {

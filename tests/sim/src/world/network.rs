@@ -1,8 +1,8 @@
 //! Simulated dials and DNS lookups that take as long as real ones. They are used in runs that specify latencies ([`Conditions`]).
 //!
 //! In turmoil, the network simulator, a dial takes half a round trip, and fails immediately across a partition. Here a dial takes
-//! as many round trips as TCP and TLS would, and hangs if there is a partition in either direction. To model this, a listener
-//! sends one byte on each new connection, which represents the SYN-ACK.
+//! as many round trips as TCP and TLS would, and hangs if there is a partition in either direction. To involve the return
+//! direction, a listener sends one byte on each new connection, and the dialer waits for that byte as for a SYN-ACK.
 
 use std::io;
 use std::net::SocketAddr;
@@ -63,8 +63,8 @@ pub(crate) struct HostNet {
 }
 
 impl HostNet {
-    /// Resolves `address`. A slow lookup returns the address that is current when it completes, as after a fallback to a second
-    /// DNS server.
+    /// Resolves `address`. A slow lookup models a timeout of the first DNS server, followed by a query to the second. So it
+    /// returns the address that is current after the delay.
     async fn look_up(&self, address: &str) -> io::Result<SocketAddr> {
         if address.parse::<SocketAddr>().is_err() && self.network.resolver_is_slow.load(Ordering::Relaxed) {
             sleep(self.conditions.lookup).await;

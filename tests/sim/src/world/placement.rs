@@ -71,7 +71,8 @@ impl World {
                     let successor = servers.into_iter().find(|(_, server)| server.status().term > term);
                     let successor = successor.map(|(host, _)| host).ok_or("no successor")?;
                     faults.kill(self, successor, away);
-                    // The successor restarts with the vote that it cast for itself, which can cause one more election.
+                    // The successor has voted for itself in a new term. It restarts in that term, which can cause one more
+                    // election.
                     self.run_for(away + ELECTED_WITHIN, faults)?;
                 }
             }
@@ -123,7 +124,8 @@ impl World {
     ) -> Result<(), String> {
         self.near_links().for_each(|(one, other)| self.sim.partition(one, other));
         if self.plan.initial_voters == 3 {
-            // The leader and the last-resort server form a quorum, and the third server falls behind.
+            // The leader and the last-resort server form a quorum, and the third server falls behind. Once the leader is killed,
+            // only the last-resort server has a log that is recent enough to win.
             self.run_for(Duration::from_millis(500), faults)?;
             faults.kill(self, leader, Duration::from_secs(1));
             return self.expect_successor(term, true, faults);
@@ -138,8 +140,8 @@ impl World {
         Ok(())
     }
 
-    /// Waits for a leader with a term above `old_term`. The new leader must be the last-resort server if `is_last_resort` is set.
-    /// Otherwise, with three voters, the new leader must be a near server.
+    /// Waits for a leader with a term above `old_term`. If `is_last_resort` is set, that leader must be the last-resort server.
+    /// If not, it must be a near server, but this is checked only with three voters.
     fn expect_successor(
         &mut self,
         old_term: u64,

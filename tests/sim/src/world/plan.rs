@@ -67,7 +67,7 @@ pub struct Plan {
     pub moves: bool,
     /// Whether to hold back acknowledgements to a leader until it is deposed, and to test for stale reads after each election.
     pub late_responses: bool,
-    /// The server that leads only as a last resort, if there is one.
+    /// The server with `--last-resort-leader`, if any. It should lead only while no other server can.
     pub last_resort: Option<&'static str>,
     /// The clock rates of servers and of clients, in the order of their hosts.
     pub rates: [Vec<f64>; 2],
@@ -98,8 +98,8 @@ impl Plan {
         let off = if excessive_drift { EXCESSIVE_DRIFT } else { DRIFT_MAX };
         let rates = [SERVERS.len(), CLIENTS.len()]
             .map(|count| (0..count).map(|_| 1.0 + off * (2.0 * rng.f64() - 1.0)).collect());
-        // Long TTLs cover a special case: the leader frees a lock that was granted after a wait if the client does not confirm
-        // the grant within 10 s, even though the lease has not expired.
+        // TTLs above 10 s cover a special case. A client that waited for a lock must confirm the grant within 10 s, to show that
+        // it is still alive. Otherwise the leader frees the lock before its TTL is over.
         let ttl_from = if rng.u8(0..6) == 0 { rng.u64(10_000..12_000) } else { rng.u64(1_000..5_000) };
         let pause_from = rng.u64(100..1_500);
         Plan {
@@ -143,8 +143,9 @@ impl Plan {
             chaos: bootstrap + Duration::from_millis(rng.u64(8_000..18_000)),
             remove_dead: false,
             late_responses: false,
-            // Keep unary clients rare, because this mode tests an idle cluster. The lock table remembers a finished unary request
-            // for a while, and the leader keeps appending entries until that record expires.
+            // Keep unary clients rare, because they spoil this mode's test of an idle cluster. The lock table remembers a
+            // finished unary request for a while. Until that record expires, the leader keeps appending entries to advance the
+            // table's clock.
             unary: usize::from(rng.u8(0..4) == 0),
             rates: [SERVERS.len(), CLIENTS.len()]
                 .map(|count| (0..count).map(|_| 1.0 + DRIFT_MAX * (2.0 * rng.f64() - 1.0)).collect()),
@@ -184,8 +185,8 @@ impl Plan {
         }
     }
 
-    /// Like the failover plan, on a fast network. Here `chaos` limits how long the test retries its fault until a read reaches a
-    /// deposed leader.
+    /// Like the failover plan, on a fast network. The test repeats its fault until a read reaches a deposed leader, and `chaos`
+    /// is the time limit for those attempts.
     fn deposed(seed: u64) -> Plan {
         Plan {
             mode: Mode::Deposed,

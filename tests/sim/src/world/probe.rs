@@ -1,6 +1,6 @@
-//! The probe: a simulated client that measures availability. Each start creates a new process with all servers as its endpoints,
-//! which acquires, releases and reads its own lock in a loop. Its operations are recorded in the history like those of any
-//! client.
+//! The probe: a simulated client that measures availability. It acquires, releases and reads its own lock in a loop. Each start
+//! creates a new process, with all servers as its endpoints. Like any client, the probe records its operations in the history,
+//! which is checked after the run.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,6 +1,9 @@
 //! A simulated client that looks for stale reads. While faults are being injected, it reads lock holders from every server. That
-//! includes deposed leaders that do not know of the new term yet, which must not respond from their local state. In some runs,
-//! the client first acquires a lock from each new leader, which guarantees that a deposed leader's state is stale.
+//! includes a deposed leader that does not know of the new term yet. Such a server must not respond from its local state. The
+//! client records each response in the history, which is checked after the run.
+//!
+//! In some runs, the client also acquires a lock from each new leader, and then reads that lock from every server. A deposed
+//! leader has not seen the grant, so any response from its local state is stale.
 
 use std::time::Duration;
 
@@ -70,7 +73,8 @@ pub(super) fn connect(
         async move { dial.await.map(TokioIo::new) }
     });
     let endpoint = Endpoint::from_shared(format!("http://{host}:{port}")).expect("a valid address");
-    // turmoil does not retransmit lost data, so a connection that lost some must be closed.
+    // turmoil, the network simulator, does not retransmit, so a connection that lost data would hang forever. Keepalive pings
+    // detect that and close it.
     let endpoint = endpoint.http2_keep_alive_interval(LIMIT).keep_alive_timeout(LIMIT);
     let endpoint = endpoint.connect_timeout(LIMIT);
     limited(endpoint).connect_with_connector_lazy(dial)

@@ -32,7 +32,8 @@ const OWN_TTL: Duration = Duration::from_secs(10);
 /// How long the client waits in the cancellation check before it cancels its calls.
 const CANCEL_AFTER: Duration = Duration::from_millis(500);
 
-/// How long a canceled call may keep its queue position if it was sent through a follower.
+/// How long the cancellation check waits for a canceled call to leave the queue. The leader keeps the position of a forwarded
+/// call for 2 s, in case the client retries.
 const LEFT_AFTER: Duration = Duration::from_secs(4);
 
 /// Each renewal requests a TTL this much longer than the last, to test that a delayed earlier renewal does not shorten the lease.
@@ -41,7 +42,8 @@ const TTL_STEP: Duration = Duration::from_millis(500);
 /// How long a long poll lasts, in milliseconds.
 const POLL_MS: std::ops::Range<i64> = 100..3_000;
 
-/// The shortest TTL for which the leader delays routine renewals (those that keep the TTL), so that several can share a commit.
+/// From this TTL on, the leader briefly delays routine renewals (those that keep the TTL), so that several can share a commit.
+/// Clients with such a TTL sometimes send a routine renewal, to cover that path.
 const LINGERS_FROM: Duration = Duration::from_secs(5);
 
 /// The fraction of its lease that a client relies on. The rest is a margin for clock rates that differ by up to 1%.
@@ -131,7 +133,8 @@ impl UnaryClient {
         if self.shared.plan.mode == Mode::Liveness {
             return;
         }
-        // If the leader changes during the check, the waiter stays queued until its lease expires. So allow three attempts.
+        // If the leader changes during the check, the cancellation can be lost. The waiter then rightly stays queued until its
+        // lease expires. So allow three attempts.
         let mut stayed = 0;
         loop {
             match self.check_cancellation().await {
@@ -228,8 +231,9 @@ impl UnaryClient {
         }
         let token = response.fencing_token;
         self.lease_version = response.lease_version;
-        // The client cannot know when during the wait its lease began. So it counts the lease from when it sent the last call, or
-        // renews immediately and counts from when it sent the renewal.
+        // The client cannot know when during the wait its lease began, so it must assume the earliest time. After a brief
+        // poll, it counts the lease from when it sent that poll. Otherwise too little might be left, so it renews immediately and
+        // counts from when it sent the renewal.
         let lease = Duration::from_millis(response.remaining_ms as u64).min(ttl);
         let confirmed = match self.uses_batch() && self.now() < sent + lease / 3 {
             true => RenewOutcome::Until(sent + lease.mul_f64(RELIED_ON).div_f64(self.rate)),

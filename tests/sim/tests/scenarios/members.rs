@@ -260,7 +260,7 @@ fn a_rejected_join_names_the_cause() {
         ] {
             assert_eq!(assert_rejected(join(cluster, request).await, text).code(), code);
         }
-        // A member's new address takes effect only once the member responds at that address.
+        // This request claims a new address for n1. The address must not take effect, because n1 does not respond there.
         let members =
             || Vec::from_iter(cluster.status("n1").members.into_iter().map(|member| member.peer_address));
         let before = members();

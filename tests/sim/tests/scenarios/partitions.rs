@@ -1,5 +1,8 @@
 //! Network partitions in a cluster of three. Every caller must get a response, no caller may keep waiting on a server that cannot
 //! serve it, and every pending request must be executed at most once.
+//!
+//! Two events on a session stream matter here. `Draining` asks the client to reconnect to another server. `Moved` says that the
+//! stream now reaches a serving leader, where the client must resume its sessions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -104,8 +107,8 @@ fn an_idle_leader_keeps_serving() {
     scenario(async |cluster| {
         let [leader, ..] = cluster.bootstrap::<3>().await;
         let mut stream = Stream::over(cluster.raw_client(leader)).await;
-        // Without a session, the leader appends no entries, so only heartbeats confirm its quorum. Wait much longer than a leader
-        // serves without that confirmation. The stream would receive an event if the leader stopped serving.
+        // Without a session, the leader appends no entries, so only heartbeats confirm its quorum. If they did not, it would stop
+        // serving within 2 s, and the stream would receive an event.
         let event = timeout(Duration::from_secs(10), stream.hear()).await;
         assert!(event.is_err(), "the stream received {event:?}");
     });

@@ -1,7 +1,8 @@
 //! Tests leader placement. A server that runs with `--last-resort-leader` (a *marked* server) must lead only while no other
 //! server can.
 //!
-//! The tests mark the follower with the lower member ID, which would otherwise be the first to start an election.
+//! The tests mark the follower with the lower member ID, because it would otherwise be the first to start an election. They call
+//! that follower `far`, and the unmarked one `near`.
 
 use std::time::Duration;
 
@@ -35,8 +36,8 @@ fn a_crash_of_the_leader_elects_the_unmarked_server_within_a_second() {
         // No lock is held, so the log does not grow and both followers can win.
         let [leader, far, near] = cluster.bootstrap().await;
         mark(cluster, far).await;
-        // The restarted server briefly dials the leader to check that it is alive. Wait for that to finish: unlike a real kernel,
-        // the simulator does not fail a dial that is in flight when its target is killed.
+        // The restarted server briefly dials the leader to check that the leader is alive. Wait for that to finish before the
+        // kill. In the simulator, a dial in flight would hang instead of failing, and delay the failover.
         sleep(Duration::from_millis(500)).await;
         let killed = now();
         cluster.kill(leader).await;

@@ -30,8 +30,9 @@ fn leadership_moves_to_the_named_voter_or_to_any_other() {
     });
 }
 
-/// The successor's vote request to the old leader is dropped, so the old leader learns of its successor without first noticing an
-/// election. It must not report itself as ready until it can forward requests to the successor.
+/// A former leader must not report itself as ready until it has connected to its successor and can forward requests. Normally,
+/// the successor's vote request first leaves it without a leader, and therefore unready. This test drops that request, so the old
+/// leader goes directly from leading to following.
 #[test]
 fn a_former_leader_is_not_ready_until_it_reaches_its_successor() {
     scenario(async |cluster| {
@@ -57,8 +58,9 @@ fn a_former_leader_is_not_ready_until_it_reaches_its_successor() {
 fn a_transfer_to_a_server_that_has_just_restarted_succeeds() {
     scenario(async |cluster| {
         let [first, second, _] = cluster.bootstrap().await;
-        // While the target is down, the leader backs off from redialing the connection that carries heartbeats and transfers,
-        // whereas an append redials immediately. Varying the downtime starts the transfer at different points in the backoff.
+        // The leader has one connection to the target for appends, and another for heartbeats and transfers. After the restart,
+        // the first is redialed immediately, while the second may still be backing off. So the target can be caught up before it
+        // is reachable for a transfer. Varying the downtime starts the transfer at different points in that backoff.
         let targets = [second, first].into_iter().cycle();
         for (target, downtime_ms) in targets.zip((100..400).step_by(30)) {
             cluster.stop(target).await;
@@ -121,7 +123,7 @@ pub fn transfer_to(name: &str) -> Change {
 /// each is as a successor.
 pub async fn replicate(cluster: &Cluster, followers: &[Server]) {
     let leader = cluster.leader().await;
-    // Set a limit rather than acquire a lock, because a lease would make the leader keep appending entries.
+    // Set a limit rather than acquire a lock. While a lease runs, the leader keeps appending entries to advance the lease clock.
     let limit = SetLimit { name: "table_bytes_max".into(), value: 256 << 20 };
     cluster.change(leader, Change::Limit(limit)).await.expect("the limit is set");
     until_replicated(cluster, followers).await;

@@ -1,5 +1,5 @@
-//! A fault that holds back the followers' acknowledgements to a leader until that leader has been replaced. No message is lost.
-//! The fault has three phases:
+//! A fault that holds back the followers' acknowledgements to a leader until that leader has been replaced. If the old leader
+//! took them as proof that it still leads, it would serve a stale read. No message is lost. The fault has three phases:
 //!
 //! 1. The responses to the leader's requests are held back. All other messages are delivered.
 //! 2. All messages between the leader and the other servers are held back, so the other servers elect a new leader.
@@ -18,8 +18,8 @@ use crate::world::run::World;
 /// The counter of these faults.
 pub(super) const HELD_BACK: &str = "acknowledgements held back";
 
-/// The counter of deliveries that risk a stale read: the deposed leader is still serving, and the late responses acknowledge its
-/// whole log.
+/// The counter of deliveries that risk a stale read: the deposed leader is still serving, it has been sent a read, and the late
+/// responses acknowledge its whole log.
 pub(crate) const DELIVERED_DURING_A_READ: &str =
     "acknowledgements delivered to a deposed leader during a read";
 
@@ -46,8 +46,8 @@ pub(super) struct LateResponses {
     deliveries: Vec<(&'static str, Duration)>,
     /// The last log index that any other server had received from the leader.
     replicated: u64,
-    /// The value of the [`READS_AFTER_ELECTIONS`] counter before the fault, to tell whether a read has been sent since. `None`
-    /// after the first delivery.
+    /// The value of the [`READS_AFTER_ELECTIONS`] counter before the fault. A higher value later shows that the old leader has
+    /// been sent a read. `None` after the first delivery, because only that one is counted in [`DELIVERED_DURING_A_READ`].
     reads_before: Option<u64>,
 }
 

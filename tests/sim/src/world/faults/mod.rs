@@ -30,7 +30,7 @@ const FAILED_FOR: Duration = Duration::from_secs(2);
 /// How long an operator takes to replace a failed disk, in milliseconds.
 const REPLACED_AFTER_MS: std::ops::Range<u64> = 1_000..2_000;
 
-/// How long a resumed client still counts as frozen. Waking up and reacting take one simulation step each.
+/// How long the history still treats a resumed client as frozen. The client needs a few simulation steps to notice a lost lock.
 const THAW: Duration = Duration::from_millis(20);
 
 /// An action that heals a fault.
@@ -47,7 +47,7 @@ enum Undo {
     Accept(&'static str),
 }
 
-/// A disk that will fail at a chosen call.
+/// A disk that will fail at a chosen I/O call. `hit` is the time at which it did.
 struct ScheduledDiskFault {
     host: &'static str,
     disk: SharedDisk,
@@ -569,8 +569,8 @@ impl Faults {
         true
     }
 
-    /// Stops a server and flips a bit on its disk. If the store detects the corruption, the server must refuse to start.
-    /// Otherwise the server gets an empty disk, as it would from an operator who knew of the corruption.
+    /// Stops a server and flips a bit on its disk. If a trial open of the store detects the corruption, the server keeps that
+    /// disk and must refuse to start. Otherwise it gets an empty disk, because no guarantee covers undetected corruption.
     fn flip_a_bit(&mut self, world: &mut World, host: &'static str) {
         let file = ["raft.db", "raft.db-wal", "snapshots.db"][self.rng.usize(0..3)];
         let position = self.rng.f64();
@@ -633,9 +633,9 @@ impl Faults {
         Ok(())
     }
 
-    /// Whether all servers are up, no fault is active, every member is alive and caught up, and any server that lost its disk has
-    /// rejoined. Faults that only reject new locks are ignored. The leader's whole log must also be committed: an uncommitted
-    /// membership change could be lost with the leader, and the old member would then still be needed.
+    /// Whether the cluster can afford to lose a disk: all members are up and caught up, and the last server to lose its disk has
+    /// rejoined. No fault may be active, except those that only reject new locks. The leader's whole log must also be committed.
+    /// Otherwise the entry that replaces the last lost member could itself be lost, leaving two members without their disks.
     fn is_fully_healthy(&mut self, world: &World) -> bool {
         let Some((_, leader)) = world.leader() else { return false };
         let status = leader.status();
