@@ -80,7 +80,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     let acquired = tokio::select! {
         acquired = acquiring.clone() => acquired,
-        // The parent has stopped waiting. Try once more without waiting, so that the command succeeds if the locks are free.
+        // Stdin closed or received input before the grant, as with `</dev/null`. Try once more without waiting, so that the
+        // command still succeeds if the locks are free.
         () = asked_to_end.clone() => acquiring.wait(Duration::ZERO).await,
     };
     let outcome = match acquired {
@@ -135,11 +136,13 @@ pub async fn close(client: &Client) {
     let _ = tokio::time::timeout(CLOSE_LIMIT, client.close()).await;
 }
 
-/// Returns a future that completes when stdin is closed or receives input. A signal also completes it, but only if there is no
-/// parent application that could keep working after the same signal.
+/// Returns a future that completes when stdin is closed or receives input.
+///
+/// Signals are normally ignored. The parent application often gets the same signal, and still needs the locks while it shuts
+/// down.
 fn asked_to_end() -> Result<impl Future<Output = ()>, Failure> {
     let mut signals = Signals::listen()?;
-    // On a terminal, or as PID 1 of a container, there is no such parent application.
+    // On a terminal, or as PID 1 of a container, there is no parent application, so a signal does release the locks.
     let ends_on_signals = std::io::stdin().is_terminal() || signals::is_pid_1();
     let (sender, ended) = oneshot::channel();
     std::thread::spawn(move || {

@@ -14,7 +14,8 @@ use crate::os::signals::Stops;
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// How long a gateway on a non-loopback address waits for a server, which may be starting at the same time.
+/// How long to retry at startup if no server responds, since the servers may be starting too. Only a gateway on a non-loopback
+/// address needs the servers at startup, to check that they have an ACL file.
 const SERVER_WAIT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -65,7 +66,8 @@ pub async fn execute(args: Args, target: Target) -> Result<(), Failure> {
     let mut settings = Settings::new(target.endpoints);
     (settings.listen, settings.listen_tls) = (args.listen, args.listen_tls);
     (settings.insecure, settings.ttl_if_missing) = (args.insecure, args.ttl_if_missing);
-    // The gateway adds TLS itself, because it must not present its client certificate if it listens on a non-loopback address.
+    // Keep the gateway's own `dial`, because the CLI's always presents the client certificate. On a non-loopback address, the
+    // gateway must connect without that certificate, so that remote Redis clients cannot act with its permissions.
     settings.environment = ClientEnvironment { dial: settings.environment.dial, ..target.environment };
     settings.tls = target.tls;
     // Raise the open file limit. If that fails, the gateway just accepts fewer connections.

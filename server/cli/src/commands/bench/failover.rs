@@ -1,4 +1,5 @@
-//! Kills the leader under load, or transfers its leadership. Measures the longest time without a grant.
+//! The `failover` and `transfer` benchmarks. They kill the leader under load, or transfer its leadership, and measure the longest
+//! time in which no lock is granted.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

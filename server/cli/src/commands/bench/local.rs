@@ -16,8 +16,8 @@ use crate::os::scratch::{ScratchDir, free_ports};
 use crate::output::failure::Failure;
 use crate::rpc::calls;
 
-/// How long the servers may take to start and elect a leader, on a busy machine. The largest benchmarks restart them with ten
-/// million locks.
+/// How long the servers may take to start and elect a leader. This allows for a busy machine, and for a restart that has to load
+/// ten million locks.
 const READY_LIMIT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

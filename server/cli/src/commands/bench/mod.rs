@@ -170,7 +170,7 @@ fn name(value: impl ValueEnum) -> String {
 /// Runs the workload once for each number of clients, and prints the results.
 pub fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
     logging::start("error", LogFormat::Text)?;
-    // An invalid endpoint is reported later, and only if the workload needs the endpoints.
+    // `target` is an error if the connection flags are invalid. That error is reported later, once the workload needs to connect.
     let are_named = target.as_ref().map_or(true, |target| target.is_named);
     let servers = args.local.unwrap_or(if are_named { 0 } else { 3 });
     check(&args, servers)?;

@@ -20,7 +20,8 @@ use crate::rpc::calls;
 /// The TTL is long, so that renewals barely affect the measurement.
 const TTL: Duration = Duration::from_secs(30);
 
-/// The number of locks in an open loop. Equals the limit on in-flight calls, so that no two calls contend for a lock.
+/// The number of locks that a run with `--rate` cycles through. Equals the limit on in-flight calls, so that no two calls contend
+/// for a lock.
 const LOCKS: usize = load::IN_FLIGHT_MAX;
 
 /// Runs the workload for `time`.
@@ -34,7 +35,7 @@ pub async fn run(bench: &Bench, args: &Args, clients: usize, time: Duration) -> 
     }
 }
 
-/// Connects one client of the SDK. All tasks share its connection, as in one process.
+/// Connects one SDK client. The benchmark's clients are tasks that share it, as the tasks of one application would.
 pub async fn connect(target: &Target) -> Result<Client, Failure> {
     let builder = target.client().owner("bench").default_ttl(TTL);
     Ok(builder.connect().await?)

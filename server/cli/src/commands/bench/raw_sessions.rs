@@ -156,7 +156,8 @@ impl RawStream {
         sent.map_err(|_| Failure::Other("a session stream closed unexpectedly".to_owned()))
     }
 
-    /// Receives the events of the next message. An `Error`, `Lost` or `Moved` event fails the run.
+    /// Receives the events of the next message. The run fails on an error, a lost session, or `Moved`, which means that the
+    /// server's route to the leader changed and pending operations may be lost.
     async fn next_events(&mut self) -> Result<Vec<Event>, Failure> {
         let received = tokio::time::timeout(PATIENCE, self.receive.message()).await;
         let received = received
@@ -206,7 +207,8 @@ impl RawStream {
                 ticket: self.ticket,
                 names: vec![name],
                 wait: waits.then_some(acquire::Wait::WaitForever(true)),
-                // At most `IN_FLIGHT_MAX` operations are in flight, so all older tickets have their responses.
+                // `acked` lets the server forget the outcomes of all lower tickets. At most `IN_FLIGHT_MAX` operations are in
+                // flight, so the outcomes of tickets that far back have arrived.
                 acked: self.ticket.saturating_sub(IN_FLIGHT_MAX as u64).max(1),
                 ..Acquire::default()
             }));

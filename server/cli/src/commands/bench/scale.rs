@@ -27,7 +27,7 @@ const BACKGROUND_CLIENTS: usize = 64;
 /// How long the cluster may take to free expired sessions.
 const FREED_LIMIT: Duration = Duration::from_secs(120);
 
-/// The time limit for the leader to purge the log entries that a stopped server lacks, and for that server to install a snapshot.
+/// How long the `snapshot` workload waits for the leader to compact its log, and for the lagging server to install a snapshot.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(300);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -195,8 +195,9 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     Ok(Measured::new(times, count as u64, bench.clock.monotonic() - began))
 }
 
-/// Measures background clients while the servers take snapshots of `count` held locks. One server is down until the log entries
-/// that it lacks are purged, so it must install a snapshot. Runs for at least `time`, and until that server has caught up.
+/// Measures the latency of background clients while the servers take snapshots of `count` held locks. One follower is kept down
+/// until the leader has compacted its log, so that the follower must install a snapshot to catch up. Runs for at least `time`,
+/// and until that follower has caught up.
 async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
     let _raw_sessions = hold(bench, count).await?;
     let local = bench.local.as_mut().expect("this workload requires a local cluster");

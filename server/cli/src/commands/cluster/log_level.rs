@@ -67,7 +67,7 @@ pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<
     let mut changed = Vec::new();
     for (endpoint, response) in responses {
         match response {
-            // A DNS name can have several addresses for one server.
+            // Report each server only once, even if it responded at several addresses of one DNS name.
             Ok(response) if changed.contains(&response.node_name) => {}
             Ok(response) => {
                 print::line(format_args!("{}: {result}", response.node_name))?;

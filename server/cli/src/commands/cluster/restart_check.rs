@@ -1,7 +1,7 @@
 //! `raftlock health --before-restart`: decides whether the given servers can restart one at a time without losing the quorum.
 //!
-//! Plain `health` requires every endpoint to be ready. This check requires that of every voter instead, so an endpoint that is
-//! not a voter may be down. It uses only status fields that every release reports.
+//! Plain `health` requires every endpoint to be ready. This check requires every voter to be ready, and allows other endpoints to
+//! be down. It runs before upgrades, so it uses only status fields that servers of every release report.
 
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 use raftlock_server::LAG_MAX;
@@ -14,7 +14,8 @@ const VOTERS_MIN: usize = 3;
 
 /// Returns the reasons against a rolling restart: none if it is safe.
 ///
-/// The voter named `first` need not be ready. It restarts first, and the next restart waits until it is ready.
+/// `first` names the voter that will restart first. It need not be ready, because restarting a server that is already down cannot
+/// break the quorum. The next restart must wait until this voter is ready.
 pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String> {
     let Some(view) = newest_view(statuses) else { return statuses.iter().map(in_words).collect() };
     let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
@@ -72,8 +73,8 @@ fn objection(voter: &MemberStatus, statuses: &[ServerStatus]) -> Option<String> 
     }
 }
 
-/// Names the voters whose own status shows `voter` as dead. The leader may reach them all, but they must reach each other to
-/// elect its successor.
+/// Returns an objection if other voters see `voter` as dead. It is not enough that the leader reaches every voter: when the
+/// leader restarts, the others must reach each other to elect its successor.
 fn broken_links(voter: &MemberStatus, voters: &[&MemberStatus], statuses: &[ServerStatus]) -> Option<String> {
     let misses_voter = |other: &MemberStatus| {
         let views = statuses.iter().filter_map(|(_, response)| response.as_ref().ok());

@@ -87,12 +87,12 @@ impl DashboardApi<'_> {
             .collect();
         let mut view = json!({ "servers": servers, "locks": [], "read_only": self.read_only });
         if self.target.is_named {
-            // The dashboard adds the endpoints to the commands that it offers for copying.
+            // The dashboard shows `raftlock` commands for the user to copy, and these need the same `--endpoints`.
             view["endpoints"] = json!(self.target.endpoints.join(","));
         }
         match locks {
             Ok(page) => {
-                // An older server ignores the filter, and responds with all locks.
+                // A server of an older release ignores `waited_for` and returns all locks, so filter here too.
                 let waited_for = page.locks.iter().filter(|lock| lock.queue_length > 0);
                 view["locks"] = waited_for.map(row).collect();
                 view["more"] = json!(!page.next_page_token.is_empty());
@@ -109,7 +109,8 @@ impl DashboardApi<'_> {
     }
 }
 
-/// Sends integers that JavaScript would round as strings. `--token-floor` can raise fencing tokens that high.
+/// Converts integers of 2^53 or more to strings, because JavaScript would round them. `--token-floor` can raise fencing tokens
+/// that high.
 fn for_javascript(value: Value) -> Value {
     const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
     match value {

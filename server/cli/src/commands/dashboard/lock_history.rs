@@ -50,8 +50,8 @@ pub async fn lost(prefix: String, target: &Target) -> Result<Value, Failure> {
     Ok(lost_among(&responses, since_ms))
 }
 
-/// Merges the lost grants in the responses. Sets `only_since_ms` if the responses cover only part of the period, so that an empty
-/// list is not mistaken for an hour without losses.
+/// Merges the lost grants in the responses. If no server's response is complete back to `since_ms`, sets `only_since_ms` to the
+/// time from which the list is complete. An empty list is then not mistaken for an hour without losses.
 fn lost_among(responses: &[HistoryResponse], since_ms: i64) -> Value {
     let mut holds = history::merged(responses, usize::MAX);
     holds.retain(is_lost);

@@ -213,7 +213,8 @@ impl DashboardServer<'_> {
     }
 }
 
-/// Whether the `host` header names the loopback interface. DNS rebinding needs another host name, so the port does not matter.
+/// Whether the `host` header names the loopback interface. In a DNS rebinding attack, the header contains the attacker's domain,
+/// so checking the name is enough, and any port is allowed.
 fn is_loopback_host(headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let is_port = |rest: &str| rest.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 const NEAR_PERCENT: u64 = 80;
 
 /// The quotas that are nearly exhausted, fullest first. `reports` has one report per principal and server. The highest count is
-/// used rather than the sum, because the streams quota applies per server.
+/// used rather than the sum: the streams quota applies per server, and each server already reports cluster-wide locks and memory.
 pub fn nearly_used(reports: &[TeamUsage]) -> Value {
     let mut near = Vec::new();
     for principal in reports {

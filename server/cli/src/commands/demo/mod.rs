@@ -67,7 +67,7 @@ pub struct Args {
 }
 
 pub fn execute(args: Args) -> Result<(), Failure> {
-    // Reject only the flag: RAFTLOCK_PAGE_PORT may have been set for `raftlock dashboard`.
+    // Without --page, reject --page-port but tolerate RAFTLOCK_PAGE_PORT, which may have been set for `raftlock dashboard`.
     if !args.page && env::source("page-port").as_deref() == Some("--page-port") {
         return Err(Failure::Usage("--page-port requires --page".into()));
     }

@@ -19,7 +19,7 @@ pub const LEASE: Duration = Duration::from_secs(5);
 /// How many recent writes the dashboard has room for.
 const WRITES_MAX: usize = 6;
 
-/// How long a story waits for the next holder. Many times the TTL, to allow for a busy machine.
+/// How long a story waits for another worker to get the lock. This is much longer than the TTL, to allow for a busy machine.
 const NEXT_HOLDER_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
@@ -147,8 +147,8 @@ impl DemoScene {
         self.0.borrow().accepted.token
     }
 
-    /// Waits for a write with a higher fencing token. Returns `None` on timeout, which happens if an outside client holds the
-    /// lock.
+    /// Waits for a write whose fencing token is above `token`. Returns `None` on timeout, which happens if a client other than
+    /// the demo's workers holds the lock.
     pub async fn write_after(&self, token: u64) -> Option<AccountWrite> {
         let mut changes = self.0.subscribe();
         let written = changes.wait_for(|state| state.accepted.token > token);

@@ -83,7 +83,7 @@ impl<'a> DemoWorker<'a> {
     /// Simulates a process that pauses between checking its lease and writing.
     async fn freeze(&self, guard: &Arc<LockGuard>) {
         let (name, token) = (self.name, short(guard.token().get()));
-        // The SDK renews on its own thread, so cut the connections: a paused process would send nothing.
+        // A paused process sends no renewals. The SDK's renewal thread cannot be paused, so cut its connections instead.
         self.wires.isolate(name, self.endpoints);
         self.show(Activity::Frozen, guard);
         self.scene.narrate(format!("{name} held the lock with fencing token {token}. It checked its lease, then paused just before a write. With no renewals, the lease expired."));
@@ -109,7 +109,8 @@ impl<'a> DemoWorker<'a> {
             "{name} was partitioned from the lock servers and could not renew its lease. It could still reach the account, and kept writing while the lease was valid."
         ));
         match guard.run(self.write_until_rejected(guard)).await {
-            // An operator has revoked the lock without waiting for its lease to expire.
+            // Another worker wrote while this lease was still valid, so the user must have revoked the lock with immediate
+            // effect.
             Ok(higher) => self.narrate_rejection(higher, guard),
             Err(_) => {
                 self.show(Activity::Stopped, guard);

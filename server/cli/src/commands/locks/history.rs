@@ -77,7 +77,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         prefix: args.prefix.clone(),
         holder: args.holder.clone(),
         since_ms: args.at.or(args.since).unwrap_or_default(),
-        // 0 would mean no upper bound.
+        // Send at least 1 for --at, because 0 means no upper bound.
         until_ms: args.at.map_or(0, |at| at.max(1)),
         most: args.limit,
         only_lost: false,
@@ -95,7 +95,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let responses = most_complete(responses);
     let timed_out = responses.iter().all(|response| response.timed_out);
     let unreadable = responses.iter().all(|response| response.unreadable);
-    // Current holds fill the rest of --limit. For a single lock they matter most, so they take priority over past holds.
+    // Past and current holds share --limit. If the user named a lock, its current holds take priority. Otherwise current holds
+    // get only the room that the past holds leave.
     let room = args.limit as usize - if args.resource.is_some() { 0 } else { holds.len() };
     // Reading the current holds needs a leader. Without one, still print the past holds, which matter most during an outage.
     let (mut now, outcome) = match current_holds(&args, room, target).await {
@@ -127,7 +128,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         true if unreadable || timed_out => {
             print::line("Unknown: the history could not be searched completely")?
         }
-        // A hold is recorded only when it ends, so even a gap after the requested time can hide it.
+        // A hold is recorded only when it ends. One that was active at the requested time is missing if it ended in a later gap.
         true if args.at.is_some() && !unseen.is_empty() => {
             print::line("Unknown: these servers' history has a gap at that time or later")?
         }
@@ -205,12 +206,13 @@ pub fn span(hold: &PastHold) -> TimeSpan {
 
 /// Merges the responses, and returns the newest holds up to the limit `most`, oldest first.
 pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
-    // If several servers report a hold, prefer the earliest end time, because an estimated time can only be too late.
+    // If several servers report a hold, prefer the earliest end time. A server that lacks the exact time reports when it learned
+    // of the end, which can only be later.
     let doubt = |hold: &PastHold| (span(hold).to_ms, hold.end_estimated, hold.start_estimated);
     let mut all: BTreeMap<(u64, &str, i32), &PastHold> = BTreeMap::new();
     for hold in responses.iter().flat_map(|response| &response.holds) {
-        // The key includes how the hold ended, because a hold that marks a lock done and the later revocation of that mark are
-        // two records with one fencing token.
+        // The key includes how the hold ended, because one fencing token can have two records. A holder can end its hold by
+        // marking the lock's job as done, and an operator can later revoke that mark.
         let best = all.entry((hold.fencing_token, &hold.resource_id, hold.end)).or_insert(hold);
         if doubt(hold) < doubt(best) {
             *best = hold;
@@ -221,8 +223,8 @@ pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
     holds.split_off(holds.len().saturating_sub(most))
 }
 
-/// Keeps only the most complete responses, for reporting which periods the history covers. A server that records only lost holds,
-/// or whose search timed out, cannot fill another server's gaps.
+/// Keeps only the most complete responses, for reporting which periods the history covers. A server cannot fill another server's
+/// gaps if its search timed out, or if it records only expired and revoked holds (the default without `--history`).
 pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse> {
     let lack = |response: &HistoryResponse| (response.only_lost, !response.unreadable, response.timed_out);
     let least = responses.iter().map(lack).min();
@@ -230,8 +232,8 @@ pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse
     responses
 }
 
-/// The periods since `since_ms` for which no server has history. Includes the first gap after `until_ms`: a hold is recorded when
-/// it ends, so that gap can hide a matching hold too.
+/// The gaps since `since_ms`: the periods for which no server has history. Includes the first gap after `until_ms`, because a
+/// hold is recorded only when it ends, and a hold that began before `until_ms` may have ended in that gap.
 pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
     let of = |response: &HistoryResponse| -> Vec<TimeSpan> {
         let before = TimeSpan { from_ms: i64::MIN, to_ms: response.reaches_back_ms };

@@ -75,7 +75,8 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
         Some(dir) => {
             let server = StoppedServer::read(dir).await?;
             if args.commands {
-                // RAFTLOCK_JSON must not turn a redirected script into JSON.
+                // Honor only an explicit --json. A user who has RAFTLOCK_JSON set still expects `--commands > FILE` to write a
+                // shell script.
                 return match env::source("json").as_deref() {
                     Some("--json") => server.print_commands_as_json(&args.prefix),
                     _ => server.print_commands(&args.prefix),
@@ -127,8 +128,9 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     }
 }
 
-/// The `limit` locks with the most waiters, as one page. A server sorts by queue length only in power-of-two buckets, so this
-/// function reads until no later lock can have a longer queue, and sorts the result.
+/// The `limit` locks with the most waiters, as one page. A server sorts only roughly: locks with 8 to 15 waiters come before
+/// those with 4 to 7, and so on. So this function reads pages until no unread lock can make the top `limit`, and sorts the
+/// result.
 async fn longest_queues(
     mut next: ListLocksRequest,
     limit: u64,
@@ -139,7 +141,8 @@ async fn longest_queues(
     next.page_size = PAGE_SIZE;
     loop {
         let page = ask(&next, target).await?;
-        // An older server ignores the filter, and responds with all locks in name order.
+        // A server of an older release ignores `waited_for`, and returns all locks in name order. A lock without waiters reveals
+        // such a server, and all pages must then be read.
         let is_ordered = page.locks.iter().all(|lock| lock.queue_length > 0);
         let last = page.locks.last().filter(|_| is_ordered);
         let later_max = last.map_or(u32::MAX, |last| u32::MAX >> last.queue_length.leading_zeros());
@@ -156,8 +159,8 @@ async fn longest_queues(
     }
 }
 
-/// Requests one page, and applies the holder filter again on the client. An older server ignores that filter, and for a lock with
-/// very many holders, any server checks only the newest holders.
+/// Requests one page, and applies the `holder` filter again, because the page can contain locks that do not match. A server of an
+/// older release ignores the filter. A current server returns every lock with over 64 holders, to avoid checking them all.
 pub async fn page(request: &ListLocksRequest, target: &Target) -> Result<ListLocksResponse, Failure> {
     let mut page = ask(request, target).await?;
     let is_match = |owner: &str| owner.starts_with(&request.holder);

@@ -12,7 +12,8 @@ use crate::output::durations::{brief, brief_word};
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// An upper bound on the number of fencing tokens that the lost servers issued without this server's knowledge.
+/// The safety margin for the suggested `--token-floor`. The other servers may have issued more fencing tokens after this one lost
+/// contact with them, and the new cluster must start above those too.
 const TOKENS_LATER: u64 = 1 << 32;
 
 /// The lock table of a stopped server, as read from its data directory.
@@ -61,7 +62,7 @@ impl StoppedServer {
         ));
     }
 
-    /// Prints a shell script that restores the cluster's limits, and the locks that are marked done.
+    /// Prints a shell script that restores the cluster's limits and its done marks, which keep completed jobs from running again.
     pub fn print_commands(&self, prefix: &str) -> Result<(), Failure> {
         // The script must fail if the new cluster is not ready yet, or rejects a command.
         print::line("set -e")?;

@@ -67,7 +67,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let wait_ms = millis(wait.saturating_sub(attempt.elapsed));
         let request = attempt.request(LockRequest { wait_ms, ..request.clone() });
         let mut response = attempt.client.lock(request).await?;
-        // A retry may find the grant of an earlier attempt. To the user, both are one call.
+        // If an earlier attempt succeeded, the response to a retry can say "already held". The user ran only one command, so
+        // report an ordinary grant.
         if attempt.is_retry && response.get_ref().success {
             // Do not reword this message: scripts match it.
             response.get_mut().message = "Lock acquired".to_owned();
@@ -101,7 +102,7 @@ pub fn millis(duration: Duration) -> i64 {
 fn not_acquired(name: &str, id: &str, response: &LockResponse) -> String {
     let mut text = match (response.holder.as_str(), response.holder_count) {
         ("", _) => return format!("{name}: {}", response.message),
-        // No holder conflicts with the request: an earlier waiter is blocking it.
+        // Without a fencing token, `holder` names an earlier waiter that blocks the request, not an actual holder.
         (waiter, _) if response.fencing_token == 0 => {
             format!("Lock not acquired: {name}: {waiter} is ahead in the queue")
         }

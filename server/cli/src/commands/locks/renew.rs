@@ -1,8 +1,8 @@
 //! `raftlock renew NAME`: renews the lease of a held lock.
 //!
-//! A delayed request must not shorten a lease that a later invocation has extended. So `--ttl` takes two calls. The first only
-//! extends the lease, and returns its version, which changes with every renewal. The second sets the exact TTL, but shortens the
-//! lease only if that version is still current.
+//! `--ttl` can shorten a lease. If such a request were delayed in the network, it could undo a later renewal that the holder
+//! relies on. So `--ttl` takes two calls. The first only extends the lease, and returns the lease's version, which changes with
+//! every renewal. The second sets the exact TTL, but shortens the lease only if that version is still current.
 
 use std::time::Duration;
 

@@ -17,8 +17,8 @@ const PAGE_SIZE: usize = 1_000;
 /// The default number of voters in a new cluster.
 const VOTERS_DEFAULT: u32 = 3;
 
-/// The commands, in the order in which they must run. Limits that are looser than the defaults come first, because a done mark
-/// may need them. Stricter limits come after the marks, because they could reject the commands that restore the marks.
+/// The commands, in the order in which they must run. Limits that are looser than the defaults come first, because the done marks
+/// may not fit within the defaults. Stricter limits come after the marks, because they could block restoring a mark.
 pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item = String> + 'a {
     let limits = |stricter: bool| {
         let chosen =
@@ -37,8 +37,8 @@ pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item
         .chain(voters.map(|voters| format!("raftlock members voters {voters}")))
 }
 
-/// The flags that restore a done mark's retention period. A periodic job keeps its start time, so that its next run is due on
-/// schedule however long the recovery takes.
+/// The `raftlock once` flags that restore a done mark's retention period. A periodic job keeps the start time of its last run, so
+/// that its next run is due on schedule however long the recovery takes.
 fn retention(state: &LastState, lock: &LockSummary) -> String {
     match state.periodic_run(&lock.resource_id).filter(|(schedule, _)| schedule.period() >= EVERY_MIN) {
         Some((schedule, started)) => {

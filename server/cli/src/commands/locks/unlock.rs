@@ -73,8 +73,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         && args.keep.is_zero()
         && !holders(&args.resource, target).await?.any(|held| Some(held.fencing_token) == token)
     {
-        // This fencing token no longer holds the lock, so an earlier attempt released it, or its lease has expired. With --keep,
-        // the server itself recognizes the retry.
+        // The retry failed, but this fencing token no longer holds the lock. An earlier attempt released it, or its lease has
+        // expired, so report success. This is unnecessary with --keep: the first attempt leaves a done mark, from which the
+        // server recognizes the retry.
+        //
         // Do not reword this message: scripts match it.
         response = UnlockResponse { success: true, message: "Lock released".to_owned() };
     }
@@ -89,8 +91,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// The fencing token with which --id holds the lock. Sending it keeps a retry from releasing a later grant. `None` unless --id
-/// holds exactly one grant of this lock; the server then reports the problem.
+/// The fencing token with which --id holds the lock. Sending it keeps a retry from releasing a later grant. Returns `None` if
+/// --id holds no grant of this lock, or several. `Unlock` is then sent without a fencing token, and the server reports the
+/// problem.
 async fn token_held(resource: &str, target: &Target) -> Result<Option<u64>, Failure> {
     // A server with an ACL file reports the owner as PRINCIPAL/ID.
     let is_mine = |holder: &LockHolder| {

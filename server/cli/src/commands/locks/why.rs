@@ -97,7 +97,8 @@ async fn waited_for(prefix: String, target: &Target) -> Result<Vec<GetLockRespon
     stream::iter(locks).map(|lock| in_full(lock, target)).buffered(READS_MAX).try_collect().await
 }
 
-/// Returns a lock with all its holders and waiters. A list response has only the first few, or none if the server is older.
+/// Returns a lock with all its holders and waiters. A list response has only the first few, or none if the server runs an older
+/// release.
 async fn in_full(lock: LockSummary, target: &Target) -> Result<GetLockResponse, Failure> {
     let LockSummary { resource_id, holders, waiters, holder_count, queue_length, .. } = lock;
     match holders.len() < holder_count as usize || waiters.len() < queue_length as usize {
@@ -132,8 +133,8 @@ impl WaitGraph {
         WaitGraph { locks, waits }
     }
 
-    /// The edges that start at `waiter`. Omits edges to the same owner, because tasks of one process can safely wait for each
-    /// other.
+    /// The edges that start at `waiter`. Omits edges from an owner to itself: the tasks of one process share an owner name, and
+    /// one task waiting for another is not a deadlock.
     fn links<'a>(&'a self, waiter: &'a str) -> impl Iterator<Item = WaitLink<'a>> {
         self.waits.get(waiter).into_iter().flatten().flat_map(move |&(at, waiting_ms)| {
             let lock = &self.locks[at];

@@ -84,8 +84,8 @@ impl CommandLock {
         }
     }
 
-    /// Reports that `once` skipped the job, but only on a terminal or if the skip is unexpected. All hosts but one skip every
-    /// run, and cron would mail their output.
+    /// Reports that `once` skipped the job, but only on a terminal or if the skip is unexpected. Skips are routine, since only
+    /// one host runs the job each time, and cron sends an email whenever a job prints anything.
     fn report_skip(&self, done: &Done) {
         let (name, owner, next) = (&done.name, &done.owner, print::in_utc(done.remaining));
         match (self.at_end, done.last_run) {
@@ -103,9 +103,9 @@ impl CommandLock {
         }
     }
 
-    /// Waits for the lock, and renews it if at most half of its TTL is left, so that there is always time to terminate the
-    /// command. This is needed because a lock that is granted after waiting starts with a lease of only a few seconds. If that
-    /// lease expires first, as it can on a busy machine, this function waits for the lock again.
+    /// Waits for the lock, and renews it if at most half of its TTL is left. A lock that is granted after waiting starts with a
+    /// lease of only a few seconds. That could be too short to terminate the command gracefully if the next renewal failed. If
+    /// the short lease expires before it is renewed, as it can on a busy machine, this function waits for the lock again.
     async fn acquire_and_renew(&self) -> Result<LockGuard, Error> {
         let started = Instant::now();
         loop {
@@ -137,11 +137,11 @@ impl CommandLock {
         }
     }
 
-    /// Requests the lock for the rest of the wait that began at `started`, and retries while the cluster has no capacity.
+    /// Requests the lock for the rest of the wait that began at `started`. Retries while a quota or a cluster limit is exhausted.
     async fn request_with_capacity(&self, started: Instant) -> Result<LockGuard, Error> {
         let wait_left = || self.wait.map(|wait| wait.saturating_sub(started.elapsed()));
         let limit = wait_left().unwrap_or(match self.at_end {
-            // Released versions of `run` fail immediately at a quota, and scripts rely on that.
+            // Without --wait, `run` fails immediately if a quota is full. Existing scripts rely on that.
             AtEnd::Release => Duration::ZERO,
             AtEnd::Finish(_) => SERVERS_LIMIT,
             AtEnd::Rejoin => Duration::MAX,
@@ -165,8 +165,9 @@ impl CommandLock {
         }
     }
 
-    /// Completes only if this process was started by a `raftlock run` that still holds the same lock. Checks with the cluster,
-    /// because the environment variables may be stale.
+    /// Returns an error if this process was started by a `raftlock run` that still holds the same lock, and otherwise never
+    /// completes. The parent's lock name and fencing token are in the environment. They may be stale, so the cluster is asked to
+    /// confirm them.
     async fn held_by_parent(&self) -> Failure {
         let var = |variable| std::env::var(variable).ok();
         let token = var(TOKEN).and_then(|token| token.parse::<u64>().ok());
@@ -185,7 +186,7 @@ impl CommandLock {
     /// Prints the current holder once, if the wait is long. Never returns.
     async fn report_holder(&self) {
         tokio::time::sleep(REPORT_HOLDER_AFTER).await;
-        // With `once`, waiting is normal for all hosts but one, and cron would mail their output.
+        // `once` reports only on a terminal. Waiting is routine for it, and cron would email the message on every run.
         let is_wanted = !self.marks_done() || std::io::stderr().is_terminal();
         if is_wanted
             && let Ok(lock) = self.client.get(&self.name).await
@@ -200,9 +201,11 @@ impl CommandLock {
         std::future::pending().await
     }
 
-    /// Whether the lock must be left to expire instead of being released. This is necessary if the command's processes may still
-    /// be running. It is also necessary if the command was terminated and `--lock-delay` is set, because a release would skip
-    /// that delay.
+    /// Whether the lock must be left to expire instead of being released. There are two cases:
+    ///
+    /// - The command's processes may still be running.
+    /// - The command was terminated, and `--lock-delay` is set. That flag keeps the lock unavailable for a while, so that the
+    ///   command's in-flight requests can drain. A release would skip the delay.
     pub fn stays_held(&self, outcome: &Result<ExitCode, Failure>) -> bool {
         match outcome {
             Err(Failure::NotReleased(_)) => true,
@@ -222,7 +225,8 @@ impl CommandLock {
         if let (AtEnd::Finish(keep), Ok(ExitCode::SUCCESS)) = (self.at_end, &outcome) {
             match asked_to_end {
                 None => return self.finish(guard, keep).await.map(|()| ExitCode::SUCCESS),
-                // A command that shuts down gracefully on SIGTERM exits with 0, although its work may be unfinished.
+                // Do not mark the lock done. A command that shuts down gracefully on SIGTERM exits with 0, although its work may
+                // be unfinished.
                 Some(signal) => {
                     release(guard).await;
                     return Ok(exit_code(128 + signal));
@@ -280,8 +284,8 @@ impl CommandLock {
     /// After the lock was lost, waits until the cluster is available again. Returns the signal if a termination signal arrives
     /// before or during the wait.
     ///
-    /// Leases do not expire on the servers during an outage, so the cluster may still consider this process the holder. The
-    /// client gives up the lock as soon as a server responds.
+    /// Leases do not expire on the servers during an outage, so the cluster may still consider this process the holder. Waiting
+    /// keeps the client alive, so that it can give up the lock as soon as a server responds.
     pub async fn outlast_outage(&self, signals: &mut Signals) -> Option<i32> {
         if let Some(signal) = signals.asked_to_end().await {
             return Some(signal);

@@ -45,7 +45,8 @@ use crate::output::failure::Failure;
 use crate::output::logging::{self, LogFormat};
 use crate::output::print;
 
-/// How often the lease is checked. A single timer is not enough: timers stop while the machine is suspended, but leases do not.
+/// How often the lease is checked. Sleeping until the deadline is not enough: timers stop while this machine is suspended, but
+/// the lease keeps running out on the servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Killed processes exit within milliseconds. A process that survives this long belongs to another user, or is stuck in the
@@ -112,7 +113,7 @@ pub enum AtEnd {
     Release,
     /// `elect`: the lock is released. If it was lost instead, this process waits for it again.
     Rejoin,
-    /// `once`: if the exit code is 0, the lock is marked done for the retention period.
+    /// `once`: if the exit code is 0, the lock is marked done, so that other hosts skip the job. `Keep` says for how long.
     Finish(Keep),
 }
 
@@ -152,7 +153,7 @@ pub fn hold_while(
     let owner = target.owner();
     command.args(arguments).env(NAME, &args.lease.resource).env(OWNER, &owner);
     tree::check_proc()?;
-    // Fork before the runtime and the SDK start their threads.
+    // Forking is safe only with a single thread, so fork before the runtime and the SDK start theirs.
     let watchdog = Watchdog::fork(command).map_err(watchdog_failed)?;
     let watchdog_id = watchdog.id;
     mode::warn_of_ignored_variables(mode);
@@ -162,7 +163,7 @@ pub fn hold_while(
         let mut signals = Signals::listen()?;
         let lock = CommandLock::new(&args, mode, ttl, wait, at_end, &target)?;
         let outcome = run(&args, ttl, &lock, watchdog, &mut signals).await;
-        // Closing the client would release the lock.
+        // If the lock must be left to expire, the client is not closed below, because closing it would release the lock.
         let stays_held = lock.stays_held(&outcome);
         let ended = match outcome {
             Err(loss @ (Failure::Lost(_) | Failure::NoLeader(_))) if at_end == AtEnd::Rejoin => {
@@ -205,7 +206,8 @@ async fn run(
     let asked_to_end = if lock.marks_done() { signals.asked_to_end().await } else { None };
     let released = lock.release_or_mark_done(guard, outcome, asked_to_end);
     tokio::select! {
-        // Poll the release first, or a pending signal would keep the done mark from reaching the cluster.
+        // Poll `released` first, so that it sends its request even if a signal is pending. Otherwise a job that succeeded might
+        // not be marked done.
         biased;
         outcome = released => outcome,
         signal = signals.next_to_stop_service() => Ok(exit_code(128 + signal)),
@@ -225,7 +227,7 @@ async fn hold(
         || Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()));
     let plan = Plan::new(ttl, args.kill_after);
     watchdog.kill_at(guard.remaining(), plan.watchdog_at());
-    // This process may have been stopped since the grant, so check the lease again.
+    // This process may have been suspended (by SIGSTOP, for example) since the grant, so check the lease again.
     if !matches!(plan.next(guard.remaining()), Next::Run { .. }) {
         return Err(lost_before());
     }
@@ -316,8 +318,9 @@ impl Supervisor<'_> {
         match (ended, left) {
             (Some(code), Remaining::AllExited) if held => Ok(exit_code(code)),
             (_, Remaining::Unknown) => {
-                // Kill the processes that can still be found. On systems where the kernel does not kill the command along with
-                // the watchdog, these include the command itself.
+                // The watchdog was killed, so the command's descendants can no longer be tracked. Kill at least its process
+                // group. Only Linux kills the command along with the watchdog, so elsewhere the command itself may still be
+                // running.
                 let _ = self.tree.signal_group(libc::SIGKILL);
                 Err(watchdog_killed(name))
             }
@@ -335,7 +338,8 @@ impl Supervisor<'_> {
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             tokio::select! {
                 report = self.reports.next() => match report {
-                    // The watchdog killed the command while this process was stopped.
+                    // This process was suspended and could not renew, so the watchdog killed the command before the lease
+                    // expired.
                     Some(Message::Ended(KILLED)) | None if self.watchdog.has_killed() => return None,
                     Some(Message::Ended(code)) => return Some(code),
                     // The watchdog was killed, and the kernel killed the command.
@@ -372,8 +376,8 @@ impl Supervisor<'_> {
             }
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             let is_time = self.plan.next(self.guard.remaining()) == Next::Kill;
-            // Skip SIGTERM if SIGKILL is already due. The watchdog sends SIGCONT along with SIGTERM, which could let a stopped
-            // command run after its lease has expired.
+            // Skip SIGTERM if SIGKILL is already due. The watchdog sends SIGCONT along with SIGTERM, so that a suspended command
+            // can handle the signal. A command that was resumed now could run past the end of its lease.
             if terminated.is_none() && !is_time && began.elapsed() >= patience {
                 if !patience.is_zero() {
                     self.report_leftovers();
@@ -417,17 +421,20 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Handles the watchdog's report that the command was stopped. Ctrl-Z reaches only the command, which is in the foreground,
-    /// so this process must stop the rest of the shell job. If the command is running again, the report is stale: it refers to a
-    /// stop that `suspend` itself caused.
+    /// Handles the watchdog's report that the command was suspended. Ctrl-Z reaches only the command, which is in the foreground.
+    /// This process must then suspend itself and the rest of its shell job, so that the shell shows its prompt again.
+    ///
+    /// `suspend` also causes such a report, which is read only after the command has resumed. So a report is ignored if the
+    /// command is running.
     fn suspended_by_terminal(&mut self) {
         if self.terminal.is_some() && self.tree.is_command_stopped() {
             self.suspend(signals::suspend_job);
         }
     }
 
-    /// Stops the command's group and then this process, so that the command never runs while the lease is unmonitored. `stop`
-    /// returns after SIGCONT. If the lease has nearly expired by then, the group stays stopped, and the main loop terminates it.
+    /// Suspends the command's process group and then this process, so that the command never runs while the lease is unmonitored.
+    /// `stop` suspends this process, and returns after SIGCONT. If the lease has nearly expired by then, the command is not
+    /// resumed here, and `Supervisor::run` terminates it.
     fn suspend(&mut self, stop: fn()) {
         let _ = self.tree.signal_group(libc::SIGSTOP);
         if let Some(terminal) = self.terminal {
@@ -437,7 +444,7 @@ impl Supervisor<'_> {
         if !self.may_keep_running() {
             return;
         }
-        // This process is in the foreground again, so give the terminal to the command.
+        // If the shell resumed this job in the foreground (`fg`), give the terminal back to the command.
         if let Some(terminal) = self.terminal.filter(|terminal| terminal.is_ours()) {
             terminal.give_to(self.tree.group);
         }

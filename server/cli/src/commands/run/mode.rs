@@ -1,7 +1,8 @@
 //! The lock mode of `run` and `elect`, as set by `--shared` and `--permits`.
 //!
-//! These flags have no environment variables. Earlier releases of `run` and `elect` ignored RAFTLOCK_SHARED and RAFTLOCK_PERMITS.
-//! If they were honored now, a variable that was set for `raftlock lock` could let a job run concurrently after an upgrade.
+//! Unlike `lock` and `hold`, these commands ignore RAFTLOCK_SHARED and RAFTLOCK_PERMITS. They always have, so a host may set one
+//! of these variables just for `raftlock lock`. If a new release honored it, an exclusive job could suddenly run on several hosts
+//! at the same time.
 
 use raftlock::Mode;
 

@@ -15,8 +15,9 @@ pub enum Next {
 
 /// The remaining lease times at which to send SIGTERM and SIGKILL.
 ///
-/// Both are in the last quarter of the lease. A healthy lease never gets there, because a renewal is due after a third of the
-/// TTL. The SDK's view of a lease expires before the cluster's, so the lock is still held when the signals are sent.
+/// Both are in the last quarter of the lease. A healthy lease never gets there, because it is renewed after a third of the TTL.
+/// The remaining time comes from the SDK, whose deadline is always earlier than the cluster's. So the lock is still held when the
+/// signals are sent.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     terminate_at: Duration,

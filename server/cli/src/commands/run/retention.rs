@@ -11,7 +11,7 @@ use raftlock_proto::limits::KEEP_MIN;
 pub enum Keep {
     /// A fixed period that starts when the command succeeds.
     For(Duration),
-    /// Until the next run is due. The run counts as having started `backdated` before this process.
+    /// Until the next run is due. `backdated` comes from `--started-at`, and moves the run's start time back by that much.
     Every { schedule: Schedule, backdated: Duration },
 }
 
@@ -22,23 +22,28 @@ impl Keep {
     }
 
     /// The retention period, counted from now. `since_start` is the time since this process started, including its wait for the
-    /// lock. That keeps the next run on schedule even if this host took over from another that failed after hours.
+    /// lock.
+    ///
+    /// The next run is timed from that start, not from the grant. This host may have waited hours for another host that then
+    /// failed, and that wait must not postpone the next run.
     pub fn left(self, since_start: Duration) -> Duration {
         match self {
             Keep::For(time) => time,
-            // The next run is already due. Keep the mark short, because an older client would skip that run while the mark lasts.
+            // The run is backdated so far that the next one is already due. Current clients can replace a mark when their run is
+            // due, but clients of older releases skip the job for as long as any mark exists. So keep the mark short.
             Keep::Every { schedule, backdated } if backdated >= schedule.gap() => KEEP_MIN,
             Keep::Every { schedule, backdated } => schedule.keep(backdated.saturating_add(since_start)),
         }
     }
 
-    /// Whether a run of this length, plus the minimum retention period, extends into the next period.
+    /// Whether a run took so long that its done mark, which lasts at least a twelfth of the period, extends into the next period.
     pub fn overruns(self, since_start: Duration) -> bool {
         matches!(self, Keep::Every { schedule, .. } if since_start > schedule.period() / 12 * 11)
     }
 
-    /// Whether skipping this run deserves a warning. `last_run` is how much earlier the last run started. If that is within half
-    /// a period, it was the same scheduled run on another host.
+    /// Whether skipping this run deserves a warning. `last_run` is how much earlier the last successful run started. If that is
+    /// at most half a period, it was the same scheduled run on another host, so the skip is normal. Otherwise a scheduled run is
+    /// being missed.
     pub fn is_unexpected_skip(self, last_run: Duration) -> bool {
         matches!(self, Keep::Every { schedule, .. } if last_run > schedule.period() / 2)
     }

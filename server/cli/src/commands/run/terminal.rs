@@ -1,8 +1,9 @@
 //! Hands the controlling terminal to the command and back. Only the foreground process group may read from a terminal, and only
 //! that group gets its signals.
 //!
-//! The command has its own process group, and would be stopped when it first reads from the terminal. So if `run` is in the
-//! foreground, it moves the command there, as shells do. Ctrl-Z then stops the command, not `run`.
+//! `raftlock run` starts the command in its own process group. As a background group, it would be suspended on its first read
+//! from the terminal. So if `run` is in the foreground, it moves the command there, as shells do. Ctrl-Z then reaches the
+//! command, not `run`.
 
 /// The file descriptor of the terminal.
 const STDIN: i32 = libc::STDIN_FILENO;

@@ -21,8 +21,8 @@ use crate::rpc::calls::NoResponse;
 /// How many `Revoke` calls run concurrently.
 const CONCURRENCY: usize = 64;
 
-/// A revocation is pending until the holder releases the lock or its lease expires, and the cluster limits the pending
-/// revocations per principal. Revocations beyond that limit are retried after this pause.
+/// The pause before retrying calls that hit the cluster's limit on pending revocations. A revocation is pending until the holder
+/// releases the lock or its lease expires. The limit applies separately to each principal whose locks are revoked.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Selects the holds to revoke.
@@ -89,7 +89,7 @@ fn counted(count: usize, what: &str) -> String {
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
 
-/// Lists the selected holds. An older server ignores the `holder` filter, so the owners are checked here too.
+/// Lists the selected holds. A server of an older release ignores the `holder` filter, so the owners are checked here too.
 async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRevoke>, Failure> {
     let mut holds = Vec::new();
     let RevokeSelector { prefix, holder, exact, done } = selector;
@@ -144,7 +144,7 @@ async fn revoke_all(
     target: &Target,
 ) -> Result<RevokeCounts, Failure> {
     let (revoker, mut counts, mut has_explained) = (Revoker::new(target), RevokeCounts::default(), false);
-    // The first call opens the connection for the others.
+    // The first round has a single call, which opens the connection that the concurrent calls of later rounds share.
     let mut round = holds.split_off(holds.len() - 1);
     while !round.is_empty() {
         let at_limit = RefCell::new(BTreeSet::new());
@@ -194,7 +194,7 @@ async fn revoke_all(
     Ok(counts)
 }
 
-/// The principal of an owner, to which the cluster's limit on pending revocations applies.
+/// The principal (authenticated identity) in an owner name of the form `PRINCIPAL/ID`.
 fn principal(owner: &str) -> &str {
     owner.split_once('/').map_or(owner, |(principal, _)| principal)
 }

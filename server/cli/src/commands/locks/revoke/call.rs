@@ -13,7 +13,7 @@ use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::rpc::calls::{self, Attempt, NoResponse};
 
-/// How long the open connection may take to respond before all endpoints are tried.
+/// The timeout of a call on a reused connection. If it expires, the call is retried through any of the endpoints.
 const REUSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Revokes the grant with the request's fencing token. `holder` is its last known owner, or empty if the owner is unknown.
