@@ -17,7 +17,7 @@ use raftlock::{Client, Error, FencingToken};
 /// The job's schedule. The first of the six fields is seconds: `0 0 2 * * *` is 02:00 UTC every day.
 const CRON: &str = "*/2 * * * * *";
 
-/// How long the cluster remembers that a run is done. Must exceed the longest delay of any scheduler.
+/// How long the cluster remembers that a run is done. A scheduler that is later than this runs it again.
 const KEEP: Duration = Duration::from_secs(60 * 60);
 
 /// Runs the job whenever it is due, competing with the other schedulers. Start one such task per job.

@@ -189,7 +189,7 @@ async fn main() -> Result<()> {
         Args::command().error(ErrorKind::ValueValidation, wrong).exit();
     }
     me.says("is shutting down");
-    // Hand the lock over now, and let the remaining servers keep a leader. A server whose data is about to be
+    // Both calls release the lock and stop the server gracefully. A server whose data is about to be
     // deleted leaves the cluster permanently, so that the others do not count it as a failed member.
     match args.data_dir {
         Some(_) => coordinator.shutdown().await,

@@ -12,12 +12,12 @@
 //! drops guard a     release 1, token 7     acked 4   finished 1
 //! ```
 //!
-//! The resume response omits ticket 3, so the cluster never received it, and the client resends it. If the response listed
-//! ticket 3 as held, the client would also resend it, to confirm the grant.
+//! A *resume* attaches the session to a stream and returns its state. Here the response omits ticket 3, so the cluster never
+//! received it, and the client resends it. A grant that the client first learns of in a resume is also confirmed by resending.
 //!
 //! There is no I/O here: `session.rs` tracks the stream, passes in times and responses, and gets back operations and effects.
 //!
-//! - `acked` is the lowest ticket without a response. "Queued" counts as a response, so `acked` advances past waiters.
+//! - `acked` is the lowest ticket without a response ("queued" counts). The cluster may forget finished tickets below it.
 //! - A request keeps its ticket and arguments across retries, so a retry gets the outcome of the original request.
 //! - A request that the caller has abandoned is canceled or released, with retries until the cluster responds.
 
@@ -61,16 +61,17 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause doubles each time an overloaded leader rejects the same acquire, up to 800 ms.
 const BUSY_DOUBLINGS_MAX: u32 = 3;
 
-/// How long to wait for an operation's response, which needs one commit, before resuming the session. With a connect timeout of
-/// five seconds, this leaves time for the resume and one more endpoint.
+/// How long to wait for an operation's response before resuming the session. A response normally takes just one commit. The
+/// default connect timeout of five seconds then still leaves time for the resume, and for trying one more server.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// The response timeout grows with each retry, up to this factor, so that retries do not overload a slow cluster.
 const RESPONSE_LIMIT_GROWTH: u32 = 4;
 
-/// How long a leader may reject operations as busy before the client resumes the session, and fails over if that fails too. A
-/// leader that has not yet noticed that it is partitioned also appears busy. Acquires are exempt, because overload can last long
-/// and a resume would delay renewals. A rejected acquire instead triggers a renewal within this time.
+/// How long an operation may keep getting transient errors such as "busy". The client then resumes the session, and fails over if
+/// that fails too, because a partitioned leader also appears busy. "Busy" for an acquire is exempt: real overload can last long,
+/// and resuming would delay renewals. It triggers a renewal within this time instead. An overloaded leader still commits
+/// renewals, but a partitioned leader cannot, so only then does the client fail over.
 pub(crate) const BUSY_LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -95,7 +96,7 @@ struct PendingTicket {
     rate_limited: Option<Box<OpError>>,
     /// Whether the lock was granted before the current resume was sent. Only then must the resume response list it.
     settled: bool,
-    /// The retention period, if the release also marks the lock done.
+    /// Set if the release also marks the lock done: how long that mark blocks new grants.
     keep: Option<Duration>,
     /// A metadata update that the cluster has not confirmed yet.
     update: Option<MetadataUpdate>,
@@ -104,8 +105,8 @@ struct PendingTicket {
 }
 
 impl PendingTicket {
-    /// The result of a release whose lock is gone for an unknown reason. A release that marks the lock done must not report
-    /// success, because the lock may have been revoked first. [`LockGuard::finish`](crate::LockGuard::finish) then checks.
+    /// The result of a release whose lock is gone for an unknown reason. If the lock was revoked first, no done mark was set. So
+    /// a release with `keep` reports a loss, and [`LockGuard::finish`](crate::LockGuard::finish) reads the lock to find out.
     fn unknown_release_effect(&self) -> Effect {
         if self.keep.is_some() { Effect::Lost(LostReason::NotHolder) } else { Effect::Done }
     }
@@ -365,7 +366,7 @@ impl Tickets {
                 self.later.insert((now.at + error.retry_after.unwrap_or(RETRY_PAUSE), ticket));
                 return self.await_response(ticket, Some(since + BUSY_LIMIT));
             }
-            // The session is about to be resumed, which resends the operation.
+            // The session is not attached to this stream. `session.rs` resumes it, which resends the operation.
             (_, TicketResponse::Error(error)) if error.is_not_attached() => return,
 
             // The request was rate-limited and the caller is willing to wait, so retry after the requested delay.
@@ -386,7 +387,8 @@ impl Tickets {
             }
             (Phase::Asking | Phase::Queued, outcome) => match outcome {
                 TicketResponse::Granted(token) => return self.granted(ticket, token, effects),
-                // An unconfirmed grant may expire without the lock delay. Retry the acquire to get a grant for the full lease.
+                // A lock delay keeps a lost lock from others for a while, by lengthening the lease on the cluster. A provisional
+                // grant has its own deadline, without that delay. So retry the acquire to get a grant for the full lease.
                 TicketResponse::GrantedUnconfirmed(_) if !lease.lock_delay.is_zero() => {
                     return self.enter(ticket, Phase::Asking);
                 }
@@ -483,8 +485,8 @@ impl Tickets {
             let entry = &self.entries[&ticket];
             let (is_held, position) = (held.contains_key(&ticket), queued.get(&ticket));
             match (entry.phase, position) {
-                // The time of the grant is unknown, so retry the acquire. The response says whether the lock is still held, and
-                // the retry shows the cluster that this client is alive.
+                // The grant may be provisional, with a deadline that this client does not know. Retrying the acquire confirms the
+                // grant, or reveals that it has expired.
                 (Phase::Asking | Phase::Queued, _) if is_held => self.enter(ticket, Phase::Asking),
                 (Phase::Asking | Phase::Queued, Some(&position)) => self.queued(ticket, position, effects),
                 // The cluster had queued this request, so its absence from the response means that it has completed.

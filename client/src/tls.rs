@@ -38,7 +38,8 @@ use crate::environment::{Connection, Dial};
 /// The ALPN name of HTTP/2 (RFC 9113, 3.2).
 pub const HTTP2: &[u8] = b"h2";
 
-/// The minimum interval between reloads, which new connections trigger. It is short, so that rotated certificates apply promptly.
+/// A new connection reloads the files if this long has passed since the last reload. Short, so that rotated certificates apply
+/// promptly.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a connection waits for a reload. A hung file system must not block clients and servers that already have a
@@ -238,7 +239,7 @@ struct Loaded<C> {
     rejection: Option<String>,
 }
 
-/// The former name of [`TlsDirectory`], which released programs may use.
+/// The former name of [`TlsDirectory`], kept so that existing programs still compile.
 pub type TlsFolder<C> = TlsDirectory<C>;
 
 impl<C: Send + Sync + 'static> TlsDirectory<C> {

@@ -39,8 +39,8 @@ use crate::wire::{self, ServerEvent};
 const PING_INTERVAL: Duration = Duration::from_secs(12);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The capacity of a stream's outbound channel, in messages. If the server stops reading, the channel fills up and operations
-/// wait in the `SendQueue`. An outage clears that queue, and the next resume recreates the operations.
+/// The capacity of a stream's outbound channel, in messages. If the server stops reading, the channel fills up, and further
+/// operations wait in the `SendQueue` (`wire.rs`).
 const OUTBOUND_MESSAGES: usize = 4;
 
 /// How many of a server's first bytes are kept: enough for the first line of a text protocol.
@@ -144,12 +144,13 @@ pub async fn channel(
     Ok(InterceptedService::new(channel, authorization))
 }
 
-/// The HTTP/2 connection flow-control window. It is the protocol's maximum, so that unread watches cannot block renewals.
+/// The flow-control window that all HTTP/2 streams of a connection share. Watch messages that the application has not read count
+/// against it. It is the protocol's maximum, so that they cannot fill it and block the responses to renewals.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// Starts HTTP/2 and waits for the *greeting*: the first bytes from the remote end. No call is sent before then, so a frozen
-/// server or an unrelated service cannot have executed anything. The returned cancellation token fires when the connection
-/// closes.
+/// Starts HTTP/2 and waits for the *greeting*: the first bytes from the remote end. No call is sent before the greeting. So if
+/// this fails or hangs, nothing was executed, and the caller can safely try another server. The returned cancellation token fires
+/// when the connection closes.
 async fn greet(
     connection: Connection,
     name: &str,
@@ -250,14 +251,14 @@ fn check_greeting(greeting: &[u8]) -> io::Result<()> {
 pub async fn is_serving(channel: ServerChannel) -> bool {
     match HealthClient::new(channel).check(HealthCheckRequest::default()).await {
         Ok(response) => response.get_ref().status() == ServingStatus::Serving,
-        // Only connection errors have a source. Apart from those and `Unavailable`, an error may come from a proxy that forwards
-        // only RaftLock's own methods, so it does not mean that the server is unhealthy.
+        // Only a connection error, recognized by its `source`, or `Unavailable` counts as unhealthy. Any other error may just
+        // come from a proxy that does not forward health checks.
         Err(status) => std::error::Error::source(&status).is_none() && status.code() != Code::Unavailable,
     }
 }
 
-/// Opens a session stream. No message is sent until the response headers arrive, so a server of another cluster never sees a
-/// session secret.
+/// Opens a session stream, and returns once the response headers arrive, without sending a message. The caller can thus check the
+/// cluster ID in those headers before it reveals a session's secret to the server.
 pub(crate) async fn open(conn: Conn) -> Result<AcceptedStream, ServerFailure> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_MESSAGES);
     let response = conn.client().session(ReceiverStream::new(requests)).await;

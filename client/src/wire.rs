@@ -1,7 +1,8 @@
 //! The messages of the session stream: outgoing operations, which are queued here until the stream has room, and server events.
 //!
 //! Operations are built directly as protobuf messages, whereas events are converted to this crate's types. This file contains no
-//! policy. It drops malformed events, and the next resume repairs the state, as it does after a lost message.
+//! policy. A malformed event is dropped, as if it had been lost. The client recovers at its next *resume*, the operation that
+//! attaches a session to a stream and returns the session's current state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -210,7 +211,8 @@ impl OpError {
             )
     }
 
-    /// Whether the server cannot reach a leader. Another server might, so this error does not reset the response timeout.
+    /// Whether the server cannot reach a leader. Another server might, so the timeout that triggers a failover keeps running
+    /// after this error.
     pub(crate) fn is_leaderless(&self) -> bool {
         matches!(self.reason.as_str(), reason::NOT_LEADER | reason::NO_LEADER | reason::NOT_SERVING)
     }
@@ -263,7 +265,8 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
             Reason::Expired | Reason::Closed => {
                 ServerEvent::Lost { session: SessionId(m.session), key: Key(m.key) }
             }
-            // Without a key, this only notifies an old stream that the client's newer stream has taken over, so it is ignored.
+            // With a key, this is the response to a failed resume. With key 0, it only tells an old stream that the client's
+            // newer stream has taken over. The client knows that already, so the next arm ignores it.
             Reason::Superseded if m.key != 0 => ServerEvent::Superseded { key: Key(m.key) },
             Reason::Superseded | Reason::Unspecified => return None,
         },

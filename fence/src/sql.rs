@@ -16,9 +16,9 @@
 //! | PostgreSQL 15 and 18 | read committed, repeatable read |
 //! | MariaDB 10.11, MySQL 9.6 | read committed, repeatable read |
 //!
-//! On the database servers, a stale holder is also rejected if its transaction had already read data before the next holder
-//! wrote. Under repeatable read, PostgreSQL reports this as SQLSTATE 40001. Retry the transaction, and it will see the higher
-//! token.
+//! On PostgreSQL, MariaDB and MySQL, transactions can overlap: a holder begins one and reads, the next holder writes, and then
+//! the first holder writes. That stale write is rejected too. Under repeatable read, PostgreSQL rejects it with a serialization
+//! failure (SQLSTATE 40001). Retry the transaction, and it will see the higher token.
 //!
 //! Bind fencing tokens as signed 64-bit integers: `i64::from(token)`.
 

@@ -11,7 +11,8 @@ use crate::wire::OpError;
 pub(crate) enum Effect {
     // If `unconfirmed` is set, the grant is provisional: the lock expires at that time unless `Confirmed` arrives first.
     Granted { token: FencingToken, attempts: u32, unconfirmed: Option<BootTime> },
-    // The cluster has applied a renewal since the grant: the lock lasts as long as the session.
+    // A renewal has confirmed the provisional grant, by showing that the client is alive. The lock now lasts as long as the
+    // session.
     Confirmed,
     Queued { position: u32 },
     NotAcquired(LockContention),

@@ -19,8 +19,9 @@ pub(crate) struct LockEnd {
     pub free_at: BootTime,
 }
 
-/// The minimum time needed to confirm a grant. With less, the confirming renewal may be too late on a busy machine. A waiting
-/// session renews every three seconds, so its grants normally leave more time than this.
+/// The minimum time that must remain until the confirmation deadline for the client to rely on a renewal. With less, the renewal
+/// may be too late on a busy machine. Normally about seven seconds or more remain: the client counts the ten-second deadline from
+/// its last renewal, and renews every three seconds while it waits.
 const CONFIRM_MIN: Duration = Duration::from_secs(5);
 
 impl Tickets {

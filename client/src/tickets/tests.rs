@@ -35,7 +35,7 @@ impl Rig {
         self.tickets.acquire(AcquireId(request), Arc::default(), None, self.boot());
     }
 
-    /// The lease clock, which advances with the timers.
+    /// The clock that measures leases. In these tests it simply follows `self.now`.
     fn boot(&self) -> BootTime {
         let now = self.now - self.start;
         BootTime::read(&(Arc::new(move || now) as LeaseClock))
@@ -286,7 +286,7 @@ fn a_resume_response_reconciles_requests_in_every_state() {
     // the expected operation. All cases use ticket 1 and fencing token 5.
     type Case<'a> = (&'a str, &'a [(u64, u64)], &'a [(u64, u32)], &'a [u64], u64, &'a str, &'a str);
     let cases: &[Case<'_>] = &[
-        // The time of the grant is unknown, so the client retries the acquire, which also shows that it is alive.
+        // The grant may be provisional, with an unknown deadline, so the client retries the acquire to confirm it.
         ("asking", &[(1, 5)], &[], &[], 1, "", "A1/1"),
         ("asking", &[], &[(1, 2)], &[], 1, "queued", ""),
         ("asking", &[], &[], &[1], 1, "over", ""),

@@ -89,7 +89,8 @@ async fn an_acquire_that_is_polled_after_its_lease_expired_waits_for_a_new_grant
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
-    // The future is not polled until the lease has expired.
+    // The future is not polled until the lease has expired. Meanwhile, the client resumes the expired session in order to release
+    // its lock and close it.
     stream.resumed(0, &[(1, 5)], &[]).await;
     assert_eq!(stream.release().await.token, 5);
     assert_eq!(stream.close().await.session, 1);
@@ -184,8 +185,8 @@ async fn a_wait_times_out_locally_if_the_cluster_does_not_respond() {
     }
     assert_eq!(stream.cancel().await.ticket, 1);
 
-    // A disconnected client does not wait an extra 0.5 s for the cluster's response. The error is `Unavailable`, because no
-    // server received the request and the lock may be free.
+    // Above, the client allowed 0.5 s beyond the timeout for the cluster's response. A disconnected client fails exactly at the
+    // timeout. Its error is `Unavailable`, because no server received the request and the lock may be free.
     server.set(State::Down);
     drop(stream);
     settle().await;
@@ -344,7 +345,7 @@ async fn rejection_reasons_map_to_error_kinds() {
 
 /// The cluster may grant the lock to the first attempt of a request, and then reject the retry.
 #[tokio::test(start_paused = true)]
-async fn a_lock_whose_caller_got_an_error_is_not_kept() {
+async fn an_acquire_whose_retry_is_rejected_is_canceled() {
     let (_net, mut server, client) = pair().await;
     let waiting = tokio::spawn(client.lock("k").lock_delay(s(5.0)).into_future());
     let mut stream = server.stream().await;

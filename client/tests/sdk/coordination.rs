@@ -1,4 +1,7 @@
 //! Tests the coordination features: revocation, done marks and `once`, metadata updates, leader election and lock delays.
+//!
+//! A *done mark* blocks new grants for a while after a release, so that a finished job does not run again. A *lock delay* is
+//! extra time that the cluster waits before it grants a lost lock to another client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -80,7 +83,7 @@ async fn a_revocation_received_during_a_resume_keeps_the_old_lease_deadline() {
     net.set("a:1", State::Down);
     net.set("a:1", State::Up);
     let mut next = server.stream().await;
-    // The lock was revoked before this renewal was applied.
+    // The resume response acknowledges the pending renewal. But the lock was revoked first, so that renewal must not extend it.
     let resume = next.resume().await;
     next.outcome(1, 1, revoked()).await;
     next.send(Event::Resumed(v1::SessionResumed {
@@ -143,7 +146,7 @@ async fn a_revoke_call_is_retried_until_it_succeeds() {
         (sent[0].client_id.as_str(), sent[0].fencing_token, sent[0].reason.as_str()),
         ("me", 5, "stuck")
     );
-    // The default response means that the lock is not held with this fencing token.
+    // The scripted responses are used up, so the server sends an empty one: the lock is not held with this fencing token.
     assert_eq!(client.revoke("k", FencingToken::from(5), "").await.unwrap(), s(0.0));
     let long = client.revoke("k", FencingToken::from(5), &"x".repeat(257)).await;
     assert_eq!(long.unwrap_err().kind(), ErrorKind::InvalidArgument);
@@ -410,7 +413,7 @@ async fn a_lock_delay_makes_the_lease_longer_only_for_the_cluster() {
     assert_eq!(stream.open(1).await.ttl_ms, 14_000);
     stream.acquire().await;
     stream.outcome(1, 1, Outcome::Queued(v1::Queued { place: 1 })).await;
-    // A waiter's initial grant is shorter than the full lease.
+    // A grant to a waiter is provisional. It lasts only `unheard_ms`, which does not include the lock delay.
     stream.outcome(1, 1, Outcome::Granted(v1::Granted { token: 5, renewal: 1, unheard_ms: 10_000 })).await;
     assert_eq!(stream.acquire().await.ticket, 1, "the client retries to get the full lease");
     assert!(!waiting.is_finished());

@@ -89,7 +89,7 @@ async fn a_hook_that_panics_gets_all_events_before_close_returns() {
     let (cluster, (sender, events)) = (Cluster::start(1).await, mpsc::channel());
     let hook = move |event: &LockEvent| {
         sender.send(event.clone()).unwrap();
-        // Unlike `panic!`, this prints no backtrace, which can take longer than `close` waits.
+        // Unlike `panic!`, this prints no backtrace. Printing one can be so slow that `close` stops waiting for the hook.
         std::panic::resume_unwind(Box::new("as the test intends"));
     };
     let client = Client::builder().endpoints(cluster.endpoints()).on_event(hook).lazy().unwrap();
@@ -109,8 +109,8 @@ async fn a_hook_that_panics_gets_all_events_before_close_returns() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hook_can_close_its_client() {
-    // If `close` waited for the hook, it would always take a second. Retry, because a slow machine can delay a correct `close`
-    // too.
+    // `close` normally waits up to a second for the hook to finish. Called from the hook, it must skip that wait, which could
+    // only time out. One fast attempt proves that it does, so retry in case the machine is slow.
     eventually("`close` returns promptly", async || (close_from_the_hook().await < s(1.0)).then_some(()))
         .await;
 }

@@ -1,5 +1,5 @@
 //! Tests failover: a lease survives any outage that is shorter than the lease, and there is never a second holder.
-//! This is one file because each test is a variation of the same outage.
+//! This is one file because each test is a variation of the same outage. To *resume* a session is to attach it to a stream.
 
 use std::time::Duration;
 
@@ -94,7 +94,7 @@ async fn a_grant_whose_response_was_lost_is_discovered_by_the_resume() {
     drop(stream);
     let mut next = b.stream().await;
     next.resumed(1, &[(1, 5)], &[]).await;
-    // The resume response does not say when the lock was granted, so the client retries the acquire to confirm the grant.
+    // The grant may be provisional, with a deadline that the client does not know. Retrying the acquire confirms the grant.
     assert_eq!(next.acquire().await.ticket, 1);
     next.granted(1, 1, 5).await;
     assert_eq!(waiting.await.unwrap().unwrap().token().get(), 5);
@@ -355,7 +355,7 @@ async fn the_client_leaves_a_draining_server_before_it_stops() {
     let mut next = b.stream().await;
     let resume = next.resumed(1, &[(1, 5), (3, 7)], &[(2, 1)]).await;
     assert_eq!(resume.session, 1);
-    // The old stream is told that it was superseded. This is not a loss of the session.
+    // The old stream is told that the new one has taken over the session. The client must not treat the session as lost.
     stream.lost(1, v1::session_lost::Reason::Superseded).await;
     drop(stream);
     next.granted(1, 2, 6).await;
@@ -524,7 +524,7 @@ async fn a_failover_uses_the_standby_connection() {
     let dials = net.dials("b:1");
     assert!(dials >= 1 && !b.has_stream());
     a.set(State::Down);
-    // Server `b` accepts no new connections, so the new stream must use the standby connection.
+    // Server `b` accepts no new connections, so the client must use the standby connection that it opened in advance.
     b.set(State::Down);
     drop(stream);
     b.stream().await.resumed(1, &[(1, 5)], &[]).await;

@@ -1,4 +1,5 @@
-//! Tests the guarantees of a lock guard: how long the lock is held, when its loss is signaled, and that it is released.
+//! Tests the guarantees of a lock guard: how long the lock is held, when its loss is signaled, and that it is released. The
+//! *keeper* is the client's background task, which renews leases.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -196,7 +197,7 @@ async fn with_lock_can_be_spawned_when_its_closure_borrows_locals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_session_loses_its_guards_and_is_never_used_again() {
+async fn an_expired_session_loses_its_locks_and_is_never_used_again() {
     let (_net, mut server, client) = pair().await;
     let mut stream = open_stream(&mut server, &client).await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
@@ -402,8 +403,8 @@ async fn a_guard_can_be_dropped_on_a_plain_thread_and_in_a_panic() {
     assert_eq!(stream.release().await.token, 6);
 }
 
-/// A server, and a client on a machine that can be suspended. The returned counter sets the time spent suspended, in seconds,
-/// which advances the lease clock but not the timers.
+/// A server, and a client on a machine that can be suspended. The returned counter sets the time spent suspended, in seconds. As
+/// in a real suspension, that time counts against leases, but does not advance tokio's timers.
 fn suspendable() -> (Node, Client, Arc<AtomicU64>) {
     let net = Net::default();
     let server = net.server("a:1");

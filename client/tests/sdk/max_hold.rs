@@ -1,4 +1,5 @@
-//! Tests the maximum hold time. The guard signals a loss and renewals stop, but only a release or lease expiry frees the lock.
+//! Tests the maximum hold time. When it is reached, the guard signals a loss and renewals stop. The holder's work may still be
+//! running, so the lock stays held on the cluster until the application releases it or the lease expires.
 
 use raftlock::{Error, GuardState, LockBuilder, LockGuard, LostReason};
 use raftlock_proto::v1::session_op::Op;
@@ -46,7 +47,7 @@ async fn reaching_the_limit_stops_renewing_only_that_lock_and_sends_no_release()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_release_or_done_mark_frees_the_lock_and_reports_the_loss() {
+async fn release_or_finish_after_the_limit_frees_the_lock_and_reports_the_loss() {
     for marks_done in [false, true] {
         let (_net, mut server, client) = pair().await;
         let mut stream = open_stream(&mut server, &client).await;
@@ -71,6 +72,7 @@ async fn closing_the_client_frees_a_lock_past_its_maximum_hold_time() {
     assert_eq!(guard.state(), GuardState::Lost(LostReason::MaxHold));
 }
 
+/// A lock delay keeps a lost lock from other clients for a while. A release or a close would skip it, so neither is sent.
 #[tokio::test(start_paused = true)]
 async fn a_lock_past_its_maximum_hold_time_keeps_its_lock_delay() {
     let (_net, mut server, client) = pair().await;

@@ -180,7 +180,8 @@ async fn the_only_address_is_redialed_while_its_server_is_not_ready() {
     stream.send(Event::Draining(v1::Draining {})).await;
     assert!(stream.is_quiet_for(s(2.0)).await, "the stream stays open meanwhile");
     assert!((3..20).contains(&net.dials("a:1")), "{} dials", net.dials("a:1"));
-    // From now on, the load balancer chooses a healthy server.
+    // The address stands for a load balancer. From now on, new streams reach a healthy server, while the old server stops
+    // responding to health checks.
     server.health.set(Readiness::Frozen);
     server.reject(None);
     let recovered = Instant::now();
@@ -203,7 +204,7 @@ async fn after_a_full_outage_the_old_stream_is_used_if_no_new_one_opens() {
     assert!(stream.is_quiet_for(s(60.0)).await && guard.is_held());
 }
 
-/// Verifies the claim in the READMEs for the worst case: an outage that starts just before a renewal.
+/// The READMEs promise this. Each iteration tests the worst case: an outage that starts just as a renewal is due.
 #[tokio::test(start_paused = true)]
 async fn a_ttl_of_30_seconds_survives_an_outage_of_18_seconds_at_any_moment() {
     let (_net, mut server, client) = pair().await;

@@ -1,5 +1,8 @@
 //! Tests how a large fleet of clients spreads out its reconnects after a failover. An *idle* client, which only holds locks,
 //! delays reconnecting, but other clients do not. A *standby connection* is a spare connection to a second server.
+//!
+//! A server sends `Draining` to ask the client to switch servers. It sends `Moved` after a leader change, to ask the client to
+//! *resume*: to attach its sessions to the new leader.
 
 use raftlock::{Client, GuardState, LockGuard};
 use raftlock_proto::v1;

@@ -85,7 +85,7 @@ impl Net {
                 return Err(io::Error::new(io::ErrorKind::NotFound, "no such host"));
             };
             port.dials += 1;
-            // In paused time, a client that dials without a pause would stop the clock, and the test would never end.
+            // Paused time advances only while all tasks are idle, so a client that dials in a busy loop would hang the test.
             assert!(port.dials < 10_000, "the client dials in a busy loop");
             match port.state {
                 State::Up | State::Slow(_) => {
@@ -432,7 +432,7 @@ impl Script {
         }
     }
 
-    /// Expects a resume and responds to it.
+    /// Expects a resume and responds with the last applied renewal `number`, (ticket, token) and (ticket, position) pairs.
     pub async fn resumed(
         &mut self,
         number: u64,
@@ -554,8 +554,8 @@ pub struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
     pub fn collect() -> (Warnings, tracing::subscriber::DefaultGuard) {
-        // Register a second subscriber. With only one, tracing disables a log line for all threads if the first thread to reach
-        // that line has no subscriber.
+        // tracing caches, for all threads, whether each log statement is enabled. While only one subscriber exists, it asks only
+        // the first thread to reach the statement, which may be another test's. A second subscriber makes it ask all subscribers.
         static SECOND: std::sync::OnceLock<tracing::Dispatch> = std::sync::OnceLock::new();
         SECOND.get_or_init(|| tracing::Dispatch::new(Warnings::default()));
         let warnings = Warnings::default();
