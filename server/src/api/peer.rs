@@ -104,8 +104,9 @@ impl Context {
     /// this server promised to join.
     async fn contacted(&self, envelope: &Envelope) -> Result<(), Status> {
         let me = self.bootstrap.me().0;
-        // A server gets a new ID when its data directory is wiped, but peers may still address the old ID. Reject such messages,
-        // because the log and the vote that belonged to the old ID are gone.
+        // A server gets a new ID when its data directory is wiped, but peers may still address the old one. Reject such messages,
+        // because this server no longer has the log entries that it acknowledged, or the vote that it cast, under its previous
+        // ID.
         if envelope.target != me {
             return Err(rejection_status(&PeerRejection::WrongNode { meant: envelope.target, me }, None));
         }
