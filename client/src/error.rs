@@ -24,13 +24,13 @@ use crate::wire::OpError;
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
 /// # let other = client.lock("payment:42").await?;
-/// let answer = match client.lock("payment:42").wait(Duration::ZERO).await {
+/// let message = match client.lock("payment:42").wait(Duration::ZERO).await {
 ///     Ok(guard) => format!("mine, with token {}", guard.token()),
 ///     Err(raftlock::Error::WaitTimeout(busy)) => format!("{} is busy", busy.name),
 ///     Err(error) if error.is_retryable() => format!("try later: {error}"),
 ///     Err(error) => return Err(error.into()),
 /// };
-/// assert_eq!(answer, "payment:42 is busy");
+/// assert_eq!(message, "payment:42 is busy");
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, thiserror::Error)]

@@ -17,7 +17,7 @@
 //!
 //! There is no I/O here: `session.rs` tracks the stream, passes in times and responses, and gets back operations and effects.
 //!
-//! - `acked` is the lowest ticket without a response ("queued" counts). The cluster may forget finished tickets below it.
+//! - `acked` is the lowest ticket that has had no response, not even "queued". The cluster may forget finished tickets below it.
 //! - A request keeps its ticket and arguments across retries, so a retry gets the outcome of the original request.
 //! - A request that the caller has abandoned is canceled or released, with retries until the cluster responds.
 
@@ -68,10 +68,10 @@ const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 /// The response timeout grows with each retry, up to this factor, so that retries do not overload a slow cluster.
 const RESPONSE_LIMIT_GROWTH: u32 = 4;
 
-/// How long an operation may keep getting transient errors such as "busy". The client then resumes the session, and fails over if
-/// that fails too, because a partitioned leader also appears busy. "Busy" for an acquire is exempt: real overload can last long,
-/// and resuming would delay renewals. It triggers a renewal within this time instead. An overloaded leader still commits
-/// renewals, but a partitioned leader cannot, so only then does the client fail over.
+/// How long an operation may keep getting transient errors before the client resumes the session, and fails over if that fails.
+///
+/// If an acquire gets "busy", the client renews within this time instead, because resumes would delay renewals during an
+/// overload. An overloaded leader still commits the renewal. A partitioned leader cannot, and then the client fails over.
 pub(crate) const BUSY_LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -86,7 +86,8 @@ struct PendingTicket {
     unacked_sends: u32,
     /// When the caller made the request.
     asked: Option<BootTime>,
-    /// For a grant to a waiter: the last renewal applied before the grant, and when the lock expires without a newer renewal.
+    /// A grant to a waiter expires early unless a later renewal confirms it. Holds the last renewal before the grant, and that
+    /// expiry.
     unconfirmed: Option<(Number, LockEnd)>,
     /// The response deadline, which is also counted in `awaited`.
     response_by: Option<Instant>,

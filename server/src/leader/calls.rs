@@ -230,7 +230,7 @@ impl LocalLeader {
 
     async fn propose(&self, mut command: Command, limit: Option<Duration>) -> Result<CallResult, Status> {
         let (sender, outcome) = oneshot::channel();
-        let origin = Origin::Call(Caller { answer: sender, queued: None });
+        let origin = Origin::Call(Caller { result_sender: sender, queued: None });
         let class = self.classify(&command).map_err(|why| self.not_proposed(why))?;
         let origin =
             self.within_quota(&mut command, origin).map_err(|over| status::limited(self.reject(over)))?;
@@ -260,7 +260,7 @@ impl LocalLeader {
             false => self.proposer.submit(command, origin, class),
         };
         if let Some(next) = next {
-            let _ = next.answer.send(CallResult::UpNext);
+            let _ = next.result_sender.send(CallResult::UpNext);
         }
         taken
     }

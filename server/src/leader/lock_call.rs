@@ -72,8 +72,9 @@ impl LocalLeader {
             let (queued, session) = (wait_ms > 0).then(oneshot::channel).unzip();
             let is_first = !abandon.has_proposed();
             let class = is_first.then(|| self.admit_lock(request, &command)).transpose()?;
-            if let Some(blocked) =
-                self.submit_lock(command, Caller { answer: sender, queued }, class, call, abandon).await?
+            if let Some(blocked) = self
+                .submit_lock(command, Caller { result_sender: sender, queued }, class, call, abandon)
+                .await?
             {
                 return Ok(blocked);
             }

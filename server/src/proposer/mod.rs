@@ -359,7 +359,7 @@ impl ProposerShared {
 /// `Moved` event when there is a new leader, and its client then resends all pending requests.
 fn not_proposed(origin: Origin) {
     if let Some(caller) = origin.into_call() {
-        let _ = caller.answer.send(CallResult::NotProposed);
+        let _ = caller.result_sender.send(CallResult::NotProposed);
     }
 }
 
@@ -420,7 +420,10 @@ mod tests {
         submit(&proposer, Origin::Node);
         assert!(closes_a_batch(&proposer));
         let (sender, outcome) = tokio::sync::oneshot::channel();
-        submit(&proposer, Origin::Call(crate::responses::streams::Caller { answer: sender, queued: None }));
+        submit(
+            &proposer,
+            Origin::Call(crate::responses::streams::Caller { result_sender: sender, queued: None }),
+        );
         let streams = Streams::default();
         let pause = proposer.pause();
         tokio::join!(pause.settled(), async { proposer.0.close(&streams) });

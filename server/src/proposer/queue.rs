@@ -165,7 +165,7 @@ impl ProposalQueue {
             let backlog = &mut self.backlogs[queued.class as usize];
             backlog.commands -= 1;
             backlog.bytes -= queued.len;
-            if queued.origin.call().is_some_and(|caller| caller.answer.is_closed()) {
+            if queued.origin.call().is_some_and(|caller| caller.result_sender.is_closed()) {
                 continue; // The call timed out or its client disconnected, so its command is not proposed.
             }
             taken.content.extend_from_slice(&self.encoded[command]);

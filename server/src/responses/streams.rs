@@ -9,9 +9,9 @@
 //!   reader sees a state of the table, all outputs that led to that state have been sent.
 //! - A session is attached to at most one stream: the one with the highest attachment number, which the client increments for
 //!   each new stream.
-//! - A session cannot be resumed on a new stream while a `Cancel` from its old stream is in flight. The client may not know of
-//!   that `Cancel`, because servers also cancel waits, when a client loses its permission (`api/stream/wait_gate.rs`). A `Cancel`
-//!   releases the lock if it was granted meanwhile. So the resume could report a lock as held just before the `Cancel` frees it.
+//! - A session cannot be resumed on a new stream while a `Cancel` from its old stream is in flight. Otherwise the resume could
+//!   report a lock as held just before the `Cancel` releases it. The client may not know of the `Cancel`: servers also send one
+//!   when a client loses its permission (`api/stream/wait_gate.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -99,7 +99,7 @@ impl Origin {
 #[derive(Debug)]
 pub struct Caller {
     /// The channel for the call's result.
-    pub answer: oneshot::Sender<CallResult>,
+    pub result_sender: oneshot::Sender<CallResult>,
     /// Set if the call waits for its lock. If the request is queued, this channel receives its session ID, and the call is
     /// parked: it stays registered until the wait ends.
     pub queued: Option<oneshot::Sender<SessionId>>,
@@ -183,8 +183,8 @@ impl Streams {
     /// losing stream receives a `Lost` event. `key` identifies the request in the response. The caller must keep the table locked
     /// until the response is queued, so that no event of the session overtakes the response.
     ///
-    /// Returns whether the caller must send the session's tickets. If the response to an earlier resume of the session is still
-    /// queued, that response is reused instead.
+    /// Returns whether the caller must queue a response, which lists the session's tickets. Returns false if the response to an
+    /// earlier resume of the session is still queued, because that response serves both resumes.
     pub fn resume(&self, stream: StreamId, session: SessionId, attachment: u64, key: u64) -> bool {
         let mut state = self.0.lock();
         if state
@@ -250,7 +250,7 @@ impl Streams {
     pub fn parked_sessions(&self) -> Vec<SessionId> {
         let mut state = self.0.lock();
         state.parked.retain(|_, callers| {
-            callers.retain(|caller| !caller.answer.is_closed());
+            callers.retain(|caller| !caller.result_sender.is_closed());
             !callers.is_empty()
         });
         state.parked.keys().copied().collect()
@@ -261,7 +261,7 @@ impl Streams {
         let mut state = self.0.lock();
         let callers = state.parked.get_mut(&session)?;
         // A client that long-polls makes a series of calls. Those that have already returned are still listed, so remove them.
-        callers.retain(|caller| !caller.answer.is_closed());
+        callers.retain(|caller| !caller.result_sender.is_closed());
         if callers.len() == 1 { state.parked.remove(&session)?.pop() } else { None }
     }
 
@@ -288,7 +288,7 @@ impl Streams {
             std::mem::take(&mut state.batches).into_values().flatten().filter_map(Origin::into_call);
         let parked = std::mem::take(&mut state.parked).into_values().flatten();
         for caller in callers.chain(parked) {
-            let _ = caller.answer.send(CallResult::Unknown);
+            let _ = caller.result_sender.send(CallResult::Unknown);
         }
         state.attached.clear();
         state.cancelling.clear();
@@ -407,7 +407,7 @@ impl StreamsState {
                     let _ = queued.send(session);
                     self.parked.entry(session).or_default().push(caller);
                 }
-                (other, _) => drop(caller.answer.send(CallResult::Outcome(other))),
+                (other, _) => drop(caller.result_sender.send(CallResult::Outcome(other))),
             },
             Origin::Open { stream, key, attachment } => match outcome {
                 Outcome::Opened { session, number } => {
@@ -456,7 +456,7 @@ impl StreamsState {
 
     fn respond_to_parked(&mut self, session: SessionId, event: TableEvent) {
         for caller in self.parked.remove(&session).unwrap_or_default() {
-            let _ = caller.answer.send(CallResult::Parked(event.clone()));
+            let _ = caller.result_sender.send(CallResult::Parked(event.clone()));
         }
     }
 }

@@ -109,7 +109,7 @@ impl Cluster {
         self.nodes[at].take().expect("the server is not running").shutdown().await;
     }
 
-    /// Partitions two servers from each other, silently dropping traffic in both directions. Client connections are unaffected.
+    /// Partitions two servers: their open connections stall, and new ones are refused. Client connections are unaffected.
     pub fn cut(&self, one: usize, other: usize) {
         let (one, other) = (self.peer_address(one), self.peer_address(other));
         self.switchboard.cut(one, other);

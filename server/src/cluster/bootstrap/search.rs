@@ -43,6 +43,7 @@ impl Bootstrap {
                 return Ok(BootstrapOutcome { cluster, initial_members: self.initial_members(cluster) });
             }
             let mut seen = self.ask(plan, links).await;
+            // In disaster recovery, a server of the lost cluster may still be running. Do not join it, and restart `--grant-after`.
             let lost = if plan.grant_after.is_zero() { None } else { seen.leave_out_lost_cluster() };
             if lost.is_some() {
                 began = clock.monotonic();
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_cluster_is_replaced_after_its_last_server_stops_and_its_leases_expire() {
+    async fn disaster_recovery_waits_until_the_last_old_server_stops_and_its_leases_expire() {
         const LEASES: Duration = Duration::from_secs(1);
         let start = async |name, id| TestServer::start(name, id, "127.0.0.1:0").await;
         let [one, other, lost] = [start("a", 1).await, start("b", 2).await, start("c", 3).await];

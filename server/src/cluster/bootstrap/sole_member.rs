@@ -300,8 +300,8 @@ impl Bootstrap {
         }
         match hello.members.iter().filter(|member| member.id != me.id).count() {
             0 => ProbeResult::Serves(name),
-            // A cluster counts as gone when a server with the recorded name responds with an empty data directory. A cluster with
-            // several members survives that, so record a name that no server has.
+            // A cluster counts as gone when a server with the recorded name responds with an empty data directory. One wiped
+            // member must not make a larger cluster count as gone, so record a name that never matches.
             others => ProbeResult::Serves(format!("{name} and {others} more")),
         }
     }
@@ -352,7 +352,7 @@ mod tests {
         assert!(!server.round(start, at("a:1", ProbeResult::Unclear)));
         assert!(!server.round(start + SILENCE_MAX - MS, at("a:1", ProbeResult::Unclear)));
         assert!(server.clone().round(start + SILENCE_MAX, at("a:1", ProbeResult::Unclear)));
-        // The other server starts probing late, and is then leaderless during its election. `SILENCE_MAX` starts over.
+        // A late probe from the other server restarts the `SILENCE_MAX` timeout.
         let later = start + 2 * SILENCE_MAX;
         assert!(!server.round(later, at("a:1", ProbeResult::Probing(worse))));
         assert!(!server.round(later + SILENCE_MAX - MS, at("a:1", ProbeResult::Unclear)));

@@ -375,8 +375,8 @@ impl Controller {
     /// Proposes new settings, and waits until they are applied.
     async fn set(&self, settings: Settings) -> Result<(), ChangeRejected> {
         let command = Command::SetSettings { settings };
-        let (answer, outcome) = oneshot::channel();
-        let origin = Origin::Call(Caller { answer, queued: None });
+        let (result_sender, outcome) = oneshot::channel();
+        let origin = Origin::Call(Caller { result_sender, queued: None });
         self.0
             .proposer
             .submit(command, origin, CommandClass::Upkeep)
