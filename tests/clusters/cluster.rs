@@ -182,15 +182,17 @@ async fn a_server_without_a_quorum_serves_neither_writes_nor_reads() {
         cluster.kill(at).await;
     }
     cluster.restart(alone).await;
-    let mut client = cluster.client(alone).await;
+    // An unready server retires used connections, which can cancel the next call on one. So each call gets its own connection.
+    let client = || cluster.client(alone);
     let watched = tokio::time::Instant::now();
     // Keep checking until the server has had time to campaign: more than twice the longest election timeout of 3 s.
     while watched.elapsed() < Duration::from_secs(7) {
-        let read = client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
+        let read =
+            client().await.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
         assert_eq!(read.expect_err("no quorum").code(), Code::Unavailable);
-        let list = client.list_locks(ListLocksRequest::default()).await;
+        let list = client().await.list_locks(ListLocksRequest::default()).await;
         assert_eq!(list.expect_err("no quorum").code(), Code::Unavailable);
-        let write = client.lock(lock("k2", "a")).await;
+        let write = client().await.lock(lock("k2", "a")).await;
         assert_eq!(write.expect_err("no quorum").code(), Code::Unavailable);
         let status = cluster.status(alone);
         assert!(!status.ready && status.leader_name.is_empty(), "{status:?}");
@@ -199,7 +201,9 @@ async fn a_server_without_a_quorum_serves_neither_writes_nor_reads() {
     // A second server restores the quorum.
     cluster.restart((alone + 1) % 3).await;
     let token = eventually("two servers form a quorum", async || {
-        let view = client
+        let view = cluster
+            .client(alone)
+            .await
             .get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() })
             .await
             .ok()?
