@@ -10,7 +10,15 @@ import { LONG, block, observed } from "./fake.mjs";
 /** The TTL is long, so that the lease's margin of a few steps also covers a stall of the test machine. */
 const ttl = 18_000;
 /** @type {Record<string, () => Promise<unknown>>} */
-const YIELDS = { setImmediate: nextTurn, setTimeout: sleep };
+const YIELDS = { setImmediate: nextTurn, setTimeout: nextTimerPhase };
+
+/** Resumes in a timer callback after exactly one poll for I/O. A timer alone can fire without any poll if it is already due. */
+async function nextTimerPhase() {
+  await nextTurn();
+  const timer = sleep();
+  block(3);
+  await timer;
+}
 
 /** @param {{ endpoint: string, name: string }} task */
 async function work({ endpoint, name }) {
