@@ -7,8 +7,10 @@ use std::process::Command;
 use std::{fs, io};
 
 use crate::cli_support::{self, Running, Server, finish, raftlock, serve, until};
-use raftlock_harness::cluster::PATIENCE;
+use raftlock_harness::cluster::{PATIENCE, eventually};
 use raftlock_harness::wires::FreePorts;
+use raftlock_proto::v1::LockRequest;
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 
 #[test]
 fn an_invalid_setting_is_reported_and_the_server_does_not_start() {
@@ -264,8 +266,9 @@ fn a_server_that_is_waiting_for_peers_exits_on_sigterm() {
 }
 
 /// Covers two cases: the reader of the server's stderr has exited, or it has stopped reading and the pipe is full.
-#[test]
-fn a_server_keeps_serving_if_its_log_output_is_not_read() {
+/// Trace logs overflow the pipe and the log queue. They also slow the server down, so the test avoids the CLI and its 5 s limit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_server_keeps_serving_if_its_log_output_is_not_read() {
     for has_ended in [true, false] {
         let (data, ports) = (tempfile::tempdir().expect("a directory"), FreePorts::take(1));
         let (reader, stderr) = io::pipe().expect("a pipe");
@@ -274,12 +277,15 @@ fn a_server_keeps_serving_if_its_log_output_is_not_read() {
         let mut command = serve(data.path());
         command.args(["--listen", address]).env("RAFTLOCK_LOG", "trace");
         let mut server = Running::unread(command, stderr);
-        let run = |arguments: &[&str]| finish(raftlock(arguments.iter().chain(&["--endpoints", address])));
-        until("it serves", || run(&["health"]).code == Some(0));
-        for _ in 0..10 {
-            run(&["lock", "k"]).exits(0);
-            run(&["unlock", "k"]).exits(0);
+        let connect = async || RaftLockClient::connect(format!("http://{address}")).await.ok();
+        let mut client = eventually("the server listens", connect).await;
+        for number in 0..20 {
+            let (resource_id, client_id) = (format!("lock-{number}"), "ann".into());
+            let lock = LockRequest { resource_id, client_id, ttl_seconds: 600, ..Default::default() };
+            let response = eventually("the server responds", async || client.lock(lock.clone()).await.ok());
+            assert!(response.await.into_inner().success);
         }
+        drop(client);
         server.signal(libc::SIGTERM);
         assert!(server.wait().success(), "its reader has ended: {has_ended}");
         drop(reader);

@@ -19,14 +19,12 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::contenders::{Contender, HONEST, NATIVE_GRANTS, Observations, RedisContender, grants_of_gateway};
-use super::deployment::{Deployment, GATEWAYS, SERVERS, clients_host, gateway_host};
+use super::deployment::{Deployment, GATEWAYS, SERVERS, TIMEOUTS, clients_host, gateway_host};
+use crate::support::CALM;
 
-const LOCKS: usize = 4;
-const REDIS_CLIENTS: usize = 6;
-const NATIVE_CLIENTS: usize = 2;
 /// The grants that each gateway and the native clients must complete before the first fault, and after each fault.
 const PROGRESS: u64 = 3;
 /// Each gateway fault is paired with a fault of the leader, which begins this much later. Leases expire only while there is a
@@ -34,6 +32,8 @@ const PROGRESS: u64 = 3;
 const GATEWAY_ALONE_MS: Range<u64> = 600..1_400;
 /// How long both faults last together, which is usually enough for an election.
 const BOTH_MS: Range<u64> = 1_200..1_800;
+/// While a test waits for grants, TTLs grow by one second per this many seconds.
+const TTL_GROWTH_SECS: u64 = 4;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -46,6 +46,14 @@ enum Fault {
 
 const FAULTS: [Fault; 5] = [Fault::Kill, Fault::Freeze, Fault::Partition, Fault::Delay, Fault::LoseResponses];
 
+struct Workload {
+    locks: usize,
+    redis_clients: usize,
+    native_clients: usize,
+    /// The fraction of its TTL on which a Redis client relies.
+    reliance: f64,
+}
+
 struct Run {
     // Declared before `deployment`, so that the clients are dropped first.
     clients: JoinSet<()>,
@@ -56,35 +64,30 @@ struct Run {
 }
 
 impl Run {
-    async fn start(seed: u64, reliance: f64) -> Run {
+    async fn start(seed: u64, timeouts: &[&str], workload: Workload) -> Run {
+        let Workload { locks, redis_clients, native_clients, reliance } = workload;
         let mut run = Run {
             clients: JoinSet::new(),
-            deployment: Deployment::start(seed).await,
+            deployment: Deployment::start(seed, timeouts).await,
             observations: Arc::new(Mutex::new(Observations::new())),
             stop: CancellationToken::new(),
             rng: StdRng::seed_from_u64(seed),
         };
-        for at in 0..REDIS_CLIENTS {
-            let contender = run.contender(format!("redis{at}"));
+        for at in 0..redis_clients {
+            let contender = run.contender(format!("redis{at}"), locks);
             let client = RedisContender::new(contender, &run.deployment.gateway_addresses, reliance);
             run.clients.spawn(client.run(at % GATEWAYS));
         }
-        for at in 0..NATIVE_CLIENTS {
-            let contender = run.contender(format!("native{at}"));
+        for at in 0..native_clients {
+            let contender = run.contender(format!("native{at}"), locks);
             run.clients.spawn(contender.run_native(run.deployment.cluster.endpoints()));
         }
         run
     }
 
-    fn contender(&mut self, name: String) -> Contender {
+    fn contender(&mut self, name: String, locks: usize) -> Contender {
         let rng = StdRng::seed_from_u64(self.rng.random());
-        Contender {
-            name,
-            locks: LOCKS,
-            rng,
-            observations: self.observations.clone(),
-            stop: self.stop.clone(),
-        }
+        Contender { name, locks, rng, observations: self.observations.clone(), stop: self.stop.clone() }
     }
 
     fn observations(&self) -> MutexGuard<'_, Observations> {
@@ -151,9 +154,24 @@ impl Run {
         let counts = (0..GATEWAYS).map(grants_of_gateway).chain([NATIVE_GRANTS.to_owned()]);
         let before = self.observations().tally.clone();
         for count in counts {
-            let has_progressed = || self.observations().tally.get(&count) >= before.get(&count) + PROGRESS;
-            eventually(&format!("more {count}"), async || has_progressed().then_some(())).await;
+            let wanted = before.get(&count) + PROGRESS;
+            self.observe(&format!("more {count}"), |seen| (seen.tally.get(&count) >= wanted).then_some(()))
+                .await;
         }
+    }
+
+    /// Waits until `find` returns a value. TTLs grow meanwhile: a hold is recorded only if its client learns the fencing token
+    /// within the lease, and on a busy machine that can take longer than the usual TTL.
+    async fn observe<T>(&self, what: &str, find: impl Fn(&Observations) -> Option<T>) -> T {
+        let began = Instant::now();
+        let poll = async || {
+            let mut seen = self.observations();
+            seen.extra_ttl = Duration::from_secs(began.elapsed().as_secs() / TTL_GROWTH_SECS);
+            find(&seen)
+        };
+        let found = eventually(what, poll).await;
+        self.observations().extra_ttl = Duration::ZERO;
+        found
     }
 
     /// Stops the clients, and runs all checks.
@@ -210,7 +228,8 @@ fn setting(name: &str) -> u64 {
 async fn no_lock_has_two_holders_while_servers_and_gateways_fail() {
     let seed = setting("CHAOS_SEED");
     println!("seed {seed}");
-    let mut run = Run::start(seed, HONEST).await;
+    let workload = Workload { locks: 4, redis_clients: 6, native_clients: 2, reliance: HONEST };
+    let mut run = Run::start(seed, TIMEOUTS, workload).await;
     run.await_progress().await;
     for _ in 0..setting("CHAOS_ROUNDS") {
         run.round().await;
@@ -220,7 +239,9 @@ async fn no_lock_has_two_holders_while_servers_and_gateways_fail() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_checks_catch_redis_clients_that_overstay_their_leases() {
-    let run = Run::start(setting("CHAOS_SEED"), 2.0).await;
-    let two_holders = async || run.observations().history().check().err().filter(|found| found.check == "H1");
-    println!("{}", eventually("the checks find two holders", two_holders).await);
+    // Two clients on one lock overlap as soon as the first lease expires, and put little load on the cluster.
+    let workload = Workload { locks: 1, redis_clients: 2, native_clients: 0, reliance: 2.0 };
+    let run = Run::start(setting("CHAOS_SEED"), CALM, workload).await;
+    let two_holders = |seen: &Observations| seen.history().check().err().filter(|found| found.check == "H1");
+    println!("{}", run.observe("the checks find two holders", two_holders).await);
 }

@@ -43,6 +43,8 @@ pub struct Observations {
     pub tally: Tally,
     /// Replies that no correct gateway gives, and that the history cannot express.
     pub wrong_replies: Vec<String>,
+    /// Added to the TTL of every acquire. Zero during faults.
+    pub extra_ttl: Duration,
 }
 
 impl Observations {
@@ -56,6 +58,7 @@ impl Observations {
             clock,
             tally: Tally::default(),
             wrong_replies: Vec::new(),
+            extra_ttl: Duration::ZERO,
         }
     }
 
@@ -117,6 +120,10 @@ impl Contender {
         Duration::from_millis(self.rng.random_range(milliseconds))
     }
 
+    fn any_ttl(&mut self) -> Duration {
+        self.any_duration(TTL_MS) + self.observations().extra_ttl
+    }
+
     /// Pauses, and returns whether the client should continue.
     async fn pause(&mut self) -> bool {
         sleep(self.any_duration(PAUSE_MS)).await;
@@ -173,7 +180,7 @@ impl Contender {
     }
 
     async fn hold_natively(&mut self, client: &Client, lock: String) {
-        let (asked, ttl) = (Instant::now(), self.any_duration(TTL_MS));
+        let (asked, ttl) = (Instant::now(), self.any_ttl());
         let responded = self.asks(&lock, asked);
         let Ok(guard) = client.lock(&lock).ttl(ttl).wait(NATIVE_WAIT).await else { return };
         let (granted, token) = (Instant::now(), guard.token().get());
@@ -219,7 +226,7 @@ impl RedisContender {
     }
 
     async fn hold(&mut self, home: usize, value: &str) {
-        let (lock, ttl) = (self.contender.any_lock(), self.contender.any_duration(TTL_MS));
+        let (lock, ttl) = (self.contender.any_lock(), self.contender.any_ttl());
         let ttl_ms = ttl.as_millis().to_string();
         let forms =
             [["SET", &lock, value, "NX", "PX", &ttl_ms], ["EVAL", ACQUIRE, "1", &lock, value, &ttl_ms]];

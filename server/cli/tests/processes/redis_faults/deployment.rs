@@ -21,7 +21,7 @@ pub const SERVERS: usize = 3;
 pub const GATEWAYS: usize = 2;
 
 /// Raft timeouts that are longer than the defaults, to tolerate a busy machine, but short enough for an election during a fault.
-const TIMEOUTS: &[&str] = &["--heartbeat=100ms", "--election-min=500ms", "--election-max=1s"];
+pub const TIMEOUTS: &[&str] = &["--heartbeat=100ms", "--election-min=500ms", "--election-max=1s"];
 
 pub fn gateway_host(at: usize) -> Host {
     Host::client(at)
@@ -42,9 +42,9 @@ pub struct Deployment {
 }
 
 impl Deployment {
-    pub async fn start(seed: u64) -> Deployment {
+    pub async fn start(seed: u64, timeouts: &[&str]) -> Deployment {
         let (links, pids) = (Links::new(seed), Pids::default());
-        let mut cluster = Processes::of(SERVERS, TIMEOUTS);
+        let mut cluster = Processes::of(SERVERS, timeouts);
         let mut seeds = Vec::new();
         for (at, server) in cluster.servers.iter_mut().enumerate() {
             seeds.push(open_proxy(&links, Sender::Peer(pids.clone()), Host::server(at), &server.peer).await);
