@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock_proto::peer::{HelloReply, Proposal};
+use tokio::time::Instant;
 
 use super::discovery::{MemberSeen, RESPONSE_LIMIT, Seen, hello};
 use super::{Bootstrap, BootstrapOutcome, BootstrapPlan, proposer_of, wire_member};
@@ -22,9 +23,9 @@ pub(super) const ASK_EVERY: Duration = Duration::from_millis(250);
 /// How often a server that is waiting for a cluster logs the reason.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// The number of rounds after which a proposal is abandoned: at least ten seconds. A server that fails permanently before it
-/// promises therefore cannot block the others.
-const ROUNDS_MAX: u32 = 40;
+/// How long a proposer requests promises before it abandons its proposal. A server that fails permanently before it promises
+/// therefore cannot block the others.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Bootstrap {
     /// Finds or bootstraps this server's cluster. Cancel safe, because promises are on disk.
@@ -36,7 +37,7 @@ impl Bootstrap {
     ) -> Result<BootstrapOutcome, StoreError> {
         let mut log_timer = tokio::time::interval(LOG_EVERY);
         log_timer.reset();
-        let (mut began, mut rounds) = (clock.monotonic(), 0);
+        let (mut began, mut proposal_deadline) = (clock.monotonic(), None);
         self.waits_for(plan.grant_after, None);
         loop {
             if let Some(cluster) = self.cluster() {
@@ -52,7 +53,7 @@ impl Bootstrap {
             self.asked_around(!seen.members.is_empty());
             self.learn(&seen).await?;
             if self.cluster().is_none() {
-                self.propose(plan, links, &seen, &mut rounds).await?;
+                self.propose(plan, links, &seen, &mut proposal_deadline).await?;
             }
             tokio::select! {
                 biased;
@@ -96,17 +97,18 @@ impl Bootstrap {
         plan: &BootstrapPlan,
         links: &PeerLinks,
         seen: &Seen,
-        rounds: &mut u32,
+        deadline: &mut Option<Instant>,
     ) -> Result<(), StoreError> {
         if self.active_promise().is_none()
             && let Some(proposal) = self.proposal(plan, seen)
         {
-            *rounds = 0;
+            *deadline = None;
             self.promise(proposal).await?;
         }
         let ours = self.active_promise().filter(|promise| promise.proposer == self.me().0);
         let Some(proposal) = ours else { return Ok(()) };
-        *rounds += 1;
+        // The timeout starts here, so that it excludes the fsync above and, after a restart, the first DNS lookups.
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + PROPOSAL_TIMEOUT);
         let round = match seen.members.first() {
             Some(member) => Round::Hopeless(format!("{} already belongs to a cluster", member.name)),
             None => self.ask_for_promises(&proposal, links).await,
@@ -116,7 +118,7 @@ impl Bootstrap {
                 let cluster = ClusterId::from_slice(&proposal.cluster_id).expect("this server created it");
                 return self.belong_to(cluster).await;
             }
-            Round::NotYet if *rounds < ROUNDS_MAX => return Ok(()),
+            Round::NotYet if Instant::now() < deadline => return Ok(()),
             Round::NotYet => "the other servers did not agree in time".to_owned(),
             Round::Hopeless(why) => why,
         };
@@ -452,6 +454,21 @@ mod tests {
         let cluster = proposer.bootstrap.cluster().expect("bootstrapped");
         let members = proposer.bootstrap.initial_members(cluster).expect("it is the proposer");
         assert_eq!(members.into_keys().collect::<Vec<_>>(), [1, 22]);
+    }
+
+    #[tokio::test]
+    async fn a_proposer_replaces_a_proposed_member_that_never_responds() {
+        let [proposer, frozen, spare] = three().await;
+        let mut proposal = proposer.proposal(1, &[&frozen]);
+        // The port accepts connections and never responds, so every round waits for its calls to time out.
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let member = proposal.members[0].node.as_mut().expect("the frozen server");
+        member.peer_address = silent.local_addr().expect("bound").to_string();
+        proposer.promises(&proposal).await;
+        proposer.search(&[&proposer, &spare], 2, |server| server.cluster().is_some()).await;
+        let cluster = proposer.bootstrap.cluster().expect("bootstrapped");
+        let members = proposer.bootstrap.initial_members(cluster).expect("it is the proposer");
+        assert_eq!(members.into_keys().collect::<Vec<_>>(), [1, 3]);
     }
 
     #[tokio::test]

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use raftlock_proto::peer::{self, JoinReply, JoinRequest};
+use tokio::time::Instant;
 
 use crate::cluster::bootstrap::Bootstrap;
 use crate::peers::identity::ClusterId;
@@ -30,8 +31,8 @@ const HOPS_MAX: usize = 3;
 /// Pause between two rounds.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
-/// Rounds between two warnings that the server has not joined yet: at least five seconds.
-const LOG_EVERY_ROUNDS: u32 = 20;
+/// The minimum time between two warnings that the server has not joined yet.
+const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// A leader of an older release does not say which cluster has admitted this server, so only the replicated membership can
 /// confirm the join. The server waits this long for it before asking again, since a large snapshot takes seconds to arrive.
@@ -62,7 +63,8 @@ pub async fn run(
     let me = peer::Member { id: *id, node: Some(member.clone()) };
     let request = JoinRequest { cluster_name: bootstrap.cluster_name.clone(), member: Some(me) };
     let others = seeds.iter().filter(|seed| **seed != member.peer_address).cloned().collect::<Vec<_>>();
-    for round in 1_u32.. {
+    let mut next_warning = Instant::now() + LOG_EVERY;
+    loop {
         if raft.machine().lists(*id) {
             return store.put_value(MEMBER, vec![1].into()).await;
         }
@@ -75,6 +77,7 @@ pub async fn run(
                     return store.put_value(MEMBER, vec![1].into()).await;
                 }
                 Ok(None) => {
+                    why = "waiting for the leader to replicate the membership".to_owned();
                     pause = ENTRIES_WAIT;
                     break;
                 }
@@ -83,7 +86,8 @@ pub async fn run(
                 Err(because) => why = because,
             }
         }
-        if round % LOG_EVERY_ROUNDS == 0 {
+        if Instant::now() >= next_warning {
+            next_warning = Instant::now() + LOG_EVERY;
             tracing::warn!(
                 why,
                 "this server has not been admitted to its cluster yet. If that cluster is permanently \
@@ -94,7 +98,6 @@ pub async fn run(
         let listed = async { while !raft.machine().lists(*id) && applied.changed().await.is_ok() {} };
         let _ = tokio::time::timeout(pause, listed).await;
     }
-    Ok(())
 }
 
 /// Asks the member at `address`, then the leader that it names. Returns the id of the cluster that admitted this server, or
