@@ -144,6 +144,9 @@ pub struct AppendReply {
     /// The follower is stopping or cannot reach a quorum, so a last-resort leader should not transfer leadership to it.
     #[prost(bool, tag = "12")]
     pub cannot_lead: bool,
+    /// The follower cannot connect to the leader, so it cannot forward its clients' requests.
+    #[prost(bool, tag = "13")]
+    pub cannot_forward: bool,
     #[prost(oneof = "append_reply::Result", tags = "2, 3, 4")]
     pub result: ::core::option::Option<append_reply::Result>,
 }

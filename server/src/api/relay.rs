@@ -95,9 +95,20 @@ pub struct RelayLink {
 /// The stream on which the leader confirms its leadership. It closes when that server stops leading.
 pub type Leading = Streaming<peer::LeadReply>;
 
+/// Why a follower could not connect to the presumed leader.
+pub enum ConnectError {
+    /// The dial failed or timed out.
+    Unreachable,
+    /// The server did not confirm its leadership, for example because it is overloaded or no longer leads.
+    Unconfirmed,
+}
+
 impl RelayLink {
-    /// Connects to the presumed leader. Returns `None` if that server is unreachable or is not the leader.
-    pub async fn connect(leader: (u64, Member), shared: Arc<Relays>) -> Option<(Arc<RelayLink>, Leading)> {
+    /// Connects to the presumed leader.
+    pub async fn connect(
+        leader: (u64, Member),
+        shared: Arc<Relays>,
+    ) -> Result<(Arc<RelayLink>, Leading), ConnectError> {
         let (target, address) = (leader.0, &leader.1.peer_address);
         let links = &shared.links;
         let (envelope, has_acl_file) = (links.identity().envelope(target), shared.has_acl_file);
@@ -110,13 +121,19 @@ impl RelayLink {
             Ok(leading) => leading,
             Err(error) => {
                 shared.on_lead_failed(target, &error).await;
-                return None;
+                return Err(match error {
+                    PeerCallError::Dial { .. } => ConnectError::Unreachable,
+                    PeerCallError::Timeout { .. } if !links.links.is_connected(Lane::Relay, address) => {
+                        ConnectError::Unreachable
+                    }
+                    _ => ConnectError::Unconfirmed,
+                });
             }
         };
-        let reply = leading.message().await.ok()??;
-        links.check(address, target, reply.envelope.as_ref()).await.ok()?;
+        let reply = leading.message().await.ok().flatten().ok_or(ConnectError::Unconfirmed)?;
+        links.check(address, target, reply.envelope.as_ref()).await.map_err(|_| ConnectError::Unconfirmed)?;
         let (broken, abandoned) = (CancellationToken::new(), CancellationToken::new());
-        Some((Arc::new(RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() }), leading))
+        Ok((Arc::new(RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() }), leading))
     }
 
     /// Waits until the leader steps down or the connection breaks.

@@ -7,6 +7,9 @@
 //! A leader that is low on disk space grants no locks, so it transfers leadership immediately. A last-resort leader (such as a
 //! distant tiebreaker) is merely slow, whereas a failed transfer is an outage. Such a leader therefore waits for a consistently
 //! healthy successor, and backs off if leadership keeps coming back.
+//!
+//! The same applies to an *unreachable* leader, to which the followers cannot connect, for example because of a firewall. Raft
+//! would never replace that leader, whose outbound connections still work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +20,7 @@ use crate::cluster::members::roster::Roster;
 use crate::cluster::members::{Liveness, MemberView};
 use crate::proposer::Proposer;
 use crate::raft::handle::MemberPosition;
-use crate::raft::rank::LeaderRank;
+use crate::raft::rank::{LeaderRank, RankReport};
 use crate::raft::{RaftHandle, ServingTerm};
 
 /// How often a server considers a leadership transfer. Each such pass is a round, see [`Placement::round`].
@@ -102,13 +105,19 @@ impl<'a> Placement<'a> {
     /// a second, plus the time of a transfer.
     pub async fn round(&mut self) {
         let ranks = self.raft.ranks();
-        ranks.note_quorum(reaches_quorum(self.raft.me(), &self.roster.views().borrow()));
+        // Pings use established connections, which a firewall may spare. To succeed an unreachable leader, this server also needs
+        // replication connections to a quorum that excludes that leader.
+        let counts = |member: &MemberView| {
+            !ranks.cannot_forward() || (!member.leader && self.raft.prepare_replication(&member.peer_address))
+        };
+        ranks.note_quorum(reaches_quorum(self.raft.me(), &self.roster.views().borrow(), counts));
         self.gate_elections();
         let previous = self.previous.take();
         match ranks.own() {
-            LeaderRank::Normal => {}
-            LeaderRank::LastResort => self.leave_last_resort(previous).await,
             LeaderRank::LowDisk => self.leave_low_disk().await,
+            _ if self.is_unreachable() => self.leave_unreachable(previous).await,
+            LeaderRank::LastResort => self.leave_last_resort(previous).await,
+            LeaderRank::Normal => {}
         }
         let checks = if ranks.is_last_resort() { LAST_RESORT_CHECKS } else { 1 };
         for _ in 1..checks {
@@ -154,17 +163,51 @@ impl<'a> Placement<'a> {
             Instant::now() + if has_failed { LOW_DISK_RETRY } else { LOW_DISK_AGAIN };
     }
 
-    async fn leave_last_resort(&mut self, previous: Option<(ServingTerm, u64)>) {
-        let (raft, Some(serving)) = (self.raft, self.serving()) else { return };
+    /// Whether at least one voter reports `cannot_forward`, and too few others are connected to form a quorum with this server.
+    fn is_unreachable(&self) -> bool {
+        let voters = self.raft.membership().voters;
+        let reports = || voters.iter().filter_map(|id| self.raft.ranks().peer(*id));
+        let connected = 1 + reports().filter(|report| !report.cannot_forward).count();
+        reports().any(|report| report.cannot_forward) && 2 * connected <= voters.len()
+    }
+
+    async fn leave_unreachable(&mut self, previous: Option<(ServingTerm, u64)>) {
+        // Only a voter that cannot forward has checked that it reaches a quorum without this server.
+        let is_eligible = |report: RankReport| report.cannot_forward && report.rank < LeaderRank::LowDisk;
+        let Some(target) = self.successor(previous, is_eligible) else { return };
+        tracing::warn!(
+            "followers cannot connect to this leader: transferring leadership. Check the firewall and --peer-advertise"
+        );
+        self.proposer.hand_over(self.raft, Some(target), self.election_max).await;
+        // Assume success, because the new leader may be unable to contact this server.
+        self.successors.back_off(target, true);
+    }
+
+    /// Records which eligible voters are healthy in this round, and returns one that has been healthy for long enough.
+    fn successor(
+        &mut self,
+        previous: Option<(ServingTerm, u64)>,
+        is_eligible: fn(RankReport) -> bool,
+    ) -> Option<u64> {
+        let (raft, serving) = (self.raft, self.serving()?);
         self.previous = Some((serving, raft.positions().last_log));
         let membership = raft.membership();
-        let healthy = match previous {
+        let mut healthy = match previous {
             Some((term, last_log)) if term == serving && membership.settled && !membership.joint => {
-                self.healthy(last_log)
+                self.healthy(last_log, is_eligible)
             }
             _ => Vec::new(),
         };
-        let Some(target) = self.successors.choose(&healthy) else { return };
+        let best = healthy.iter().map(|id| raft.ranks().of_peer(*id)).min();
+        healthy.retain(|id| Some(raft.ranks().of_peer(*id)) == best);
+        self.successors.choose(&healthy)
+    }
+
+    async fn leave_last_resort(&mut self, previous: Option<(ServingTerm, u64)>) {
+        let Some(target) = self.successor(previous, |report| report.rank == LeaderRank::Normal) else {
+            return;
+        };
+        let (raft, membership) = (self.raft, self.raft.membership());
         let to = membership.members.get(&target).map(|member| member.name.as_str());
         tracing::info!(to, "this server leads only as a last resort: transferring leadership");
         self.proposer.hand_over(raft, Some(target), self.election_max).await;
@@ -180,15 +223,11 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// The voters of normal rank that could lead and have the log up to `last_log`. That index is from the previous round,
+    /// The eligible voters that could lead and have the log up to `last_log`. That index is from the previous round,
     /// because a distant follower never has the newest entry while writes keep arriving.
-    fn healthy(&self, last_log: u64) -> Vec<u64> {
-        let could_lead = |id| {
-            self.raft
-                .ranks()
-                .peer(id)
-                .is_some_and(|report| report.rank == LeaderRank::Normal && !report.cannot_lead)
-        };
+    fn healthy(&self, last_log: u64, is_eligible: fn(RankReport) -> bool) -> Vec<u64> {
+        let could_lead =
+            |id| self.raft.ranks().peer(id).is_some_and(|report| is_eligible(report) && !report.cannot_lead);
         let targets = self.raft.transfer_targets().into_iter();
         targets
             .filter(|target| target.matched >= Some(last_log) && could_lead(target.id))
@@ -197,16 +236,17 @@ impl<'a> Placement<'a> {
     }
 }
 
-/// Whether a majority of the voters, counting this server, responds to its pings.
-fn reaches_quorum(me: u64, members: &[MemberView]) -> bool {
+/// Whether a majority of the voters, counting this server, responds to its pings. `counts` can exclude other voters.
+fn reaches_quorum(me: u64, members: &[MemberView], counts: impl Fn(&MemberView) -> bool) -> bool {
     let voters = || members.iter().filter(|member| member.voter);
     let responds = |member: &&MemberView| {
-        member.id == me || (member.liveness == Liveness::Alive && member.last_contact.is_some())
+        let is_alive = member.liveness == Liveness::Alive && member.last_contact.is_some();
+        member.id == me || (is_alive && counts(member))
     };
     2 * voters().filter(responds).count() > voters().count()
 }
 
-/// Chooses the successor of a last-resort leader. Its maps stay small, because their entries expire within minutes.
+/// Chooses the successor of a last-resort or unreachable leader. Its maps stay small, because their entries expire within minutes.
 #[derive(Default)]
 struct Successors {
     /// In how many consecutive rounds each server was healthy.

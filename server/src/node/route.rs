@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::edge::{Edge, NoRouteReason, Route};
-use crate::api::relay::{RelayLink, Relays};
+use crate::api::relay::{ConnectError, RelayLink, Relays};
 use crate::cluster::members::roster::Roster;
 use crate::leader::LocalLeader;
 use crate::raft::{Leadership, RaftHandle};
@@ -47,7 +47,9 @@ async fn follow(
                     std::future::pending().await
                 }
                 Leadership { leader: Some(leader), .. } if leader.0 != raft.me() => {
-                    if let Some((relay, leading)) = RelayLink::connect(leader.clone(), relays.clone()).await {
+                    let connected = RelayLink::connect(leader.clone(), relays.clone()).await;
+                    raft.ranks().note_cannot_forward(matches!(connected, Err(ConnectError::Unreachable)));
+                    if let Ok((relay, leading)) = connected {
                         edge.set_route(Route::There(relay.clone()));
                         tokio::select! {
                             biased;
@@ -73,6 +75,7 @@ async fn follow(
         // Clear the old route now, because connecting to the next leader can take seconds. With the old route in place, this
         // server would report ready although its requests are rejected.
         if destination(&leadership.borrow()) != destination(&now) {
+            raft.ranks().note_cannot_forward(false);
             edge.set_route(Route::Nowhere(NoRouteReason::NoLeader));
         }
     }

@@ -42,6 +42,8 @@ pub struct RankReport {
     pub rank: LeaderRank,
     /// The follower is stopping or cannot reach a quorum.
     pub cannot_lead: bool,
+    /// The follower cannot connect to the leader to forward requests.
+    pub cannot_forward: bool,
 }
 
 /// This server's rank, and the latest reports of its peers.
@@ -52,6 +54,7 @@ pub struct Ranks {
     free_bytes: AtomicU64,
     stopping: AtomicBool,
     lacks_quorum: AtomicBool,
+    cannot_forward: AtomicBool,
     /// When a leader last sent an append or a heartbeat.
     leader_heard: Mutex<Option<Instant>>,
     /// The latest report of each member that has ever responded to this leader, by server ID.
@@ -99,6 +102,16 @@ impl Ranks {
         self.lacks_quorum.store(!is_reachable, Ordering::Relaxed);
     }
 
+    /// Records whether the latest dial to the current leader has failed.
+    pub fn note_cannot_forward(&self, has_failed: bool) {
+        self.cannot_forward.store(has_failed, Ordering::Relaxed);
+    }
+
+    /// Whether this server cannot connect to the leader to forward requests.
+    pub fn cannot_forward(&self) -> bool {
+        self.cannot_forward.load(Ordering::Relaxed)
+    }
+
     /// Records that a leader's append or heartbeat arrived.
     pub fn note_leader_contact(&self) {
         *lock(&self.leader_heard) = Some(Instant::now());
@@ -116,6 +129,7 @@ impl Ranks {
             disk_low: self.disk_is_low(),
             last_resort: self.last_resort,
             cannot_lead: self.stopping.load(Ordering::Relaxed) || self.lacks_quorum.load(Ordering::Relaxed),
+            cannot_forward: self.cannot_forward(),
             ..AppendReply::default()
         }
     }
@@ -123,7 +137,9 @@ impl Ranks {
     /// Records the report in a peer's response.
     pub fn note_peer(&self, peer: u64, reply: &AppendReply) {
         let rank = LeaderRank::of(reply.last_resort, reply.disk_low);
-        lock(&self.peers).insert(peer, (RankReport { rank, cannot_lead: reply.cannot_lead }, Instant::now()));
+        let report =
+            RankReport { rank, cannot_lead: reply.cannot_lead, cannot_forward: reply.cannot_forward };
+        lock(&self.peers).insert(peer, (report, Instant::now()));
     }
 
     /// A peer's report, unless it is stale.
@@ -160,7 +176,7 @@ mod tests {
         leader.note_peer(2, &AppendReply::default());
         assert_eq!(
             leader.peer(2),
-            Some(RankReport { rank: LeaderRank::Normal, cannot_lead: false }),
+            Some(RankReport { rank: LeaderRank::Normal, cannot_lead: false, cannot_forward: false }),
             "an old peer"
         );
         tokio::time::advance(PEER_REPORT_VALID).await;

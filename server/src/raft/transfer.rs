@@ -90,6 +90,12 @@ impl RaftHandle {
         }
     }
 
+    /// Opens a replication connection to `address` in the background. Returns whether the connection is already open.
+    pub fn prepare_replication(&self, address: &str) -> bool {
+        self.links.dial_ahead(Lane::Replication, address);
+        self.links.is_connected(Lane::Replication, address)
+    }
+
     /// The other voters that respond to this leader. Empty on a follower.
     pub fn transfer_targets(&self) -> Vec<TransferTarget> {
         let now = self.raft.metrics().borrow_watched().clone();

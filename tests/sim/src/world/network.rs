@@ -4,10 +4,11 @@
 //! as many round trips as TCP and TLS would, and hangs if there is a partition in either direction. To involve the return
 //! direction, a listener sends one byte on each new connection, and the dialer waits for that byte as for a SYN-ACK.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftlock_server::net::{BoxFuture, Connection, Listen, Net, RemoteEnd};
@@ -34,6 +35,8 @@ pub(crate) struct Network {
     /// If `None`, clients dial directly through turmoil, and servers use the simpler network in `hosts.rs`.
     pub(crate) conditions: Option<Arc<Conditions>>,
     pub(crate) closed_hosts: ClosedHosts,
+    /// The hosts whose firewalls silently drop new connections.
+    pub(crate) firewalled_hosts: Arc<Mutex<BTreeSet<&'static str>>>,
     pub(crate) moved: Moved,
     pub(crate) resolver_is_slow: Arc<AtomicBool>,
 }
@@ -100,6 +103,9 @@ impl HostNet {
             let sent = Instant::now();
             if lock(&self.network.closed_hosts).contains(&*host_at(to)) {
                 break;
+            }
+            if lock(&self.network.firewalled_hosts).contains(&*host_at(to)) {
+                return std::future::pending().await;
             }
             match timeout_at(sent + SYN_RETRY_AFTER, handshake(to)).await {
                 Ok(Ok(stream)) => return Ok(stream),

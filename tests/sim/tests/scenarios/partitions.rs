@@ -17,6 +17,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::transfers::transfer_to;
+
 #[test]
 fn a_partitioned_leader_responds_to_every_call() {
     const CALLS: u32 = 40;
@@ -63,6 +65,74 @@ fn a_partitioned_leader_responds_to_every_call() {
             assert_eq!(holders(cluster, old, &name).await, [retry.fencing_token]);
         }
     });
+}
+
+#[test]
+fn an_unreachable_leader_transfers_leadership() {
+    scenario(async |cluster| {
+        let [_, one, other] = with_unreachable_leader(cluster).await;
+        assert_followers_take_over(cluster, one, other).await;
+    });
+}
+
+#[test]
+fn an_unreachable_leader_transfers_leadership_over_its_last_link() {
+    scenario(async |cluster| {
+        let [leader, one, other] = with_unreachable_leader(cluster).await;
+        cluster.cut(leader, other);
+        assert_followers_take_over(cluster, one, other).await;
+    });
+}
+
+#[test]
+fn an_unreachable_leader_keeps_leading_if_no_successor_could_replicate() {
+    scenario(async |cluster| {
+        let [leader, former, other] = with_unreachable_leader(cluster).await;
+        // The former leader still has replication connections, so disqualify it as a successor.
+        cluster.block_connections(former);
+        cluster.fill_disk(former).await;
+        assert_keeps_leading(cluster, leader, other).await;
+    });
+}
+
+async fn assert_keeps_leading(cluster: &Cluster, leader: Server, follower: Server) {
+    let term = cluster.status(leader).term;
+    sleep(Duration::from_secs(10)).await;
+    assert!(cluster.status(leader).ready);
+    assert_eq!(cluster.status(follower).term, term);
+}
+
+async fn assert_followers_take_over(cluster: &Cluster, one: Server, other: Server) {
+    let began = now();
+    cluster
+        .until("the followers are ready", || cluster.status(one).ready && cluster.status(other).ready)
+        .await;
+    assert!(cluster.raw_client(one).lock(lock("k", "a")).await.expect("granted").into_inner().success);
+    assert_elapsed(began, ..=7_000);
+    let term = cluster.status(one).term;
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(cluster.status(one).term, term, "the old leader causes no election");
+}
+
+#[test]
+fn an_unreachable_leader_keeps_leading_if_the_others_have_no_quorum() {
+    scenario(async |cluster| {
+        let [leader, one, other] = with_unreachable_leader(cluster).await;
+        cluster.kill(other).await;
+        assert_keeps_leading(cluster, leader, one).await;
+    });
+}
+
+/// Bootstraps a cluster, and transfers leadership to a server whose firewall drops new connections. Returns the leader first.
+async fn with_unreachable_leader(cluster: &Cluster) -> [Server; 3] {
+    let [old, new, other] = cluster.bootstrap().await;
+    // The followers connect to each other with their first pings.
+    sleep(Duration::from_secs(1)).await;
+    cluster.block_connections(new);
+    cluster.change(old, transfer_to(new)).await.expect("the transfer uses established connections");
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!([new, old, other].map(|server| cluster.status(server).ready), [true, false, false]);
+    [new, old, other]
 }
 
 #[test]

@@ -194,6 +194,11 @@ impl Cluster {
         SERVERS.into_iter().filter(|other| *other != server).for_each(|other| self.cut(server, other));
     }
 
+    /// Silently drops new connections to a server, as a firewall does. Established and outbound connections keep working.
+    pub fn block_connections(&self, server: Server) {
+        lock(&self.network.firewalled_hosts).insert(server);
+    }
+
     /// Repairs all links.
     pub fn heal(&self) {
         for (at, one) in SERVERS.into_iter().enumerate() {
