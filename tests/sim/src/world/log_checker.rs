@@ -237,10 +237,11 @@ impl Replay {
 
     fn apply(&mut self, index: u64, at: Duration, bytes: &[u8], batch: Batch) -> Result<(), String> {
         let commands = batch.commands.clone();
-        let lengths: BTreeMap<u64, Option<u64>> = batch
+        // Only the renewal or `Open` with a session's highest number sets its TTL. Older ones may arrive late.
+        let lengths: BTreeMap<(u64, u64), Option<u64>> = batch
             .renewals
             .iter()
-            .map(|renewal| (renewal.session.get(), renewal.ttl.map(|ttl| ttl.get())))
+            .map(|renewal| ((renewal.session.get(), renewal.number.get()), renewal.ttl.map(|ttl| ttl.get())))
             .collect();
         let (before, dt) = (self.table.now(), if batch.renewals_complete { batch.dt_ms } else { 0 });
         self.table.begin(batch).map_err(|error| format!("entry {index}: {error}"))?;
@@ -258,18 +259,19 @@ impl Replay {
         for output in outputs {
             match output {
                 Output::Outcome { command, outcome } => {
-                    if let (Command::Open { ttl, .. }, Outcome::Opened { session, .. }) =
+                    if let (Command::Open { ttl, number, .. }, Outcome::Opened { session, number: highest }) =
                         (&commands[command], &outcome)
                     {
-                        renewed.push((session.get(), Some(ttl.get())));
+                        renewed.push((session.get(), (number == highest).then_some(ttl.get())));
                     }
                     self.outcome(&commands[command], &outcome)?;
                 }
                 Output::Event(Event::Granted { session, ticket, token, .. }) => {
                     self.grant(session.get(), ticket.get(), token.get())?;
                 }
-                Output::Event(Event::Renewed { session, .. }) => {
-                    renewed.push((session.get(), lengths.get(&session.get()).copied().flatten()));
+                Output::Event(Event::Renewed { session, number: highest }) => {
+                    let ttl_ms = lengths.get(&(session.get(), highest.get())).copied().flatten();
+                    renewed.push((session.get(), ttl_ms));
                 }
                 Output::Event(Event::SessionEnded { session, cause }) => ended.push((session.get(), cause)),
                 Output::Event(_) => {}
