@@ -141,7 +141,7 @@ pub struct AppendReply {
     /// The follower should lead only when no other server can.
     #[prost(bool, tag = "11")]
     pub last_resort: bool,
-    /// The follower is stopping or cannot reach a quorum, so a last-resort leader should not transfer leadership to it.
+    /// The follower is stopping or cannot reach a quorum, so a last-resort or unreachable leader should not transfer leadership to it.
     #[prost(bool, tag = "12")]
     pub cannot_lead: bool,
     /// The follower cannot connect to the leader, so it cannot forward its clients' requests.

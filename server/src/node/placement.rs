@@ -50,8 +50,8 @@ const LOW_DISK_AGAIN: Duration = Duration::from_secs(30);
 /// until a transfer succeeds, but each attempt also delays renewals.
 const LOW_DISK_RETRY: Duration = Duration::from_secs(3);
 
-/// The successor of a last-resort leader must be healthy for this many consecutive rounds, which excludes a server in a crash
-/// loop.
+/// The successor of a last-resort or unreachable leader must be healthy for this many consecutive rounds, which excludes a server
+/// in a crash loop.
 const HEALTHY_ROUNDS: u32 = 3;
 
 /// The pause before the next transfer to the same server. It doubles with each transfer.
