@@ -1,8 +1,4 @@
-//! Throughput optimizations for unary clients: the `Batch` call, and commands that share a commit.
-//!
-//! A *handover* is a release together with the grant to the next waiter. A command *lingers* when the leader delays it briefly so
-//! that it can share a commit with later ones. A *routine* renewal arrives on schedule, after a third of the TTL. A *tick* is a
-//! log entry that the leader commits periodically to advance cluster time.
+//! The `Batch` call, and handovers between unary clients. A *handover* is a release together with the grant to the next waiter.
 
 use std::time::Duration;
 
@@ -12,8 +8,8 @@ use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{
-    BatchOperation, BatchRequest, Counters, GetLockRequest, GetLockResponse, LockRequest, Mode, RenewRequest,
-    Schedule, UnlockRequest,
+    BatchOperation, BatchRequest, GetLockRequest, GetLockResponse, LockRequest, Mode, RenewRequest, Schedule,
+    UnlockRequest,
 };
 use tonic::Code;
 use tonic::transport::Channel;
@@ -47,10 +43,6 @@ async fn until_queue_has(client: &Client, name: &str, length: u32) {
         (get(client, name).await.queue_length == length).then_some(())
     })
     .await;
-}
-
-async fn counters(cluster: &TestCluster) -> Counters {
-    cluster.status(cluster.leader().await).counters.expect("the leader has counters")
 }
 
 #[tokio::test]
@@ -158,49 +150,6 @@ async fn waits_in_a_forwarded_batch_keep_their_queue_positions_when_the_leader_c
 }
 
 #[tokio::test]
-async fn a_handover_takes_one_commit_and_grants_the_full_ttl() {
-    let cluster = TestCluster::start(1).await;
-    let (mut client, mut round) = (cluster.client(0).await, 0);
-    // The leader's periodic tick occasionally adds a commit, so the measurement is retried.
-    eventually("a handover takes one commit", async || {
-        round += 1;
-        let name = format!("k-{round}");
-        let fencing_token =
-            client.lock(lock(&name, "ann")).await.expect("a response").into_inner().fencing_token;
-        let (mut waiter, request) = (client.clone(), wait(&name, "bob"));
-        let waiting = tokio::spawn(async move { waiter.lock(request).await });
-        until_queue_has(&client, &name, 1).await;
-
-        let before = counters(&cluster).await.batches;
-        client.unlock(UnlockRequest { fencing_token, ..unlock(&name, "ann") }).await.expect("a response");
-        let granted = soon("a grant", waiting).await.expect("no panic").expect("a response").into_inner();
-        assert_eq!((granted.message.as_str(), granted.remaining_ms), ("Lock acquired", 600_000));
-        (counters(&cluster).await.batches == before + 1).then_some(())
-    })
-    .await;
-    cluster.end().await;
-}
-
-#[tokio::test]
-async fn an_acquire_that_joins_a_long_queue_lingers_to_share_a_commit() {
-    let cluster = TestCluster::start(1).await;
-    let (mut client, mut number) = (cluster.client(0).await, 0);
-    client.lock(lock("k", "ann")).await.expect("a response");
-    // The measurement is retried, because any other commit takes the lingering command along early. That can be a tick, or the
-    // renewal with which the leader keeps the previous waiter queued after its long poll has returned.
-    eventually("one of the later waiters lingers", async || {
-        number += 1;
-        let before = counters(&cluster).await.queued_us;
-        let poll = LockRequest { answer_ms: 1, ..wait("k", &format!("waiter-{number}")) };
-        assert!(client.lock(poll).await.expect("a response").into_inner().queued);
-        (number > 4 && counters(&cluster).await.queued_us - before >= 20_000).then_some(())
-    })
-    .await;
-    assert_eq!(get(&client, "k").await.waiters[0].owner, "waiter-1");
-    cluster.end().await;
-}
-
-#[tokio::test]
 async fn a_writer_keeps_waiting_until_the_last_reader_releases() {
     let cluster = TestCluster::start(1).await;
     let (mut client, mut readers) = (cluster.client(0).await, Vec::new());
@@ -235,33 +184,6 @@ async fn operations_finish_even_if_the_client_reads_no_response() {
     let is_confirmed =
         async || (get(&client, "k").await.holders.first()?.remaining_ms > 10_000).then_some(());
     eventually("the waiting operation confirms its grant", is_confirmed).await;
-    cluster.end().await;
-}
-
-#[tokio::test]
-async fn a_routine_renewal_lingers_to_share_a_commit_and_an_early_one_does_not() {
-    const TTL: Duration = Duration::from_secs(6);
-    let cluster = TestCluster::start(1).await;
-    let mut client = cluster.client(0).await;
-    client
-        .lock(LockRequest { ttl_seconds: TTL.as_secs() as i64, ..lock("k", "ann") })
-        .await
-        .expect("a response");
-    let queued = async |client: &mut Client| {
-        let before = counters(&cluster).await.queued_us;
-        assert!(client.renew(renew("k", "ann")).await.expect("a response").into_inner().success);
-        Duration::from_micros(counters(&cluster).await.queued_us - before)
-    };
-    // Both measurements are retried: a periodic tick can cut the lingering short, and a busy machine can delay any renewal.
-    eventually("an early one is proposed immediately", async || {
-        (queued(&mut client).await < TTL / 1_000).then_some(())
-    })
-    .await;
-    eventually("a routine one lingers", async || {
-        let is_due = get(&client, "k").await.holders[0].remaining_ms <= TTL.as_millis() as i64 * 2 / 3 + 200;
-        (is_due && queued(&mut client).await >= Duration::from_millis(40)).then_some(())
-    })
-    .await;
     cluster.end().await;
 }
 

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::raw::{lock, reason};
+use crate::raw::lock;
 
 /// A network that delays all responses on a server's outgoing connections by `round_trip`.
 #[derive(Debug)]
@@ -110,25 +110,5 @@ async fn a_leader_that_reaches_only_one_of_four_followers_is_replaced() {
     cluster.cut(leader, cut);
     cluster.cut(leader, also_cut);
     grants_and_reads(&cluster, reached, "k").await;
-    cluster.end().await;
-}
-
-#[tokio::test]
-async fn a_forwarded_call_fails_as_soon_as_the_leader_is_silent() {
-    let cluster = TestCluster::start_with(3, lively).await;
-    // The follower must fail the call when the leader's heartbeats stop, without waiting for its connection's keepalive to time
-    // out. That timeout takes at least two seconds, so one faster failure is proof. The test retries, because a busy machine can
-    // delay any attempt.
-    eventually("the call fails before a keepalive does", async || {
-        cluster.heal();
-        let follower = cluster.follower().await;
-        grants_and_reads(&cluster, follower, "k").await;
-        let (mut client, cut) = (cluster.client(follower).await, Instant::now());
-        cluster.isolate(follower);
-        let failed = client.lock(lock("other", "a")).await.expect_err("it reaches no leader");
-        assert!(["OUTCOME_UNKNOWN", "NO_LEADER", "NOT_LEADER"].contains(&&*reason(&failed)), "{failed:?}");
-        (cut.elapsed() < Duration::from_millis(1_900)).then_some(())
-    })
-    .await;
     cluster.end().await;
 }

@@ -1,5 +1,6 @@
 //! Scripted tests of whole clusters in simulated time. `tests/sim/README.md` explains how to write one.
 
+mod batching;
 mod failover;
 mod members;
 mod partitions;

@@ -248,6 +248,30 @@ fn a_learner_replaces_a_dead_voter_after_the_configured_delay() {
 }
 
 #[test]
+fn a_sole_member_delays_its_start_only_for_a_seed_that_does_not_respond() {
+    scenario(async |cluster| {
+        let [server] = cluster.bootstrap().await;
+        let (foreign, offline) = ("n2", "n3");
+        cluster.configure(foreign, |settings| {
+            settings.config.cluster_name = "another".to_owned();
+            // The log checks assume a single cluster, so this one must not bootstrap.
+            settings.config.bootstrap_expect = Some(3);
+        });
+        cluster.start(foreign).await;
+        for (seed, expected_ms) in [(server, 0..1_500), (foreign, 0..1_500), (offline, 4_000..5_500)] {
+            cluster.stop(server).await;
+            let seeds = [server, seed].map(|seed| format!("{seed}:50052"));
+            cluster.configure(server, |settings| settings.config.seeds = seeds.to_vec());
+            let started = now();
+            cluster.start(server).await;
+            cluster.until("the server is ready", || cluster.status(server).ready).await;
+            assert_elapsed(started, expected_ms);
+            assert_eq!(cluster.status(server).other_cluster, "");
+        }
+    });
+}
+
+#[test]
 fn a_rejected_join_names_the_cause() {
     scenario(async |cluster| {
         cluster.bootstrap::<1>().await;

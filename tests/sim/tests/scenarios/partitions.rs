@@ -68,6 +68,21 @@ fn a_partitioned_leader_responds_to_every_call() {
 }
 
 #[test]
+fn a_forwarded_call_fails_as_soon_as_the_leader_is_silent() {
+    scenario(async |cluster| {
+        let [_, follower, _] = cluster.bootstrap().await;
+        let mut client = cluster.raw_client(follower);
+        assert!(client.lock(lock("k", "a")).await.expect("granted").into_inner().success);
+        cluster.isolate(follower);
+        let isolated = now();
+        let status = client.lock(patient(lock("other", "a"))).await.expect_err("no leader is reachable");
+        assert_explains(&status);
+        // The connection's keepalive would take at least two seconds to time out.
+        assert_elapsed(isolated, ..1_900);
+    });
+}
+
+#[test]
 fn an_unreachable_leader_transfers_leadership() {
     scenario(async |cluster| {
         let [_, one, other] = with_unreachable_leader(cluster).await;
@@ -126,8 +141,9 @@ fn an_unreachable_leader_keeps_leading_if_the_others_have_no_quorum() {
 /// Bootstraps a cluster, and transfers leadership to a server whose firewall drops new connections. Returns the leader first.
 async fn with_unreachable_leader(cluster: &Cluster) -> [Server; 3] {
     let [old, new, other] = cluster.bootstrap().await;
-    // The followers connect to each other with their first pings.
-    sleep(Duration::from_secs(1)).await;
+    let has_pinged = |from, to| cluster.member(from, to).is_some_and(|peer| peer.last_contact_ms.is_some());
+    let links = [(old, new), (old, other), (other, old), (other, new), (new, old), (new, other)];
+    cluster.until("all servers are connected", || links.iter().all(|(from, to)| has_pinged(from, to))).await;
     cluster.block_connections(new);
     cluster.change(old, transfer_to(new)).await.expect("the transfer uses established connections");
     sleep(Duration::from_secs(1)).await;
