@@ -1,14 +1,12 @@
 //! The `Batch` call, and handovers between unary clients. A *handover* is a release together with the grant to the next waiter.
 
-use std::time::Duration;
-
 use raftlock_harness::batch;
 use raftlock_harness::cluster::{TestCluster, calm, eventually, soon};
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{
-    BatchOperation, BatchRequest, GetLockRequest, GetLockResponse, LockRequest, Mode, RenewRequest, Schedule,
+    BatchOperation, BatchRequest, GetLockRequest, GetLockResponse, LockRequest, Mode, RenewRequest,
     UnlockRequest,
 };
 use tonic::Code;
@@ -223,32 +221,5 @@ async fn large_results_are_split_into_small_responses_on_every_server() {
         indexes.sort_unstable();
         assert_eq!(indexes, Vec::from_iter(0..32));
     }
-    cluster.end().await;
-}
-
-#[tokio::test]
-async fn a_periodic_run_keeps_its_start_time_when_the_leader_requeues_it() {
-    let cluster = TestCluster::start(1).await;
-    let mut client = cluster.client(0).await;
-    assert!(client.lock(lock("job", "previous")).await.expect("a response").into_inner().success);
-    let schedule = Some(Schedule { period_ms: 3_600_000, ..Default::default() });
-    let run = move |owner| LockRequest { wait_ms: 600_000, schedule, ..lock("job", owner) };
-    let call = |mut client: Client| tokio::spawn(async move { client.lock(run("host")).await });
-    let first = call(client.clone());
-    until_queue_has(&client, "job", 1).await;
-    let waiting_ms = async || get(&client, "job").await.waiters.first().map(|waiter| waiter.waiting_ms);
-    eventually("the run has waited", async || waiting_ms().await.filter(|ms| *ms >= 2_000)).await;
-    // Make the leader requeue the run. A retry with the same request ID shares the first call's queue entry. When the retry times
-    // out, that entry is removed. The first call is still open, so the leader queues it again.
-    let mut retry = tonic::Request::new(run("host"));
-    retry.set_timeout(Duration::from_secs(1));
-    client.clone().lock(retry).await.expect_err("it times out");
-    eventually("the run has queued again", async || waiting_ms().await.filter(|ms| *ms < 2_000)).await;
-    let waited_again_ms = waiting_ms().await.expect("the call is queued");
-    client.unlock(unlock("job", "previous")).await.expect("a response");
-    assert!(soon("the grant", first).await.expect("no panic").expect("a response").into_inner().success);
-    client.unlock(UnlockRequest { keep_ms: 600_000, ..unlock("job", "host") }).await.expect("a response");
-    let skipped = client.lock(run("other")).await.expect("a response").into_inner();
-    assert!(skipped.done && skipped.last_run_ms >= 2_000 + waited_again_ms, "{skipped:?}");
     cluster.end().await;
 }

@@ -4,6 +4,7 @@ mod batching;
 mod failover;
 mod members;
 mod partitions;
+mod periodic_jobs;
 mod placement;
 mod transfers;
 mod upgrades;
