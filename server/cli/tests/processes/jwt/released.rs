@@ -22,7 +22,7 @@ async fn line_with(process: Running, text: String) -> (Running, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a released binary: .ci/run upgrade"]
+#[ignore = "needs a released binary: .ci/run long-upgrade"]
 async fn a_released_sdk_keeps_its_lock_queue_position_and_watch() {
     let mut rotation = TokenRotation::start().await;
     let sdk = Client::connect(rotation.cluster.endpoints()).await.expect("it serves");
