@@ -61,13 +61,23 @@ pub struct Flood {
 
 impl Flood {
     pub fn start(kind: FloodKind, address: &str) -> Flood {
+        Flood::expecting(&["unavailable"], kind, address)
+    }
+
+    /// Floods a released server. Releases can lose leadership under a flood, and then report unknown outcomes as
+    /// `deadline_exceeded`.
+    pub fn start_on_release(kind: FloodKind, address: &str) -> Flood {
+        Flood::expecting(&["unavailable", "deadline_exceeded"], kind, address)
+    }
+
+    fn expecting(error_codes: &'static [&'static str], kind: FloodKind, address: &str) -> Flood {
         let (stop, address) = (CancellationToken::new(), address.to_owned());
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-            let load =
-                Arc::new(Load { kind, address, requests: AtomicU64::new(0), rejections: AtomicU64::new(0) });
+            let (requests, rejections) = (AtomicU64::new(0), AtomicU64::new(0));
+            let load = Arc::new(Load { kind, address, error_codes, requests, rejections });
             runtime.block_on(stopped.run_until_cancelled(load.clone().run()));
             load.rejections.load(Ordering::Relaxed)
         });
@@ -84,6 +94,8 @@ impl Flood {
 struct Load {
     kind: FloodKind,
     address: String,
+    /// The errors that an operation in a `Batch` may return.
+    error_codes: &'static [&'static str],
     requests: AtomicU64,
     rejections: AtomicU64,
 }
@@ -153,7 +165,7 @@ impl Load {
             let unique = self.unique();
             unique_at.iter().for_each(|at| request[*at..][..UNIQUE.len()].copy_from_slice(unique.as_bytes()));
             stream.write_all(&request).await?;
-            if is_rejected(&mut stream).await? {
+            if is_rejected(&mut stream, self.error_codes).await? {
                 self.back_off().await;
             }
         }
@@ -240,7 +252,7 @@ impl Load {
 }
 
 /// Reads the response to a `Batch`, and returns whether one of its chunks begins with an error.
-async fn is_rejected(stream: &mut BufReader<TcpStream>) -> io::Result<bool> {
+async fn is_rejected(stream: &mut BufReader<TcpStream>, error_codes: &[&str]) -> io::Result<bool> {
     let mut line = String::new();
     stream.read_line(&mut line).await?;
     if !line.starts_with("HTTP/1.1 200") {
@@ -265,7 +277,7 @@ async fn is_rejected(stream: &mut BufReader<TcpStream>) -> io::Result<bool> {
         }
         let start = String::from_utf8_lossy(&chunk[..size.min(80)]);
         if start.contains(r#""error""#) {
-            assert!(start.contains(r#""code":"unavailable""#), "{start}");
+            assert!(error_codes.iter().any(|code| start.contains(&format!(r#""code":"{code}""#))), "{start}");
             is_rejected = true;
         }
     }

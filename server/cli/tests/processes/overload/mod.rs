@@ -203,15 +203,17 @@ async fn during_a_flood_of_renewals_a_dead_holders_lock_expires_and_is_acquired(
 }
 
 #[tokio::test]
-#[ignore = "saturates the machine, and needs the optimized binary of a release in RELEASED_PROGRAM"]
+#[ignore = "saturates the machine, and needs a released binary: .ci/run overload"]
 async fn benchmark_throughput_is_at_least_half_of_the_release() {
     for kind in [FloodKind::LargeAcquires, FloodKind::SmallAcquires] {
         let mut rates = [Vec::new(), Vec::new()];
         for _ in 0..3 {
-            for (rates, binary) in rates.iter_mut().zip([released::program(), chosen_binary()]) {
+            let floods = [Flood::start_on_release, Flood::start];
+            let binaries = [released::program(), chosen_binary()];
+            for ((rates, binary), start_flood) in rates.iter_mut().zip(binaries).zip(floods) {
                 let deployment = Deployment::start(binary).await;
                 let (before, flood) =
-                    (deployment.status().await.last_token, Flood::start(kind, deployment.address(0)));
+                    (deployment.status().await.last_token, start_flood(kind, deployment.address(0)));
                 let began = Instant::now();
                 sleep(DURATION).await;
                 flood.stop();
