@@ -60,7 +60,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: raftlock
-          image: "raftlock:0.1.2"
+          image: "raftlock:0.1.3"
           args:
             - serve
             - --seeds=raftlock-peers

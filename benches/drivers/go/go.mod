@@ -2,6 +2,6 @@ module load
 
 go 1.24
 
-require raftlock v0.1.2
+require raftlock v0.1.3
 
 replace raftlock => ../../../client/go
