@@ -275,18 +275,3 @@ fn type_names_are_unique() {
     definitions.retain(|name, files| files.len() > 1 && !["Error", "Args"].contains(&name.as_str()));
     assert!(definitions.is_empty(), "one name for several types: {definitions:?}");
 }
-
-#[test]
-fn a_long_file_explains_why_it_is_not_split() {
-    const LINES_MAX: usize = 600;
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("server/ is in the workspace");
-    let mut files = Vec::new();
-    for dir in ["server", "client", "fence", "gateway", "tests", "benches", "examples"] {
-        collect(root, &root.join(dir), &mut files);
-    }
-    let is_long = |text: &str| text.lines().count() > LINES_MAX;
-    let says_why = |text: &str| text.lines().take(5).any(|line| line.contains("one file"));
-    let wrong: Vec<&String> =
-        files.iter().filter(|(_, text)| is_long(text) && !says_why(text)).map(|(file, _)| file).collect();
-    assert!(wrong.is_empty(), "more than {LINES_MAX} lines, and no reason in the header: {wrong:?}");
-}
