@@ -1,9 +1,7 @@
-//! A no-op replacement for the `base2histogram` crate, applied through `[patch]` in the workspace's Cargo.toml.
+//! **Deprecated.** A no-op replacement for the `base2histogram` crate.
 //!
-//! openraft records histograms with that crate, and exposes them under its `runtime-stats` feature, which RaftLock does not use
-//! because it has its own metrics. The first histogram in a process fills lookup tables for all sixteen bucket widths that the
-//! crate supports, and those tables stay resident (`server/README.md` gives their size). This crate provides the functions that
-//! openraft calls, and stores nothing. Everything also works without the `[patch]`, at the cost of that memory.
+//! Applications that embed a server may name this crate in a `[patch.crates-io]` entry, and it remains so that they still build.
+//! Remove that entry: openraft allocates no histograms unless its `runtime-stats` feature is enabled, so the patch saves no memory.
 
 use std::fmt;
 use std::marker::PhantomData;

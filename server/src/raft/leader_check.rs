@@ -68,8 +68,8 @@ impl RaftHandle {
             return;
         }
         let Some(round_trip) = time_to_refusal(&member.peer_address, links).await else { return };
-        // Drop the leader's lease. openraft (0.10.0-alpha.37) does that whenever it is told of a leadership transfer, so fake a
-        // transfer from the old leader to itself.
+        // Drop the leader's lease. openraft does that whenever it is told of a leadership transfer, so fake a transfer from the
+        // old leader to itself.
         let vote = Vote::new_committed(term, leader);
         if self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None)).await.is_err() {
             return; // Raft has stopped

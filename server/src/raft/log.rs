@@ -14,9 +14,9 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 
-use super::Types;
 use super::codec::{self, Malformed};
-use super::types::{Entry, LogId, Vote};
+use super::types::{Entry, LogId, Payload, Vote};
+use super::{EncodedBatch, Types};
 use crate::store::{Floor, READ_BYTES_MAX, Store, StoreError};
 
 /// The log of this server. Clones are readers of the same log.
@@ -27,9 +27,12 @@ pub struct LogStore(pub Store);
 /// it hears from a leader. Saving it every time would write one more SQLite page per transaction, as much as a small entry does.
 const COMMITTED_EVERY: u64 = 64;
 
+/// The largest batch that openraft may read ahead. A thousand of these take as much memory as one read of the log.
+const READ_AHEAD_BATCH_BYTES_MAX: usize = 2 << 10;
+
 impl LogStore {
     /// Reads entries of `range`: at least one if there is any, and no more once [`READ_BYTES_MAX`] is reached.
-    async fn read(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+    pub(super) async fn read(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         let rows = self.0.read_range(range, READ_BYTES_MAX).await?;
         let entry = |(index, bytes): (u64, Bytes)| {
             codec::entry_from_bytes(bytes).map_err(|error| unreadable(&format!("log row {index}"), error))
@@ -66,12 +69,13 @@ impl RaftLogReader<Types> for LogStore {
             return Ok(part);
         }
         // The entry at `start` is gone. That is legitimate: a replication task that openraft has told to stop may still request
-        // entries that have since been purged, or truncated by the next leader. Returning later entries would leave a gap in the
-        // follower's log, and an error would stop this server. So return nothing, and openraft sends a heartbeat or ends the
-        // task. This hides no corruption, because the store reports lost rows itself.
+        // entries that the next leader has since truncated. Returning later entries would leave a gap in the follower's log, and
+        // an error would stop this server. So return nothing, and openraft sends a heartbeat or ends the task.
+        // This hides no corruption, because the store reports lost rows itself.
         Ok(Vec::new())
     }
 
+    /// The entries for the state machine. Large batches are replaced by empty ones, which `deferred.rs` restores.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -80,11 +84,16 @@ impl RaftLogReader<Types> for LogStore {
         let mut next = range.start;
         let parts = self.parts(range).map_ok(|part| stream::iter(part.into_iter().map(Ok::<_, io::Error>)));
         Box::pin(parts.try_flatten().map(move |entry| {
-            let entry = entry?;
+            let mut entry = entry?;
             if entry.log_id.index != next {
                 return Err(missing(next));
             }
             next += 1;
+            if let Payload::Normal(batch) = &mut entry.payload
+                && batch.0.len() > READ_AHEAD_BATCH_BYTES_MAX
+            {
+                *batch = EncodedBatch::default();
+            }
             Ok(entry)
         }))
     }
@@ -177,7 +186,7 @@ fn decode<T>(
     bytes.map(|bytes| read(&bytes)).transpose().map_err(|error| unreadable(what, error))
 }
 
-fn missing(index: u64) -> io::Error {
+pub(super) fn missing(index: u64) -> io::Error {
     io::Error::other(format!("the log has no entry {index}"))
 }
 
@@ -193,7 +202,7 @@ mod tests {
     use raftlock_sim::simdisk;
 
     use super::*;
-    use crate::raft::types::{LeaderId, Payload};
+    use crate::raft::types::LeaderId;
     use crate::store::StoreOptions;
 
     fn id(index: u64) -> LogId {

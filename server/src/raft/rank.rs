@@ -117,8 +117,7 @@ impl Ranks {
         *lock(&self.leader_heard) = Some(Instant::now());
     }
 
-    /// When a leader's append or heartbeat last arrived. openraft does not expose this, and keeps reporting a leader that has
-    /// failed.
+    /// When a leader's append or heartbeat last arrived. openraft keeps reporting a leader that has failed.
     pub fn leader_heard(&self) -> Option<Instant> {
         *lock(&self.leader_heard)
     }

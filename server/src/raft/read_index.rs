@@ -1,13 +1,12 @@
 //! Linearizable reads (Raft thesis 6.4, ReadIndex).
 //!
-//! openraft chooses the read index, sends a round of heartbeats, and waits until the index is applied. Its own check that a
-//! quorum has responded cannot be trusted. If several pending appends end at the same log ID, openraft 0.10.0-alpha.37 treats a
-//! response to any of them as a response to the newest. A delayed response from before the read can thus look recent, and confirm
+//! openraft chooses the read index, sends a round of heartbeats, and waits until a quorum has responded and the index is applied.
+//! It infers from log IDs which request a response belongs to. If it mistook a delayed response for a recent one, it would confirm
 //! a leader that has since been deposed.
 //!
-//! So a read also waits until a quorum has accepted a heartbeat or an append that was sent after the read began, in the same term
-//! (`confirmations`). Concurrent reads share those requests. This check sends no messages of its own, so it adds no round trip
-//! and no load on a slow follower.
+//! As a second guard, a read also waits until a quorum has accepted a heartbeat or an append that was sent after the read began,
+//! in the same term (`confirmations`). Concurrent reads share those requests. This check sends no messages of its own, so it adds
+//! no round trip and no load on a slow follower.
 
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;

@@ -1,10 +1,7 @@
-//! The async runtime for openraft: tokio, with seedable random numbers and a minimum for RPC timeouts.
+//! The async runtime for openraft: tokio, with seedable random numbers.
 //!
 //! openraft draws election timeouts from the runtime's thread-local generator. In production that is the operating
 //! system's; a simulation seeds one for its thread ([`seed_thread_rng`]) and gets the same elections every time.
-//!
-//! openraft cancels a heartbeat after one heartbeat interval, and a vote request after the shortest election timeout. On a
-//! network with a longer round trip it would never see a response, so this runtime enforces a minimum timeout.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -14,8 +11,6 @@ use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-
-use crate::peers::links::RESPONSE_LIMIT_MIN;
 
 thread_local! {
     static SEEDED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
@@ -69,7 +64,7 @@ impl AsyncRuntime for NodeRuntime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(RESPONSE_LIMIT_MIN), future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -1,7 +1,8 @@
 //! Leadership transfer (Raft thesis 3.10): which voter takes over, and when it is ready.
 //!
-//! openraft cannot abort a transfer. Once one is triggered, the leader proposes nothing more, so a transfer that fails is an outage
-//! until the next election. Before the trigger, the target must therefore be connected and caught up, and have enough disk space.
+//! Once a transfer is triggered, the leader proposes nothing more in its term. If the target does not take over, the cluster is
+//! unavailable until the next election, in which the old leader may campaign too. Before the trigger, the target must therefore be
+//! connected and caught up, and have enough disk space.
 
 use std::time::Duration;
 
@@ -65,7 +66,7 @@ impl RaftHandle {
     }
 
     /// Waits until another live voter (`to`, if given) has the whole log. Until `best_until`, keeps waiting if a voter with a
-    /// better [`LeaderRank`] may still catch up. Returns `None` if no eligible voter is alive.
+    /// better [`LeaderRank`] may still catch up. Returns `None` if no voter is eligible or, without `to`, none is alive.
     async fn target(&self, to: Option<u64>, best_until: Instant) -> Option<u64> {
         let mut metrics = self.raft.metrics();
         loop {
@@ -85,6 +86,10 @@ impl RaftHandle {
                     }
                 }
                 TransferReadiness::Behind => metrics.changed().await.ok()?,
+                // The named voter may have just restarted, and this leader may not have redialed it yet.
+                TransferReadiness::Nobody if to.is_some() && !candidates.is_empty() => {
+                    metrics.changed().await.ok()?
+                }
                 TransferReadiness::Nobody => return None,
             }
         }

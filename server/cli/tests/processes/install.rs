@@ -1,5 +1,5 @@
 //! Checks that users build what we test. `cargo install` uses the `release` profile, so that profile must have the right
-//! settings. It also ignores our `Cargo.lock`, as do applications that embed a server, so `Cargo.toml` must pin openraft.
+//! settings. Applications that embed a server ignore our `Cargo.lock`, so `Cargo.toml` must pin openraft.
 
 use std::process::Command;
 
@@ -41,6 +41,19 @@ fn the_server_pins_each_openraft_crate() {
             package["name"]
         );
     }
+}
+
+/// Cargo ignores a `[patch]` in a dependency, so applications that embed a server would run other code than we test.
+#[test]
+fn no_dependency_is_a_prerelease_or_patched() {
+    let lock: Value = toml::from_str(include_str!("../../../../Cargo.lock")).expect("TOML");
+    let is_prerelease = |package: &&Value| {
+        let version = package["version"].as_str().expect("a version");
+        version.split('+').next().is_some_and(|without_build| without_build.contains('-'))
+    };
+    assert_eq!(items(&lock["package"]).find(is_prerelease), None);
+    let workspace: Value = toml::from_str(include_str!("../../../../Cargo.toml")).expect("TOML");
+    assert_eq!(workspace.get("patch"), None);
 }
 
 /// A failed debug assertion in openraft aborts the server, so production builds must disable these assertions. The simulation

@@ -24,13 +24,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::raft::activity::LockActivity;
+use crate::raft::deferred::DeferredBatches;
 use crate::raft::history::{AppliedBatch, Past, revoked_marks};
+use crate::raft::log::LogStore;
 use crate::raft::snapshot::{self, SnapshotRef, Transfers};
 use crate::raft::state_hash::{MARK_EVERY, Marks};
 use crate::raft::types::{LogId, Payload, Snapshot, SnapshotMeta, StoredMembership};
 use crate::raft::watches::{WatchedLocks, Watcher, Watches};
 use crate::raft::witness::{Applied, Witness};
-use crate::raft::{EncodedBatch, Types, removed};
+use crate::raft::{Types, removed};
 use crate::responses::streams::Streams;
 use crate::store::Store;
 use crate::system::clock::yield_thread;
@@ -378,11 +380,13 @@ impl RaftStateMachine<Types> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
+        let mut deferred = DeferredBatches::new(LogStore(self.store().clone()));
         while let Some((entry, responder)) = entries.try_next().await? {
             let (id, began) = (entry.log_id, Instant::now());
             let batch = match entry.payload {
                 Payload::Blank => None,
-                Payload::Normal(EncodedBatch(bytes)) => {
+                Payload::Normal(batch) => {
+                    let bytes = deferred.resolve(id, batch).await?;
                     self.apply_batch(id, &bytes).await?;
                     Some(bytes)
                 }

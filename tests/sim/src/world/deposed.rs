@@ -17,7 +17,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 
 /// How long the leader's requests still reach its followers while their responses are held back. In this time the leader reaches
 /// its limit of uncommitted entries and stops appending, so the held responses acknowledge its whole log. That is the dangerous
-/// case: openraft mistakes them for responses to newer requests that end at the same entry.
+/// case: they look like responses to newer requests that end at the same entry.
 const ONE_WAY: Duration = Duration::from_millis(400);
 
 /// The time from the election until the first follower's responses are delivered. The new leader has granted the lock by then.

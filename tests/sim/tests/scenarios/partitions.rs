@@ -1,5 +1,5 @@
-//! Network partitions in a cluster of three. Every caller must get a response, no caller may keep waiting on a server that cannot
-//! serve it, and every pending request must be executed at most once.
+//! Network partitions. Every caller must get a response, no caller may keep waiting on a server that cannot serve it, and
+//! every pending request must be executed at most once.
 //!
 //! Two events on a session stream matter here. `Draining` asks the client to reconnect to another server. `Moved` says that the
 //! stream now reaches a serving leader, where the client must resume its sessions.
@@ -149,6 +149,36 @@ async fn with_unreachable_leader(cluster: &Cluster) -> [Server; 3] {
     sleep(Duration::from_secs(1)).await;
     assert_eq!([new, old, other].map(|server| cluster.status(server).ready), [true, false, false]);
     [new, old, other]
+}
+
+/// The leader reaches only one follower, whose vote the other two need.
+#[test]
+fn a_leader_without_a_quorum_does_not_block_an_election() {
+    scenario(async |cluster| {
+        let [leader, _, dead, one, other] = cluster.bootstrap().await;
+        cluster.kill(dead).await;
+        assert_replaced_if_cut_from(cluster, leader, [one, other]).await;
+    });
+}
+
+/// The leader reaches two followers, but cannot commit with them.
+#[test]
+fn a_follower_with_a_hung_disk_does_not_keep_a_leader_in_its_quorum() {
+    scenario(async |cluster| {
+        let [leader, _, stalled, one, other] = cluster.bootstrap().await;
+        cluster.stall_disk(stalled);
+        assert_replaced_if_cut_from(cluster, leader, [one, other]).await;
+    });
+}
+
+async fn assert_replaced_if_cut_from(cluster: &Cluster, leader: Server, followers: [Server; 2]) {
+    // While a lock is held, the leader keeps appending entries.
+    assert!(cluster.raw_client(leader).lock(lock("held", "a")).await.expect("granted").into_inner().success);
+    let (began, mut client) = (now(), cluster.raw_client(followers[0]));
+    followers.into_iter().for_each(|follower| cluster.cut(leader, follower));
+    let granted = cluster.eventually("a grant", async || client.lock(lock("k", "a")).await.ok()).await;
+    assert!(granted.into_inner().success);
+    assert_elapsed(began, ..=10_000);
 }
 
 #[test]

@@ -3,9 +3,12 @@
 
 use std::time::Duration;
 
-use raftlock_proto::v1::SetLimit;
+use raftlock_harness::raw::lock;
+use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::change_members_request::Change;
-use raftlock_sim::world::scenario::{Cluster, Load, Server, scenario};
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
+use raftlock_proto::v1::{ChangeMembersRequest, SetLimit, StatusRequest};
+use raftlock_sim::world::scenario::{Cluster, Load, Server, assert_elapsed, now, scenario};
 use tokio::time::sleep;
 use tonic::Code;
 
@@ -73,6 +76,74 @@ fn a_transfer_to_a_server_that_has_just_restarted_succeeds() {
             cluster.until_ready().await;
         }
     });
+}
+
+/// Nothing is written during the restart, so the target is always caught up. After a short downtime, the leader may start the
+/// transfer before it has sent the new process a heartbeat. After a longer one, the leader has not heard from the target recently.
+#[test]
+fn a_transfer_to_a_restarted_server_of_an_idle_cluster_succeeds() {
+    scenario(async |cluster| {
+        let [first, second, _] = cluster.bootstrap().await;
+        for (target, downtime_ms) in
+            [second, first].into_iter().cycle().zip((0..100).step_by(10).chain([700, 1_000, 1_300]))
+        {
+            replicate(cluster, &[target]).await;
+            cluster.stop(target).await;
+            sleep(Duration::from_millis(downtime_ms)).await;
+            cluster.start(target).await;
+            let leader = cluster.leader().await;
+            cluster.change(leader, transfer_to(target)).await.expect("the server takes over");
+            cluster.until_ready().await;
+        }
+    });
+}
+
+#[test]
+fn a_stopping_follower_does_not_wait_for_an_idle_leader() {
+    scenario(async |cluster| {
+        let [_, follower, _] = cluster.bootstrap().await;
+        replicate(cluster, &[follower]).await;
+        sleep(Duration::from_secs(1)).await;
+        let began = now();
+        cluster.stop(follower).await;
+        assert_elapsed(began, ..=200);
+    });
+}
+
+#[test]
+fn a_transfer_to_a_follower_that_hangs_ends() {
+    scenario(async |cluster| assert_survives_a_hung_successor(cluster).await);
+}
+
+/// A last-resort server normally does not campaign while it leads.
+#[test]
+fn a_transfer_from_a_last_resort_leader_to_a_follower_that_hangs_ends() {
+    scenario(async |cluster| {
+        cluster.configure_all(|settings| settings.extra.last_resort_leader = true);
+        assert_survives_a_hung_successor(cluster).await;
+    });
+}
+
+/// The third server cannot connect to the leader, so only the leader itself can end the transfer and win the next election.
+async fn assert_survives_a_hung_successor(cluster: &Cluster) {
+    let [leader, successor, other] = cluster.bootstrap().await;
+    let channel = cluster.channel(leader);
+    let (mut admin, mut client) = (AdminClient::new(channel.clone()), RaftLockClient::new(channel));
+    admin.status(StatusRequest {}).await.expect("the client connects before the firewall is up");
+    cluster.kill(other).await;
+    replicate(cluster, &[successor]).await;
+    cluster.block_connections(leader);
+    cluster.start(other).await;
+    until_replicated(cluster, &[successor, other]).await;
+
+    let (term, began) = (cluster.status(leader).term, now());
+    cluster.isolate(successor);
+    let transfer = ChangeMembersRequest { change: Some(transfer_to(successor)), force: false };
+    admin.change_members(transfer).await.expect_err("the successor does not take over");
+    let granted = cluster.eventually("a grant", async || client.lock(lock("k", "a")).await.ok()).await;
+    assert!(granted.into_inner().success);
+    assert_elapsed(began, ..=10_000);
+    assert!(cluster.status(leader).term > term, "the transfer did not start");
 }
 
 #[test]

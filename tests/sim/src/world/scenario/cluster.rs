@@ -17,6 +17,7 @@ use raftlock_proto::v1::{ChangeMembersRequest, MemberStatus, StatusResponse};
 use raftlock_server::clock::Clock;
 use raftlock_server::config::Config;
 use raftlock_server::node::{Environment, ExtraConfig, NodeError};
+use raftlock_server::store::{Valve, WriterMode};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -29,6 +30,7 @@ use crate::world::conditions::Conditions;
 use crate::world::freeze::Freezer;
 use crate::world::hosts::{
     self, CLIENT_PORT, ExitErrors, LowDisks, Managers, PEER_PORT, RunningServers, ServiceManager, SimSpace,
+    Valves,
 };
 use crate::world::lock;
 use crate::world::log_checker::LogChecker;
@@ -67,6 +69,7 @@ pub struct Cluster {
     ended: ExitErrors,
     managers: Managers,
     low_disks: LowDisks,
+    valves: Valves,
     network: Network,
     checker: LogChecker,
 }
@@ -182,6 +185,11 @@ impl Cluster {
     /// Undoes [`fill_disk`](Self::fill_disk).
     pub fn free_disk(&self, server: Server) {
         lock(&self.low_disks).remove(server);
+    }
+
+    /// Makes a running server's disk hang: no write completes until the server is killed.
+    pub fn stall_disk(&self, server: Server) {
+        lock(&self.valves)[server].shut();
     }
 
     /// Silently drops all traffic between two servers. Clients still reach both.
@@ -340,6 +348,7 @@ impl Cluster {
             ended: ExitErrors::default(),
             managers: Managers::default(),
             low_disks: LowDisks::default(),
+            valves: Valves::default(),
             network: Network { conditions: Some(Arc::new(conditions)), ..Network::default() },
             checker: LogChecker::new((1.0, 1.0), Trace::default()),
         };
@@ -358,7 +367,10 @@ impl Cluster {
         let ServerSettings { config, extra, max_version } = self.settings.borrow()[server].clone();
         let Network { closed_hosts, moved, .. } = self.network.clone();
         let usual = hosts::environment(1.0, Some(self.checker.of(server)), closed_hosts, moved);
+        let valve = Valve::default();
+        lock(&self.valves).insert(server, valve.clone());
         let environment = Environment {
+            writer: WriterMode::Behind(valve),
             net: Arc::new(self.network.of(server).expect("the network has conditions")),
             clock: Arc::new(OffsetClock { clock: usual.clock.clone(), offset: self.clock_offset }),
             space: Arc::new(SimSpace { host: server, low_disks: self.low_disks }),
