@@ -17,6 +17,19 @@ fn a_killed_leader_is_replaced_within_a_second() {
     });
 }
 
+/// The new leader has to dial the other follower, and must not wait for DNS to do so.
+#[test]
+fn slow_dns_does_not_delay_a_failover() {
+    scenario(async |cluster| {
+        let [leader, ..] = cluster.bootstrap::<3>().await;
+        cluster.slow_down_dns();
+        let killed = now();
+        cluster.kill(leader).await;
+        cluster.leader().await;
+        assert_elapsed(killed, ..=4_000);
+    });
+}
+
 /// Runs the `failover` suite with one setup. The full CI run covers all setups.
 fn stays_available(setup: Setup) {
     let position = SETUPS.iter().position(|known| *known == setup).expect("a setup of the suite");

@@ -78,6 +78,27 @@ fn a_wiped_server_replaces_its_old_member_as_a_voter() {
 }
 
 #[test]
+fn the_membership_survives_a_restart_after_its_log_entry_is_purged() {
+    scenario(async |cluster| {
+        cluster.configure_all(|settings| settings.config.snapshot_log_bytes = 1);
+        let servers: [Server; 3] = cluster.bootstrap().await;
+        let load = Load::start(cluster);
+        let bootstrapped = cluster.status(servers[0]).last_log_index;
+        let is_purged = |server: &Server| cluster.status(server).purged_index > bootstrapped;
+        cluster.until("the logs are purged", || servers.iter().all(is_purged)).await;
+        for server in servers {
+            cluster.kill(server).await;
+        }
+        for server in servers {
+            cluster.start(server).await;
+        }
+        until_members(cluster, &servers, &[]).await;
+        load.continues().await;
+        load.finish().await;
+    });
+}
+
+#[test]
 fn a_server_on_a_restored_disk_exits_and_rejoins_once_it_is_wiped() {
     scenario(async |cluster| {
         grow_to_three(cluster).await;

@@ -40,6 +40,9 @@ use crate::world::plan::SERVERS;
 use crate::world::reader::connect;
 use crate::world::run::{TICK, Trace};
 
+/// How long a DNS lookup takes after [`Cluster::slow_down_dns`]: the timeout of the first DNS server, plus a query to the second.
+const SLOW_LOOKUP: Duration = Duration::from_millis(5_050);
+
 /// A server's name, from `n1` to `n6`. It is also the name of its host and its disk.
 pub type Server = &'static str;
 
@@ -207,6 +210,11 @@ impl Cluster {
         lock(&self.network.firewalled_hosts).insert(server);
     }
 
+    /// Makes each DNS lookup of a server take over 5 s.
+    pub fn slow_down_dns(&self) {
+        self.network.resolver_is_slow.store(true, Ordering::Relaxed);
+    }
+
     /// Repairs all links.
     pub fn heal(&self) {
         for (at, one) in SERVERS.into_iter().enumerate() {
@@ -338,7 +346,8 @@ impl Cluster {
                 Config { bootstrap_expect: None, ..hosts::config(server, server.to_owned(), &[], 0) };
             (server, ServerSettings { config, extra: ExtraConfig::default(), max_version: RULES_NEWEST })
         });
-        let conditions = Conditions::uniform(Duration::from_millis(2), Duration::ZERO);
+        let mut conditions = Conditions::uniform(Duration::from_millis(2), Duration::ZERO);
+        conditions.lookup = SLOW_LOOKUP;
         let cluster = Cluster {
             settings: Rc::new(RefCell::new(settings.into())),
             host_changes: Rc::default(),
