@@ -1,9 +1,8 @@
-//! Tests the features of state machine version 3 in a cluster that mixes current servers with those of an earlier release. Both
-//! kinds take a turn as the leader. If that release supports version 3, the features must work through every server. Otherwise
-//! they must work through none.
+//! Tests clusters that mix current servers with those of an earlier release. Both kinds take a turn as the leader.
 //!
-//! The features are `--token-floor` (a minimum for fencing tokens) and two fields of `Renew`. With `at_least_ms`, a renewal can
-//! only extend the lease. With `lease_version`, it can shorten the lease only if no other renewal came in between.
+//! If that release supports state machine version 3, its features must work through every server. Otherwise they must work through
+//! none. The features are `--token-floor` (a minimum for fencing tokens) and two fields of `Renew`. With `at_least_ms`, a
+//! renewal can only extend the lease. With `lease_version`, it can shorten the lease only if no other renewal came in between.
 
 use raftlock_harness::{batch, released};
 use raftlock_proto::v1::batch_operation::Operation;
@@ -22,6 +21,13 @@ fn run(processes: &Processes, line: &str) -> Done {
     let mut command = raftlock(line.split(' '));
     command.env("RAFTLOCK_ENDPOINTS", processes.endpoints());
     finish(command)
+}
+
+/// A leader of an earlier release rejects the transfer until it has reconnected to a restarted server, so this retries.
+async fn make_leader(processes: &Processes, at: usize) {
+    let transfer = format!("transfer-leader {}", processes.servers[at].name);
+    let leads = async || processes.leader().await == at || run(processes, &transfer).code == Some(0);
+    eventually("that server leads", async || leads().await.then_some(())).await;
 }
 
 /// Acquires and renews a new lock through one server. The version 3 fields must have no effect, and `lease_version` must stay 0.
@@ -100,11 +106,7 @@ async fn servers_of_two_versions_use_state_machine_version_3_only_if_both_suppor
     for (step, binary) in [("upgraded", None), ("downgraded", Some(released::program()))] {
         processes.restart_with(0, binary).await;
         for leader in [0, 1] {
-            // A leader of an earlier release rejects the transfer until it has reconnected to the restarted server, so retry.
-            let transfer = format!("transfer-leader {}", processes.servers[leader].name);
-            let leads =
-                async || processes.leader().await == leader || run(&processes, &transfer).code == Some(0);
-            eventually("that server leads", async || leads().await.then_some(())).await;
+            make_leader(&processes, leader).await;
             // These reads complete only when every server routes calls to the new leader.
             for server in &processes.servers {
                 run(&processes, &format!("get any --endpoints {}", server.listen)).exits(0);
@@ -121,4 +123,35 @@ async fn servers_of_two_versions_use_state_machine_version_3_only_if_both_suppor
         // A server exits if the hash of its lock table differs from the leader's, so this proves that all servers agree.
         assert!((0..3).all(|at| processes.ended(at).is_none()));
     }
+}
+
+/// The first server runs the other version, and is down while the other two purge their logs. When it returns, their leader is
+/// dead. The survivor needs the first server's vote, and then commits nothing until that server has installed a snapshot.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a released binary: .ci/run upgrade"]
+async fn servers_of_two_versions_elect_each_other_and_exchange_snapshots() {
+    let exchange = async |upgraded: &[usize]| {
+        let flags = [PATIENT, &["--snapshot-log-bytes=1"]].concat();
+        let mut processes = Processes::start_released(3, &flags).await;
+        for at in upgraded {
+            processes.restart_with(*at, None).await;
+        }
+        make_leader(&processes, 1).await;
+        processes.kill(0);
+        // The leader keeps appending entries while this lock is held.
+        let token = run(&processes, "lock held --ttl 1h --json").exits(0).json()["fencing_token"].clone();
+        let missed = eventually("a status", async || processes.status(1).await).await.last_log_index;
+        for at in [1, 2] {
+            let is_purged = async || (processes.status(at).await?.purged_index > missed).then_some(());
+            eventually("the log is purged", is_purged).await;
+        }
+
+        processes.kill(processes.leader().await);
+        processes.spawn(0);
+        assert_ne!(processes.leader().await, 0, "its log is too short");
+        make_leader(&processes, 0).await;
+        let held = run(&processes, &format!("get held --json --endpoints {}", processes.servers[0].listen));
+        assert!(token.is_u64() && held.exits(0).json()["holders"][0]["fencing_token"] == token, "{token}");
+    };
+    tokio::join!(exchange(&[0]), exchange(&[1, 2]));
 }
