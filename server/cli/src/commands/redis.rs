@@ -32,7 +32,7 @@ const DESCRIPTORS_RESERVED: usize = 64;
 
 /// Run a gateway for Redis lock libraries.
 ///
-/// Speaks the lock subset of the Redis protocol, so applications that use Redis locks only need a new address. A key is
+/// Speaks the lock subset of the Redis protocol, so most Redis lock libraries can use RaftLock. A key is
 /// a lock, and its time to live is the lease. The gateway stores nothing, so any number of gateways can serve the same locks.
 ///
 /// Supports SET with NX, XX or IFEQ and a TTL in EX or PX; EXPIRE and PEXPIRE without options; PERSIST, DEL, GET and PTTL; and Lua scripts that use
