@@ -250,15 +250,25 @@ func (q *acquisition) askToWait(e *exchange, conn *connection, r request, most t
 	return q.ask(e, conn, rest+e.attemptLimit, r)
 }
 
-// ask sends r with the current schedule, if there is one, and again without it if the server does not know the field.
+// ask sends r with the fields of a job, if it is one, and again without those that the server does not know.
 func (q *acquisition) ask(e *exchange, conn *connection, limit time.Duration, r request) (answer, error) {
-	r.Schedule = q.run.field()
-	a, err := e.ask(conn, limit, r)
-	if r.Schedule == nil || !isUnknownSchedule(err) {
-		return a, err
+	for {
+		r.Schedule, r.MarksDone = q.run.field(), q.marksDone
+		a, err := e.ask(conn, limit, r)
+		switch {
+		case r.Schedule != nil && isUnknownField(err, "schedule"):
+			q.run.isUnsupported = true
+		case r.MarksDone && isUnknownField(err, "marksDone"):
+			q.marksDone = false
+		default:
+			return a, err
+		}
 	}
-	q.run.isUnsupported, r.Schedule = true, nil
-	return e.ask(conn, limit, r)
+}
+
+// isUnknownField reports whether err comes from an older server, which does not know the field.
+func isUnknownField(err error, field string) bool {
+	return errors.Is(err, ErrInvalid) && strings.Contains(err.Error(), "unrecognized field name '"+field+"'")
 }
 
 // mayHaveRun reports whether a failed attempt may still have been executed.

@@ -11,7 +11,7 @@ import (
 
 // marshal returns the JSON of a Lock, Unlock or plain Renew request.
 func (r *request) marshal() []byte {
-	if r.Metadata != nil || r.Schedule != nil || r.Mode != "" || !isPlain(r.Name) || !isPlain(r.Owner) || !isPlain(r.ID) {
+	if r.Metadata != nil || r.Schedule != nil || r.MarksDone || r.Mode != "" || !isPlain(r.Name) || !isPlain(r.Owner) || !isPlain(r.ID) {
 		content, _ := json.Marshal(r) // strings and numbers always marshal
 		return content
 	}

@@ -1,9 +1,11 @@
 package raftlock
 
 import (
+	"context"
 	"log/slog"
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 )
@@ -106,4 +108,21 @@ func TestEventsContinueAfterTheHookExitsItsGoroutine(t *testing.T) {
 	wantError(t, mustLock(t, client).Release(), nil)
 	client.Close()
 	want(t, len(kinds), 2)
+}
+
+// slowHandler is a log handler whose Enabled method calls a function.
+type slowHandler struct {
+	slog.Handler
+	wait func()
+}
+
+func (h slowHandler) Enabled(context.Context, slog.Level) bool { h.wait(); return false }
+
+func TestTheLoggerIsNotCalledBetweenTheGrantAndTheLeaseTimer(t *testing.T) {
+	t.Parallel()
+	f := serve(t, nil)
+	var grants []int
+	logger := slog.New(slowHandler{slog.DiscardHandler, sync.OnceFunc(func() { grants = append(grants, len(f.seen["Lock"])) })})
+	mustLock(t, configure(t, Config{Endpoints: f.URL, Logger: logger}))
+	want(t, grants[0], 0)
 }

@@ -66,6 +66,7 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 	if err := t.check(); err != nil {
 		return nil, err
 	}
+	isVerbose := c.events.isVerbose() // before the grant, because the logger may block
 	ctx, leave, err := c.enter(ctx)
 	if err != nil {
 		return nil, err
@@ -88,7 +89,6 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 		acquiredAt: now(), maxHold: min(cmp.Or(t.maxHold, endless), endless),
 	}
 	l.ctx, l.tell = context.WithCancelCause(parent)
-	isVerbose := c.events.isVerbose()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.timer = time.AfterFunc(l.untilCheck(l.acquiredAt), l.onTimer)

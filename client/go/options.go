@@ -45,8 +45,9 @@ func MaxHold(limit time.Duration) Option { return func(t *terms) { t.maxHold = l
 // NoAutoRenew turns off background renewals. The lock is lost after 90% of its TTL unless you call [Lock.Extend].
 func NoAutoRenew() Option { return func(t *terms) { t.noAutoRenew = true } }
 
-// LockDelay keeps a lost lock unavailable for up to 60 seconds after its TTL, so that requests in flight can drain. A
-// normal release frees the lock immediately. The TTL and the delay may total 24 hours.
+// LockDelay keeps a lost lock unavailable for up to 60 seconds after its TTL, so that requests in flight can drain. The
+// delay also follows work that was canceled, except in [Client.Lead]. A normal release frees the lock immediately.
+// The TTL and the delay may total 24 hours.
 func LockDelay(delay time.Duration) Option { return func(t *terms) { t.delay = delay } }
 
 // Also adds lock names to the request, up to 64 in total. The call acquires all of them or none.
@@ -78,6 +79,7 @@ type terms struct {
 	noAutoRenew       bool
 	shared, counted   bool
 	asyncRelease      bool
+	marksDone         bool // only for Once and Every, until a server rejects the field
 	permits, capacity int
 	metadata          map[string]string
 	minGap            *time.Duration

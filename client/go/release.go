@@ -72,6 +72,22 @@ func (l *Lock) beginRelease(keep, limit time.Duration) (rest func() error) {
 	}
 }
 
+// keepForDelay leaves a lock with a lock delay to expire, because the requests of its canceled work may still be in flight.
+func (l *Lock) keepForDelay() {
+	if l.leases[0].delay == 0 {
+		return
+	}
+	isVerbose := l.client.events.isVerbose()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if at := now(); l.isHeldAt(at) {
+		l.end(ErrReleased)
+		l.isReleased = true
+		l.client.events.report(Event{Kind: EventReleased, Names: l.names, Token: l.Token(), Held: at - l.acquiredAt}, isVerbose)
+		l.abandon()
+	}
+}
+
 func (l *Lock) outcome() error {
 	l.releasing.Wait()
 	return l.released

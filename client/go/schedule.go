@@ -2,8 +2,6 @@ package raftlock
 
 import (
 	"cmp"
-	"errors"
-	"strings"
 	"time"
 )
 
@@ -55,9 +53,4 @@ func (r *scheduledRun) keep() time.Duration {
 // already run the job for this period.
 func (r *scheduledRun) isUnexpectedSkip(sinceLastRun time.Duration) bool {
 	return r != nil && sinceLastRun > r.period/2
-}
-
-// isUnknownSchedule reports whether err comes from a 0.1.0 or early 0.1.1 server, which does not know the field.
-func isUnknownSchedule(err error) bool {
-	return errors.Is(err, ErrInvalid) && strings.Contains(err.Error(), "unrecognized field name 'schedule'")
 }

@@ -3,9 +3,7 @@ package raftlock
 import (
 	"cmp"
 	"context"
-	"errors"
 	"net/http"
-	"strings"
 	"time"
 )
 
@@ -95,7 +93,7 @@ func (c *Client) update(ctx context.Context, method string, r request) (a answer
 	err := c.cluster.retry(ctx, upkeep, pauseMax, func(conn *connection) error {
 		err := attempt(conn, r)
 		switch {
-		case errors.Is(err, ErrInvalid) && strings.Contains(err.Error(), "unrecognized field name 'atLeastMs'"):
+		case isUnknownField(err, "atLeastMs"):
 			plain := r
 			plain.AtLeastMs = 0
 			return attempt(conn, plain)

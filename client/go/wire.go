@@ -44,6 +44,7 @@ type request struct {
 	Capacity  int               `json:"capacity,omitempty"`
 	Metadata  map[string]string `json:"metadata,omitempty"`
 	Schedule  *schedule         `json:"schedule,omitempty"`
+	MarksDone bool              `json:"marksDone,omitempty"`
 	AtLeastMs int64             `json:"atLeastMs,omitempty"`
 	Sequence  uint64            `json:"sequence,omitempty,string"`
 	Reason    string            `json:"reason,omitempty"`

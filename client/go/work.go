@@ -14,12 +14,14 @@ type Work func(ctx context.Context, lock *Lock) error
 
 // Do acquires the lock, calls work, and releases the lock, even if work panics. It returns the error from work, joined
 // with [ErrLost] if the lock was lost in the meantime. Failing to reach a server for the release is not an error.
+//
+// If work returns an error while its context is done, it was canceled. A lock with a [LockDelay] is then left to expire.
 func (c *Client) Do(ctx context.Context, name string, work Work, options ...Option) error {
 	lock, err := c.holdForWork(ctx, c.newTerms(name, options))
 	if err != nil {
 		return err
 	}
-	return lock.run(work)
+	return lock.run(work, nil)
 }
 
 // Once runs work on one of the hosts that call it, then marks the lock done for the retention period keep (1 second to
@@ -28,7 +30,7 @@ func (c *Client) Do(ctx context.Context, name string, work Work, options ...Opti
 //
 // ran reports whether this call ran work. If the lock is already marked done, Once returns false and nil.
 // [ErrMayRunAgain] means that work succeeded but the done mark was not confirmed. If work fails, Once returns the same
-// error as [Client.Do] would.
+// error as [Client.Do] would. [ErrLimit] with ran false can mean that the cluster has no room for another done mark.
 //
 // If [Lock.Check] has returned an error, for example because ctx is done or the client is closed, work may have stopped
 // early. Once then sets no done mark and returns [ErrMayRunAgain], unless work has called [Lock.Finish].
@@ -61,6 +63,7 @@ func (c *Client) Every(ctx context.Context, name string, period time.Duration, w
 // runUnlessDone runs work unless the lock is marked done. If work succeeds, it marks the lock done for the period that keep
 // returns.
 func (c *Client) runUnlessDone(ctx context.Context, t terms, work Work, keep func() time.Duration) (ran bool, err error) {
+	t.marksDone = true
 	lock, err := c.holdForWork(ctx, t)
 	var busy *BusyError
 	if errors.As(err, &busy) && busy.kind == ErrDone {
@@ -76,10 +79,7 @@ func (c *Client) runUnlessDone(ctx context.Context, t terms, work Work, keep fun
 	} else if err != nil {
 		return false, err
 	}
-	return true, lock.run(func(ctx context.Context, lock *Lock) error {
-		if err := work(ctx, lock); err != nil {
-			return err
-		}
+	return true, lock.run(work, func() error {
 		if lock.mayHaveStoppedEarly() {
 			return fmt.Errorf("%w: it was told to stop: %w", ErrMayRunAgain, lock.Check())
 		}
@@ -120,11 +120,17 @@ func (c *Client) holdForWork(ctx context.Context, t terms) (*Lock, error) {
 	return c.hold(ctx, ctx, t, func(l *Lock) { l.tell(ErrClosed) })
 }
 
-func (l *Lock) run(work Work) (err error) {
+// run calls work and, if work succeeds, finish, which may be nil. It then releases the lock.
+func (l *Lock) run(work Work, finish func() error) (err error) {
 	defer func() {
 		if loss := l.Release(); errors.Is(loss, ErrLost) && !errors.Is(err, loss) {
 			err = errors.Join(loss, err)
 		}
 	}()
-	return work(l.ctx, l)
+	if err = work(l.ctx, l); err == nil && finish != nil {
+		return finish()
+	} else if err != nil && l.ctx.Err() != nil {
+		l.keepForDelay()
+	}
+	return err
 }

@@ -37,7 +37,10 @@ export interface ClientOptions {
    * The same events are published on the `diagnostics_channel` named `raftlock`.
    */
   onEvent?: (event: LockEvent) => unknown;
-  /** Gets losses as warnings, failovers as info, and other events as debug. Default: stderr if `NODE_DEBUG=raftlock` is set. */
+  /**
+   * Gets losses as warnings, failovers as info, and other events as debug. It runs on the event loop, so it must not block.
+   * Default: stderr if `NODE_DEBUG=raftlock` is set.
+   */
   logger?: Logger;
 }
 
@@ -81,7 +84,11 @@ export interface LockOptions {
   ttl?: number;
   /** If false, the lock is lost after 90% of `ttl` unless you call `extend`. Default: true. */
   autoRenew?: boolean;
-  /** How long the lock stays unavailable after its lease expires, up to 60,000 ms. A release before a loss skips the delay. Default: 0. */
+  /**
+   * How long the lock stays unavailable after its lease expires, up to 60,000 ms. A release before a loss skips the delay. If the work of
+   * `using`, `once` or `every` rejects under an aborted signal, or with an `AbortError` or `TimeoutError`, the lease is left to expire.
+   * Default: 0.
+   */
   lockDelay?: number;
   /**
    * The maximum hold time, counted from the grant. At the limit, the lock is reported lost with the reason `max_hold` and renewals stop.

@@ -11,7 +11,7 @@ use raftlock_proto::v1::watch_request::What;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::config::ClientConfig;
-use crate::environment;
+use crate::environment::{self, Executor};
 use crate::error::Error;
 use crate::events::queue::EventHook;
 use crate::events::report::Reporter;
@@ -20,9 +20,11 @@ use crate::info::{FencingToken, LockInfo, LockPage, LockSummary};
 use crate::keeper::{Keeper, KeeperCommand, KeeperHandle};
 use crate::limits;
 use crate::lock::LockBuilder;
+use crate::log::Log;
 use crate::schedule::Schedule;
 use crate::transport::{Query, QueryResponse};
 use crate::watch::Watch;
+use crate::watchdog::LeaseWatchdog;
 
 /// The number of locks that [`Client::list`] fetches per request.
 const PAGE_SIZE: u32 = 1_000;
@@ -58,11 +60,19 @@ impl Client {
     ) -> Result<Client, Error> {
         let system = |error| Error::System(Arc::new(error));
         let (queue, hook) = config.hook.take().map(EventHook::start).transpose().map_err(system)?.unzip();
-        let reporter = Reporter(config.event_queues.drain(..).chain(queue).collect());
+        let executor = config.environment.executor.clone();
+        let log = Log::start(&executor).map_err(system)?;
+        let watchdog =
+            matches!(executor, Executor::OwnThread).then(LeaseWatchdog::start).transpose().map_err(system)?;
+        let queues = config.event_queues.drain(..).chain(queue).collect();
         let (commands, inbox) = mpsc::unbounded_channel();
-        let (handle, executor) =
-            (KeeperHandle::new(commands, &config, hook), config.environment.executor.clone());
-        environment::start(&executor, keeper(config, reporter, inbox).map_err(system)?).map_err(system)?;
+        let handle = KeeperHandle::new(commands, &config, hook, watchdog.as_ref().map(LeaseWatchdog::handle));
+        let keeper = keeper(config, Reporter { queues, log }, inbox).map_err(system)?;
+        let keeper = async move {
+            let _watchdog = watchdog;
+            keeper.await;
+        };
+        environment::start(&executor, keeper).map_err(system)?;
         Ok(Client { handle })
     }
 
@@ -136,7 +146,7 @@ impl Client {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work` and releases the lock.
+    /// Dropping the future drops `work` and releases the lock, after its [lock delay](LockBuilder::lock_delay) if it has one.
     pub async fn with_lock<T>(
         &self,
         name: impl Into<String>,
@@ -171,11 +181,12 @@ impl Client {
     ///
     /// The error returned by `work`, any error from [`LockBuilder`], or [`Error::Lost`] if the lock is lost before `work`
     /// completes. [`Error::MayRunAgain`] if `work` succeeded but no server confirmed the done mark before the lease expired; see
-    /// [`LockGuard::finish_within_lease`].
+    /// [`LockGuard::finish_within_lease`]. [`Error::LimitReached`], without running `work`, if the cluster has no room for another
+    /// done mark.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work` and releases the lock.
+    /// Dropping the future drops `work` and releases the lock, after its [lock delay](LockBuilder::lock_delay) if it has one.
     pub async fn once<T, E: From<Error>>(
         &self,
         name: impl Into<String>,
@@ -211,7 +222,7 @@ impl Client {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work` and releases the lock.
+    /// Dropping the future drops `work` and releases the lock, after its [lock delay](LockBuilder::lock_delay) if it has one.
     #[doc(alias("cron", "periodic"))]
     pub async fn every<T, E: From<Error>>(
         &self,
@@ -417,12 +428,14 @@ impl Client {
         self.handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await
     }
 
-    /// Closes the sessions of this client and all its clones, releasing all their locks. Waits up to 5 s for the cluster to
-    /// confirm; without confirmation, the locks are freed when their leases expire. Any remaining guards report their locks as
-    /// lost before the locks are freed. Subsequent calls fail with [`Error::Closed`].
+    /// Closes this client and all its clones. Every guard reports its lock as lost, and subsequent calls fail with
+    /// [`Error::Closed`].
     ///
-    /// If the client has an [event hook](crate::ClientBuilder::on_event), this waits up to 1 s longer for the hook to receive the
-    /// queued events.
+    /// The lock of `with_lock`, `once`, `every`, `lead`, [`LockGuard::run`] or a [`Work`](crate::Work) is renewed until that work
+    /// returns or is dropped. Other locks are released immediately.
+    ///
+    /// Waits up to 5 s for the work and the releases. A lock whose release is not confirmed is freed when its lease expires. Then
+    /// waits up to 1 s for queued log lines, and for the [event hook](crate::ClientBuilder::on_event).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -5,7 +5,7 @@
 //! gives the same run. Not part of the stable API.
 //!
 //! The environment does not control the helper threads in `blocking.rs`, `events/queue.rs` and `sigterm.rs`, or the listening
-//! sockets in `listen.rs`.
+//! sockets in `listen.rs`. The threads in `log.rs` and `watchdog.rs` run only with [`Executor::OwnThread`].
 
 use std::fmt;
 use std::future::Future;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use crate::log::Log;
 use crate::process::ProcessId;
 
 /// The longest wait for pending releases. A reachable cluster responds within milliseconds, so waiting longer does not help.
@@ -29,7 +30,7 @@ type Keepers = Vec<(ProcessId, Weak<ExitSignal>)>;
 pub(crate) enum EndStage {
     /// No guard holds a lock anymore, and every request to mark a lock done has been confirmed or has timed out.
     Work = 1,
-    /// The cluster has confirmed every release.
+    /// The cluster has confirmed every release, and the log is written.
     Releases = 2,
 }
 
@@ -41,18 +42,19 @@ pub(crate) struct ExitSignal {
     asked: AtomicU8,
     /// The last stage that the keeper has completed.
     reported: AtomicU8,
+    log: Log,
 }
 
 impl ExitSignal {
     /// Creates and registers the signal of a keeper that the process must wait for before exiting.
-    pub(crate) fn registered() -> Arc<ExitSignal> {
+    pub(crate) fn registered(log: Log) -> Arc<ExitSignal> {
         static HANDLER: Once = Once::new();
         HANDLER.call_once(|| {
             // SAFETY: the handler takes no arguments and is linked into this binary. If registration fails for lack of memory,
             // the process simply exits without waiting.
             unsafe { libc::atexit(wait_for_releases) };
         });
-        let signal = Arc::<ExitSignal>::default();
+        let signal = Arc::new(ExitSignal { log, ..ExitSignal::default() });
         if let Some(mut keepers) = keepers() {
             keepers.retain(|(_, keeper)| keeper.strong_count() > 0);
             keepers.push((ProcessId::current(), Arc::downgrade(&signal)));
@@ -82,6 +84,7 @@ impl ExitSignal {
             self.requested.notify_one();
         }
         self.reported.load(Ordering::Relaxed) >= stage as u8
+            && (stage < EndStage::Releases || self.log.is_written())
     }
 }
 

@@ -7,7 +7,7 @@ use std::fmt;
 use std::future::Future;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use crate::limits;
 use crate::sigterm;
 use crate::tickets::AcquireId;
 use crate::transport::{Query, QueryResponse};
+use crate::work::Work;
 
 /// The state of a [`LockGuard`].
 ///
@@ -77,6 +78,8 @@ pub enum GuardState {
 /// Dropping the guard releases the lock. This works on any thread, with or without a runtime, and during a panic: the guard hands
 /// the release to the client's background thread, which retries until the cluster confirms it or the lease expires. If the
 /// process is killed, pending releases may never be sent, and those locks are freed when their leases expire.
+///
+/// If the last [`run`](LockGuard::run) was canceled, the release waits for the [lock delay](crate::LockBuilder::lock_delay).
 #[must_use = "if unused, the guard is dropped and the lock is released immediately"]
 pub struct LockGuard {
     cell: Arc<GuardCell>,
@@ -86,11 +89,13 @@ pub struct LockGuard {
     is_release_sent: bool,
     /// See [`LockGuard::for_aborted_work`].
     aborts_work: bool,
+    /// Hands the lock to the watchdog when its loss signal is first used.
+    watched: Once,
 }
 
 impl LockGuard {
     pub(crate) fn new(cell: Arc<GuardCell>, request: AcquireId, handle: KeeperHandle) -> LockGuard {
-        LockGuard { cell, request, handle, is_release_sent: false, aborts_work: false }
+        LockGuard { cell, request, handle, is_release_sent: false, aborts_work: false, watched: Once::new() }
     }
 
     /// Marks this guard as protecting work that is aborted when the lock is lost. Aborting does not stop the tasks and threads
@@ -100,6 +105,7 @@ impl LockGuard {
     /// For the Python package; not part of the stable API.
     #[doc(hidden)]
     pub fn for_aborted_work(mut self) -> LockGuard {
+        self.cell.work.set_scoped();
         self.aborts_work = true;
         self
     }
@@ -125,18 +131,22 @@ impl LockGuard {
     /// `true` only means that the lease had not expired at the moment of the check. If the process pauses immediately afterward,
     /// only the fencing token protects the resource.
     pub fn is_held(&self) -> bool {
-        self.cell.remaining().is_some()
+        self.cell.observe().is_ok()
     }
 
     /// Returns how long the lock remains held if no further renewal succeeds, or zero if it is lost. Never exceeds the rest of
     /// the maximum hold time. Like [`is_held`](LockGuard::is_held), this makes no network request.
     pub fn remaining(&self) -> Duration {
-        self.cell.remaining().unwrap_or_default()
+        self.cell.observe().ok().and_then(|()| self.cell.remaining()).unwrap_or_default()
     }
 
     /// Returns the guard's current state.
     pub fn state(&self) -> GuardState {
-        match self.cell.check() {
+        self.state_after(self.cell.observe())
+    }
+
+    fn state_after(&self, check: Result<(), LostReason>) -> GuardState {
+        match check {
             Err(LostReason::Released) => GuardState::Released,
             Err(reason) => GuardState::Lost(reason),
             Ok(()) if self.cell.revocation().is_some() => GuardState::Revoked,
@@ -167,14 +177,21 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn lost(&self) -> impl Future<Output = LostReason> + Send + Sync + 'static + use<> {
-        let cell = self.cell.clone();
+        let cell = self.watched_cell().clone();
         async move {
-            if let Err(reason) = cell.check() {
+            if let Err(reason) = cell.observe() {
                 return reason;
             }
             cell.over().cancelled().await;
-            cell.end(LostReason::Expired)
+            cell.observe().expect_err("the holder is signaled only when it must stop")
         }
+    }
+
+    fn watched_cell(&self) -> &Arc<GuardCell> {
+        if self.handle.check_process().is_ok() {
+            self.watched.call_once(|| self.handle.watch(&self.cell));
+        }
+        &self.cell
     }
 
     /// Resolves when a renewal is overdue, so that you can postpone work that must not be interrupted. The lock is still held and
@@ -192,11 +209,11 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn at_risk(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let cell = self.cell.clone();
+        let cell = self.watched_cell().clone();
         async move {
             tokio::select! {
                 () = cell.lease.until_at_risk() => {}
-                () = cell.over().cancelled() => {}
+                () = cell.over().cancelled() => cell.work.set_observed(),
             }
         }
     }
@@ -250,7 +267,8 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn cancellation_token(&self) -> CancellationToken {
-        self.cell.over().child_token()
+        self.cell.work.set_observed();
+        self.watched_cell().over().child_token()
     }
 
     /// Runs `work` while the lock is held, checking the lease before every poll.
@@ -282,8 +300,11 @@ impl LockGuard {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`. The lock stays held.
+    /// Dropping the future drops `work`. The lock stays held. If you then drop the guard, the release waits for the
+    /// [lock delay](crate::LockBuilder::lock_delay).
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
+        // Declared first, so that it is dropped after `work`.
+        let mut running = self.begin_work()?;
         let (mut lost, mut work) = (pin!(self.lost()), pin!(sigterm::under_lock(work)));
         let output = poll_fn(|cx| {
             // Check the clock instead of relying on `lost`. After a process pause, a timer in `work` can wake this future before
@@ -295,15 +316,35 @@ impl LockGuard {
             }
         });
         let output = output.await?;
-        self.cell.check()?;
+        running.complete()?;
         Ok(output)
+    }
+
+    /// Like [`run`](LockGuard::run), but `work` is called only if the lock is still held.
+    pub(crate) async fn run_callback<T>(&self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T, Error> {
+        self.run(async { work(self).await }).await
+    }
+
+    /// Releases the lock after a callback has returned. If the callback has left a [`Work`] running, that work releases it.
+    pub(crate) async fn release_after_callback(self) -> Result<(), Error> {
+        if self.cell.work.is_running() { Ok(()) } else { self.release().await }
+    }
+
+    /// Tells the client that blocking code is running under this lock. See [`Work`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Lost`] if the lock is lost or the client is closed.
+    pub fn begin_work(&self) -> Result<Work, Error> {
+        Work::begin(self.cell.clone(), self.request, self.handle.clone())
     }
 
     /// Renews the lease immediately with a new TTL, and waits for confirmation.
     ///
     /// An automatically renewed lock shares its lease with the client's other locks that have the same TTL, so its TTL can only
-    /// be increased. With `auto_renew(false)`, the lock gets exactly this TTL, and a shorter one reduces
-    /// [`remaining`](LockGuard::remaining) immediately.
+    /// be increased. The increase also applies to those of them that are held or requested already, but not to later ones. With
+    /// `auto_renew(false)`, the lock gets exactly this TTL, and a shorter one reduces [`remaining`](LockGuard::remaining)
+    /// immediately.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -532,17 +573,18 @@ impl LockGuard {
         released.instrument(span)
     }
 
-    /// Like `check_held`, but a lock past its maximum hold time can still be released.
+    /// Like `check_held`, but a lock can still be released after its maximum hold time, and while a closed client keeps it.
     fn check_leased(&self) -> Result<(), Error> {
-        match self.check_held() {
-            Err(Error::Lost(LostReason::MaxHold)) => Ok(()),
-            held => held,
+        self.handle.check_process()?;
+        match self.cell.check_leased() {
+            Err(LostReason::MaxHold) => Ok(()),
+            leased => Ok(leased?),
         }
     }
 
     fn check_held(&self) -> Result<(), Error> {
         self.handle.check_process()?;
-        Ok(self.cell.check()?)
+        Ok(self.cell.observe()?)
     }
 }
 
@@ -558,10 +600,18 @@ impl Drop for LockGuard {
         if self.is_release_sent || self.handle.check_process().is_err() {
             return;
         }
-        self.handle.send(match self.cell.end(LostReason::Released) {
-            LostReason::MaxHold if self.aborts_work => KeeperCommand::LetExpire { guard: self.request },
-            _ => KeeperCommand::drop_of(self.request),
-        });
+        let work = &self.cell.work;
+        if self.aborts_work && self.cell.reason() == Some(LostReason::MaxHold) {
+            return self.handle.send(KeeperCommand::LetExpire { guard: self.request });
+        }
+        // If a `Work` outlives the guard, it sends the release.
+        work.set_no_guard();
+        if work.take_release() {
+            self.handle.send(match self.cell.end(LostReason::Released) {
+                LostReason::MaxHold if self.aborts_work => KeeperCommand::LetExpire { guard: self.request },
+                _ => KeeperCommand::drop_of(self.request),
+            });
+        }
     }
 }
 
@@ -570,7 +620,7 @@ impl fmt::Debug for LockGuard {
         f.debug_struct("LockGuard")
             .field("names", &self.cell.lock.names)
             .field("token", &self.cell.token)
-            .field("state", &self.state())
+            .field("state", &self.state_after(self.cell.check()))
             .finish_non_exhaustive()
     }
 }

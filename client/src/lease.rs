@@ -5,6 +5,7 @@
 //! [`GuardCell`] holds the state of one lock under a lease.
 
 mod grant;
+mod work_state;
 
 use std::collections::BTreeMap;
 use std::fmt;

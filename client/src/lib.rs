@@ -38,7 +38,8 @@
 //!   upgraded to an exclusive one.
 //! - **Hold time**: the TTL does not limit how long a live process holds a lock. [`LockBuilder::max_hold`] does.
 //! - **Observability**: the client logs through `tracing`, and reports lock events to [`ClientBuilder::on_event`].
-//! - **Runtime-agnostic**: the futures do not depend on tokio. Even `futures::executor::block_on` works.
+//! - **Runtime-agnostic**: the futures do not depend on tokio. Even `futures::executor::block_on` works. The client's thread calls
+//!   their wakers, so a waker must not block.
 //!
 //! See `docs/concepts.md` and `docs/guarantees.md` in the repository for the model and its assumptions.
 //!
@@ -53,7 +54,8 @@
 // Module overview: `client` and `lock` send commands to the `keeper`, which runs on a background thread. The keeper owns the
 // sessions (`session`, with `lease` and `tickets`) and chooses among the `endpoints`. `wire` builds and batches the messages, and
 // `transport` sends them, optionally over `tls`. `guard` checks its lease without involving the keeper. When a lock is lost, the
-// keeper wakes the tasks that are waiting for that signal, and reports to `events`. `stub` replaces the keeper in tests.
+// keeper wakes the tasks that are waiting for that signal, and reports to `events` and `log`. If the keeper is stuck, `watchdog`
+// wakes them. `work` tracks the code that runs under a lock. `stub` replaces the keeper in tests.
 
 #![warn(missing_docs)]
 
@@ -78,6 +80,7 @@ mod limits;
 pub mod listen;
 mod lock;
 mod locker;
+mod log;
 #[doc(hidden)]
 pub mod process;
 mod retry;
@@ -95,7 +98,9 @@ mod tickets;
 pub mod tls;
 mod transport;
 mod watch;
+mod watchdog;
 mod wire;
+mod work;
 
 pub use builder::{ClientBuilder, DEFAULT_CONNECT_TIMEOUT, DEFAULT_TTL};
 #[doc(hidden)]
@@ -122,6 +127,7 @@ pub use tokio_util::sync::CancellationToken;
 #[doc(hidden)]
 pub use transport::{ServerChannel, channel, is_serving};
 pub use watch::Watch;
+pub use work::Work;
 
 /// Compiles the README's examples as doctests.
 #[cfg(doctest)]

@@ -16,7 +16,7 @@ use tracing::Instrument;
 use tracing::field::Empty;
 
 use crate::error::{Done, Error, HumanDuration, LostReason};
-use crate::guard::LockGuard;
+use crate::guard::{GuardState, LockGuard};
 use crate::info::Mode;
 use crate::keeper::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle};
 use crate::lease::LeaseTerms;
@@ -58,7 +58,7 @@ use stop::unless_stopped;
 /// # Cancel safety
 ///
 /// Dropping the future cancels the request in the cluster. A queued request leaves the queue, and a lock that was just granted is
-/// released.
+/// released. A future that is kept but no longer polled is still granted its lock, which is then renewed.
 #[derive(Clone)]
 #[must_use = "the lock is not acquired until you await this"]
 pub struct LockBuilder {
@@ -91,6 +91,9 @@ impl LockBuilder {
     /// fencing tokens. It does not apply after a normal release. Default: 0.
     ///
     /// A crashed holder blocks the lock for the TTL plus the lock delay.
+    ///
+    /// The delay also applies if you drop the future of `with_lock`, `once` or `every` while its work is running, or that of
+    /// [`LockGuard::run`] and then the guard. It does not apply if you drop the future of `lead`.
     pub fn lock_delay(mut self, lock_delay: Duration) -> LockBuilder {
         self.wanted.terms.lock_delay = lock_delay;
         self
@@ -216,9 +219,17 @@ impl LockBuilder {
         self.for_run(Arc::new(run))
     }
 
+    /// Declares that you will mark the lock done with [`LockGuard::finish`]. If the cluster has no room for another done mark, the
+    /// request then fails with [`Error::LimitReached`], before you do work that other hosts would repeat. No room is reserved.
+    /// `once`, `every` and [`scheduled`](LockBuilder::scheduled) imply this.
+    pub fn marks_done(mut self) -> LockBuilder {
+        Arc::make_mut(&mut self.wanted.lock).marks_done = true;
+        self
+    }
+
     fn for_run(mut self, run: Arc<RunStart>) -> LockBuilder {
         Arc::make_mut(&mut self.wanted.lock).run = Some(run);
-        self
+        self.marks_done()
     }
 
     /// Acquires the lock if it is available and has no waiters, or returns `None`. Never queues.
@@ -226,7 +237,7 @@ impl LockBuilder {
     /// Bind the result to a variable: `try_acquire().await?;` releases the lock immediately, without a compiler warning.
     ///
     /// After [SIGTERM](crate::stop_on_sigterm), this returns `None` even if the lock is free. To tell the two cases apart, use
-    /// [`try_acquire_or_stop`](LockBuilder::try_acquire_or_stop).
+    /// [`try_acquire_or_stop`](LockBuilder::try_acquire_or_stop). Only that method honors [`until`](LockBuilder::until).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -289,9 +300,9 @@ impl LockBuilder {
             let led = match self.clone().campaign(report).await {
                 Ok(guard) => {
                     let guard = guard.for_aborted_work();
-                    let output = guard.run(work.clone()(&guard)).await;
+                    let output = guard.run_callback(work.clone()).await;
                     // The next candidate takes over once the release is sent. An error only means that it was not confirmed.
-                    let _ = guard.release().await;
+                    let _ = guard.release_after_callback().await;
                     output
                 }
                 Err(error) => Err(error),
@@ -320,10 +331,13 @@ impl LockBuilder {
     /// See [`Client::with_lock`](crate::Client::with_lock).
     pub async fn with_lock<T>(self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T, Error> {
         let guard = self.await?.for_aborted_work();
-        let output = guard.run(work(&guard)).await?;
-        match guard.release().await {
-            Ok(()) | Err(Error::Unavailable(_)) => Ok(output),
-            Err(error) => Err(error),
+        let output = guard.run_callback(work).await?;
+        let had_notice = guard.state() == GuardState::Revoked;
+        match guard.release_after_callback().await {
+            // The lock may have been revoked with `--now` while the work was running.
+            Err(lost @ Error::Lost(LostReason::NotHolder | LostReason::Revoked)) if !had_notice => Err(lost),
+            // Any other failure came after the work had completed within its lease.
+            _ => Ok(output),
         }
     }
 
@@ -357,8 +371,8 @@ impl LockBuilder {
         if self.wanted.lock.names.len() > 1 || self.wanted.lock.mode != Mode::Exclusive {
             return Err(Error::InvalidArgument("once requires a single exclusive lock".to_owned()).into());
         }
-        let Ok(guard) = self.acquire_job().await? else { return Ok(None) };
-        let output = guard.run(work(&guard)).await??;
+        let Ok(guard) = self.marks_done().acquire_job().await? else { return Ok(None) };
+        let output = guard.run_callback(work).await??;
         guard.finish_within_lease(keep).await?;
         Ok(Some(output))
     }
@@ -397,7 +411,7 @@ impl LockBuilder {
                 return Ok(None);
             }
         };
-        let output = guard.run(work(&guard)).await??;
+        let output = guard.run_callback(work).await??;
         guard.finish_within_lease(run.schedule.keep(run.elapsed())).await?;
         Ok(Some(output))
     }
@@ -467,7 +481,7 @@ impl LockBuilder {
         let name = self.wanted.lock.names.first().map(String::as_str);
         let span =
             tracing::info_span!("lock.acquire", name, token = Empty, attempt = Empty, endpoint = Empty);
-        let handle = self.handle.clone();
+        let (handle, has_span) = (self.handle.clone(), !span.is_disabled());
         let mut wanted = self.checked();
         let acquiring = async move {
             // Borrow the request, because moving it would store a second copy in the future.
@@ -484,10 +498,13 @@ impl LockBuilder {
                 // There is no await between here and creating the guard, so cancellation cannot leak a granted lock.
                 pending.is_pending = false;
                 let Acquired { cell, attempts, endpoint } = acquired?;
-                tracing::Span::current()
-                    .record("token", cell.token.get())
-                    .record("attempt", attempts)
-                    .record("endpoint", &*endpoint);
+                // If the acquire's span is disabled, the current span is the caller's.
+                if has_span {
+                    tracing::Span::current()
+                        .record("token", cell.token.get())
+                        .record("attempt", attempts)
+                        .record("endpoint", &*endpoint);
+                }
                 let guard = LockGuard::new(cell.clone(), request, handle.clone());
                 // The lock may already be lost if the caller polls late, after a blocked runtime or a suspended machine.
                 match cell.check() {

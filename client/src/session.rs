@@ -66,7 +66,8 @@ pub(crate) enum LeaseUse {
     Shared,
     /// One lock with `auto_renew(false)`. The lease is renewed only while waiting, once after the grant, and on `extend`.
     Manual,
-    /// One lock with a maximum hold time. The lease is renewed automatically until that limit is reached.
+    /// No further locks, but the lease is renewed automatically. For one lock with a maximum hold time, until that limit is
+    /// reached. Also for a formerly shared session, after `extend` has raised its TTL.
     Private,
 }
 
@@ -371,13 +372,15 @@ impl ClientSession {
         self.owes_renewal = true;
     }
 
-    /// Renews the lease with the caller's TTL. The TTL of an automatically renewed lease can only be increased.
-    pub(crate) fn extend(&mut self, now: Now, request: AcquireId, ttl: Duration) {
+    /// Renews the lease with the caller's TTL. The TTL of an automatically renewed lease can only be increased. Returns whether
+    /// the TTL has changed.
+    pub(crate) fn extend(&mut self, now: Now, request: AcquireId, ttl: Duration) -> bool {
         let ttl = if self.kind != LeaseUse::Manual { ttl.max(self.lease.ttl) } else { ttl };
-        self.names_ttl |= ttl != self.lease.ttl;
-        self.lease.ttl = ttl;
+        let has_changed = std::mem::replace(&mut self.lease.ttl, ttl) != ttl;
+        self.names_ttl |= has_changed;
         self.extends.push((request, None));
         self.renew_now(now);
+        has_changed
     }
 
     pub(crate) fn forget_extend(&mut self, request: AcquireId) {

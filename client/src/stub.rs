@@ -46,7 +46,8 @@ const TICK: Duration = Duration::from_millis(10);
 ///
 /// Guards, `with_lock`, `once`, `every`, `lead`, maximum hold times and the event hook work as usual, and `get` and `holds` report
 /// the stub's own grants. The stub provides no mutual exclusion and keeps no done marks, and `list`, `revoke` and watches fail. Use
-/// a real server to test those.
+/// a real server to test those. The stub runs on its own thread and on the real clock, so under paused tokio time, a `timeout`
+/// around its calls elapses immediately.
 #[derive(Clone)]
 pub struct Stub {
     client: Client,
@@ -225,8 +226,10 @@ impl StubState {
             KeeperCommand::Connect { reply, .. } | KeeperCommand::Pause { reply, .. } => {
                 drop(reply.send(Ok(())))
             }
-            KeeperCommand::LetExpire { .. } | KeeperCommand::EndRead { .. } | KeeperCommand::Close { .. } => {
-            }
+            KeeperCommand::LetExpire { .. }
+            | KeeperCommand::WorkEnded
+            | KeeperCommand::EndRead { .. }
+            | KeeperCommand::Close { .. } => {}
         }
     }
 

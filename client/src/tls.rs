@@ -287,22 +287,24 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         });
         let mut loaded = self.loaded();
         loaded.next_read = Some(Instant::now() + READ_INTERVAL);
+        // Unlock before logging. The subscriber may block, and every new connection needs the mutex.
         match read {
             Ok(new) => {
                 loaded.rejection = None;
                 if let Some((files, config)) = new {
                     (loaded.files, loaded.config) = (files, config);
+                    drop(loaded);
                     tracing::info!(folder = %self.path.display(), "reloaded TLS certificates");
                 }
             }
             Err(error) => {
                 let error = error.to_string();
-                if loaded.rejection.as_ref() != Some(&error) {
+                if loaded.rejection.replace(error.clone()).as_ref() != Some(&error) {
+                    drop(loaded);
                     let folder = self.path.display();
                     // Do not reword this message: operators search their logs for it.
                     tracing::warn!(%folder, error, "the TLS files are wrong; those from before stay in use");
                 }
-                loaded.rejection = Some(error);
             }
         }
     }

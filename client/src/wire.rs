@@ -52,6 +52,10 @@ pub(crate) struct LockArguments {
     pub run: Option<Arc<RunStart>>,
     /// The maximum hold time, which the client enforces without telling the cluster.
     pub max_hold: Option<Duration>,
+    /// Whether the holder intends to mark the lock done.
+    pub marks_done: bool,
+    /// Whether the lock is for a leader election. A canceled leader releases its lock without the lock delay.
+    pub is_election: bool,
 }
 
 impl LockArguments {
@@ -77,6 +81,7 @@ impl LockArguments {
                 None => v1::acquire::Wait::WaitForever(true),
             }),
             unless_repeated: None,
+            marks_done: self.marks_done,
             schedule: self.run.as_ref().map(|run| v1::Schedule {
                 period_ms: millis(run.schedule.period()),
                 min_gap_ms: run.schedule.min_gap.map_or(0, millis),

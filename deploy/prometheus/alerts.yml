@@ -93,6 +93,12 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "The lock table of {{ $labels.job }} is over 80% full. At 100%, new locks are rejected"}
 
+      - alert: RaftLockDoneMarksNearlyFull
+        expr: max by (job) (raftlock_done_marks_usage_ratio) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The done marks of {{ $labels.job }} use at least 80% of their limit. At 100%, new jobs are rejected"}
+
       - alert: RaftLockNoNewLocks
         expr: sum by (job, reason) (increase(raftlock_refused_total{reason=~"disk|table"}[2m])) > 0
         labels: {severity: critical}

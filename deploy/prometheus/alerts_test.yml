@@ -205,6 +205,8 @@ tests:
       - {series: 'raftlock_log_flush_seconds_count{job="a", instance="n2"}', values: "0+100x20"}
       - {series: 'raftlock_table_bytes{job="a", instance="n1"}', values: "900x20"}
       - {series: 'raftlock_table_bytes_max{job="a", instance="n1"}', values: "1000x20"}
+      - {series: 'raftlock_done_marks_usage_ratio{job="a", instance="n1"}', values: "0.8x20"}
+      - {series: 'raftlock_done_marks_usage_ratio{job="b", instance="n1"}', values: "0.79x20"}
       # This one does not know the limit yet.
       - {series: 'raftlock_table_bytes{job="a", instance="n2"}', values: "900x20"}
       - {series: 'raftlock_table_bytes_max{job="a", instance="n2"}', values: "0x20"}
@@ -239,6 +241,11 @@ tests:
         exp_alerts:
           - exp_labels: {job: a, instance: n1, severity: warning}
             exp_annotations: {summary: "Slow disk on n1: mean fsync latency is 50ms"}
+      - eval_time: 10m
+        alertname: RaftLockDoneMarksNearlyFull
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations: {summary: "The done marks of a use at least 80% of their limit. At 100%, new jobs are rejected"}
       - eval_time: 10m
         alertname: RaftLockTableNearlyFull
         exp_alerts:

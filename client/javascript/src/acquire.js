@@ -19,7 +19,7 @@ const PAUSE_MAX = 200;
  * @param {import("./options.js").Terms} terms
  * @param {number} began When the wait began.
  */
-async function acquire(cluster, { names, wait, fields, lockDelay, signal, scheduled, candidate }, began) {
+async function acquire(cluster, { names, wait, fields, lockDelay, signal, scheduled, marksDone, candidate }, began) {
   const end = began + wait;
   await cluster.endpoints.awaitAddress(signal);
   const bounds = { signal, until: Math.max(wait > 0 ? end + timing.attemptLimit : 0, now() + cluster.connectTimeout) };
@@ -27,7 +27,7 @@ async function acquire(cluster, { names, wait, fields, lockDelay, signal, schedu
   let [first] = [...names].sort();
   for (let round = 1; ; round++) {
     const order = [first, ...names.filter((name) => name !== first)];
-    const claims = order.map((name) => new Claim(cluster, name, { fields, lockDelay, scheduled }));
+    const claims = order.map((name) => new Claim(cluster, name, { fields, lockDelay, scheduled, marksDone }));
     let answers;
     try {
       answers = await ask(claims, wait > 0 ? end : undefined, bounds);

@@ -29,6 +29,8 @@ class Claim {
   #cluster;
   #fields;
   #scheduled;
+  /** Whether the request declares that the lock will be marked done. Cleared if a server rejects the field. */
+  #marksDone;
   #key;
   /** Whether the cluster may have a grant or a queue position for this request ID. */
   #mayExist = false;
@@ -43,9 +45,9 @@ class Claim {
   /**
    * @param {import("./cluster.js").Cluster} cluster
    * @param {string} name
-   * @param {Pick<import("./options.js").Terms, "fields" | "lockDelay" | "scheduled">} terms
+   * @param {Pick<import("./options.js").Terms, "fields" | "lockDelay" | "scheduled" | "marksDone">} terms
    */
-  constructor(cluster, name, { fields, lockDelay, scheduled }) {
+  constructor(cluster, name, { fields, lockDelay, scheduled, marksDone }) {
     this.name = name;
     this.ttl = fields.ttlMs - lockDelay;
     this.#granted = this.ttl;
@@ -53,6 +55,7 @@ class Claim {
     this.#cluster = cluster;
     this.#fields = fields;
     this.#scheduled = scheduled;
+    this.#marksDone = marksDone;
     this.#key = { resourceId: name, clientId: cluster.owner, requestId: randomUUID() };
   }
 
@@ -121,7 +124,7 @@ class Claim {
           method: "Lock",
           late,
           prepare: (server) => this.#part(server, waitEnd),
-          adapt: (request, failure) => this.#scheduled?.adapt(request, failure) ?? false,
+          adapt: (request, failure) => this.#adapt(request, failure),
           onUnsure: () => (this.#mayExist = true),
           onForeign: (foreign) => {
             if (!foreign.answer.success && !foreign.answer.queued) return;
@@ -143,6 +146,19 @@ class Claim {
     } finally {
       late.cancel();
     }
+  }
+
+  /**
+   * Whether to retry a Lock request without a field that an older server has rejected.
+   * @param {object} request
+   * @param {import("./wire.js").Failure} failure
+   */
+  #adapt(request, failure) {
+    if ("marksDone" in request && failure.message.includes("unrecognized field name 'marksDone'")) {
+      this.#marksDone = false;
+      return true;
+    }
+    return this.#scheduled?.adapt(request, failure) ?? false;
   }
 
   /** @param {Bounds & { isUnary?: boolean }} call */
@@ -257,6 +273,7 @@ class Claim {
     // `Object.assign` is several times faster than an object literal with more than one spread.
     /** @type {import("./wire.js").Message} */
     const request = Object.assign({}, this.#key, this.#fields, this.#scheduled?.fields());
+    if (this.#marksDone) request.marksDone = true;
     if (waitEnd === undefined) return { request };
     // Never send 0, which would leave the waiter from an earlier poll in the queue.
     request.waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));

@@ -1,6 +1,7 @@
 // The `Client` class: acquiring locks, running work under them, queries and shutdown. types.d.ts documents each method.
 "use strict";
 const { acquire } = require("./acquire.js");
+const { types } = require("./builtins.js").util;
 const { Candidate } = require("./capacity.js");
 const { now } = require("./clock.js");
 const { CALL_LIMIT, Cluster } = require("./cluster.js");
@@ -213,7 +214,7 @@ class Client {
    */
   #runUnlessDone(terms, work, keep) {
     demand(typeof work === "function", "the last argument must be a function");
-    return this.#cluster.track(this.#hold(terms).then(async (hold) => {
+    return this.#cluster.track(this.#hold({ ...terms, marksDone: true }).then(async (hold) => {
       hold.beginJob();
       await run(hold, work);
       await hold.finishJob(keep());
@@ -320,7 +321,7 @@ class Client {
 }
 
 /**
- * Runs the work. If it throws, the lock is released.
+ * Runs the work. If it throws, the hold ends.
  * @template T
  * @param {Hold} hold
  * @param {Work<T>} work
@@ -329,8 +330,11 @@ async function run(hold, work) {
   const { lock } = hold;
   try {
     lock.check();
-    return await work(lock.signal, lock);
+    const result = await work(lock.signal, lock);
+    if (types.isGeneratorObject(result)) hold.warn("the callback returned a generator, which will run without the lock");
+    return result;
   } catch (error) {
+    hold.keepIfCanceled(error);
     await hold.release();
     // Node's own functions wrap the reason of a signal in an AbortError.
     const { name, cause } = Object(error);

@@ -75,6 +75,11 @@ class Hold {
     return this.#controller.signal;
   }
 
+  /** @param {string} message */
+  warn(message) {
+    this.#owner.reporter.warn(`${this.terms.names.join(", ")}: ${message}`);
+  }
+
   /** Throws the signal's reason if the holder must stop. */
   throwIfTold() {
     if (this.#told) this.signal.throwIfAborted();
@@ -132,6 +137,20 @@ class Hold {
     if (!this.check()) return;
     this.#tell(reason);
     if (this.terms.isUnscoped) this.release();
+  }
+
+  /**
+   * Leaves a lock with a lock delay to expire if its work was canceled, because that work's requests may still be in flight.
+   * @param {unknown} error What the work has thrown.
+   */
+  keepIfCanceled(error) {
+    const { lockDelay, signal, candidate } = this.terms;
+    const isCanceled = this.#told || signal?.aborted || ["AbortError", "TimeoutError"].includes(Object(error).name);
+    // A leader that stops hands over immediately.
+    if (!isCanceled || lockDelay === 0 || candidate || !this.check() || this.loss) return;
+    this.#end();
+    this.#tell(undefined);
+    this.#report(now(), undefined);
   }
 
   /** Never rejects. Returns the loss, if there was one. A background release does not learn of a loss from the servers. */

@@ -19,7 +19,8 @@ const CLIENT_OPTIONS = [...STRING_OPTIONS, "tlsPem", "tlsSystemRoots", "ttl", "m
 /** @typedef {import("../types.js").ClientOptions} ClientOptions */
 /** @typedef {{ endpoints: Endpoint[], owner: string } & Pick<ClientOptions, "tls" | "tlsPem" | "authToken" | "authTokenFile">} Settings */
 /** @typedef {ReturnType<typeof clientDefaults>} Defaults */
-/** @typedef {{ scheduled?: ScheduledRun, candidate?: import("./capacity.js").Candidate, isUnscoped?: boolean }} Form */
+/** @typedef {{ scheduled?: ScheduledRun, marksDone?: boolean }} Job */
+/** @typedef {Job & { candidate?: import("./capacity.js").Candidate, isUnscoped?: boolean }} Form */
 /** @typedef {ReturnType<typeof lockTerms> & Form} Terms */
 
 /**

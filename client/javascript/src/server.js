@@ -162,7 +162,7 @@ class Server {
       ":authority": this.authority, // Node's default drops the brackets of an IPv6 address
       ":path": `/raftlock.v1.RaftLock/${method}`,
       "content-type": "application/json",
-      authorization,
+      ...(authorization && { authorization }), // Bun rejects a header whose value is undefined
     };
   }
 

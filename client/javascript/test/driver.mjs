@@ -21,6 +21,8 @@ class Task {
   lock;
   /** Aborts at `cancel`, `finish` and `fail`. */
   stop = new AbortController();
+  /** Aborts at `cancel`. */
+  canceled = new AbortController();
 
   /** @param {string} id */
   constructor(id) {
@@ -61,7 +63,10 @@ const commands = {
       else throw error;
     }
   },
-  cancel: (task) => task.stop.abort(STOPPED),
+  cancel(task) {
+    task.canceled.abort(STOPPED);
+    task.stop.abort(STOPPED);
+  },
   finish: (task) => task.stop.abort(STOPPED),
   fail: (task) => task.stop.abort(FAILED),
   check(task) {
@@ -80,20 +85,27 @@ const commands = {
   annotate: (task, [entry]) => task.held.annotate(metadata(entry)).then(() => task.say("annotated")),
   mark: (task, [ms]) => task.held.finish(Number(ms)).then(() => task.say("marked")),
   remaining: (task) => task.say(`remaining ${task.held.remaining()}`),
+  block: (task, [name, ...words]) => job(task, words, (given, work) => client.using(name, given, work).then(() => true)),
   async once(task, [name, ...words]) {
-    if (await job(task, (work) => client.once(name, { keep: 0, ...options(words) }, work)) === false) task.say("done");
+    if (await job(task, words, (given, work) => client.once(name, { keep: 0, ...given }, work)) === false) task.say("done");
   },
   async every(task, [name, ...words]) {
-    await job(task, (work) => client.every(name, { period: 0, ...options(words), onSkip: (ms) => task.say(`done ${ms}`) }, work));
+    await job(task, words, (given, work) => client.every(name, { period: 0, ...given, onSkip: (ms) => task.say(`done ${ms}`) }, work));
   },
-  async lead(task, [name, ...words]) {
-    await client.lead(name, options(words), async (signal, lock) => {
-      task.lock = lock;
-      task.say(`working ${lock.token}`);
-      await aborted(signal, task.stop.signal);
-      task.reportLoss(signal);
+  lead: (task, [name, ...words]) => job(task, words, async (given, work) => {
+    await client.lead(name, given, async (signal, lock) => {
+      try {
+        await work(signal, lock);
+      } finally {
+        task.reportLoss(signal);
+      }
     });
-    task.say("ran");
+    return true;
+  }),
+  async client(task, [order]) {
+    if (order === "exit") process.exit(0);
+    await client.close();
+    task.say("closed");
   },
   async work(task, [names, file, ...words]) {
     const { signal } = task.stop;
@@ -136,20 +148,25 @@ const commands = {
 /**
  * Reports every outcome but a skip, for which it returns false.
  * @param {Task} task
- * @param {(work: import("raftlock").HeldWork<void>) => Promise<boolean>} call
+ * @param {string[]} words
+ * @param {(given: import("raftlock").LockOptions, work: import("raftlock").HeldWork<void>) => Promise<boolean>} call
  */
-async function job(task, call) {
+async function job(task, words, call) {
+  const { stubborn, ...given } = options(words);
   try {
-    const ranHere = await call(async (_, lock) => {
+    const ranHere = await call({ ...given, signal: task.canceled.signal }, async (signal, lock) => {
       task.lock = lock;
       task.say(`working ${lock.token}`);
-      await aborted(task.stop.signal);
+      await aborted(task.stop.signal, ...stubborn ? [] : [signal]);
+      if (!stubborn) signal.throwIfAborted();
+      task.canceled.signal.throwIfAborted();
       if (task.stop.signal.reason === FAILED) throw FAILED;
     });
     if (!ranHere) return false;
     task.say("ran");
   } catch (error) {
     if (error === FAILED) task.say("failed");
+    else if (error === STOPPED || error instanceof ClientClosed) task.say("cancelled");
     else if (error instanceof LockLost) task.say("unsure");
     else if (error instanceof NotAcquired) task.say("busy");
     else throw error;

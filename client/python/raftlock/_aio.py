@@ -7,13 +7,15 @@ import contextlib
 import functools
 import itertools
 import sys
+import threading
 import time
 import weakref
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, ends_block, log_lost_term, log_skipped_run, rest_of_wait
-from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, Revocation, Unavailable
+from ._base import ClientBase, GuardBase, LockBase, ends_block, rest_of_wait
+from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, Revocation, may_run_again
+from ._warnings import deferred_work, lost_term, skipped_run, warn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Mapping
@@ -92,6 +94,7 @@ async def result(call: _raftlock.Call[T]) -> T:
     running = _LoopCall(call)
     try:
         while not isinstance(answer := running.poll(), tuple):
+            await _warn(call.take_warning())
             await answer
         return answer[0]
     finally:
@@ -112,9 +115,41 @@ async def _wait_for_release(releases: Releases, release: Release) -> None:
         running.cancel()
 
 
-async def _finished(output: object) -> Any:
+#: How long a task waits for its warning to be logged, in seconds.
+LOG_LIMIT = 0.5
+
+#: Limits the threads that a blocked log handler can hold up. Further warnings are dropped.
+_log_threads = threading.Semaphore(16)
+
+
+async def _warn(text: str | None) -> None:
+    """Logs on another thread, because a handler that blocks the event loop would also keep other tasks from learning of a loss."""
+    if text is None or not _log_threads.acquire(blocking=False):
+        return
+    loop = asyncio.get_running_loop()
+    logged: asyncio.Future[None] = loop.create_future()
+
+    def log() -> None:
+        try:
+            warn(text)
+        finally:
+            _log_threads.release()
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(_wake, logged)
+
+    try:
+        threading.Thread(target=log, name="raftlock-log", daemon=True).start()
+    except RuntimeError:  # The process is at its thread limit.
+        _log_threads.release()
+        return
+    await asyncio.wait([logged], timeout=LOG_LIMIT)
+
+
+async def _finished(name: str, output: object) -> Any:
     """Also takes functions that are no coroutines."""
-    return await output if hasattr(output, "__await__") else output
+    output = await output if hasattr(output, "__await__") else output
+    await _warn(deferred_work(name, output))
+    return output
 
 
 class AsyncClient(ClientBase["AsyncLock"]):
@@ -148,17 +183,18 @@ class AsyncClient(ClientBase["AsyncLock"]):
         If another client is running the work, wait for it, and raise `NotAcquired` after `wait`. If `work` raises or the process dies,
         the next client to acquire the lock runs the work again. If the lock is lost, `work` is canceled.
 
-        A normal return means that the cluster has recorded the done mark. During an outage, this retries until the lease expires and
-        then raises `LockLost`, in which case the next client may repeat the work.
+        A normal return means that the cluster has recorded the done mark. During an outage, this retries until the lease expires.
+        `MayRunAgain` means that `work` returned but was not marked done. Any other `LimitReached` means that `work` did not start.
 
         The other options are those of `lock`. Work that exceeds `max_hold` is not marked done.
         """
         _raftlock.check_keep(keep)
+        lock = self.lock(name, wait=wait, ttl=ttl, max_hold=max_hold, metadata=metadata, lock_delay=lock_delay)
         guard = None
         try:
-            async with self.lock(name, wait=wait, ttl=ttl, max_hold=max_hold, metadata=metadata, lock_delay=lock_delay) as guard:
-                await _finished(work(guard))
-                await result(guard._native.finish_within_lease(keep))
+            async with lock._with_options(marks_done=True) as guard:
+                await _finished(name, work(guard))
+                await guard._finish_job(keep)
         except AlreadyDone as done:
             # It may also be a lock that `work` asked for.
             if guard is not None:
@@ -193,15 +229,15 @@ class AsyncClient(ClientBase["AsyncLock"]):
         guard = None
         try:
             async with lock._with_options(schedule=schedule) as guard:
-                await _finished(work(guard))
+                await _finished(name, work(guard))
                 keep = _raftlock.keep_of_run(schedule, time.monotonic() - started)
-                await result(guard._native.finish_within_lease(keep))
+                await guard._finish_job(keep)
         except AlreadyDone as done:
             # It may also be a lock that `work` asked for.
             if guard is not None:
                 raise
             self._native.report_skip(name, done.last_run)
-            log_skipped_run(done, period)
+            await _warn(skipped_run(done, period))
             return False
         return True
 
@@ -238,9 +274,14 @@ class AsyncClient(ClientBase["AsyncLock"]):
 
     async def close(self) -> None:
         """
-        Release all locks that this client holds in this process, and wait up to 5 s for confirmation. Then wait up to 1 s for the
-        event hook to receive the queued events. Later calls raise `ClientClosed`.
+        Close the client in this process. Every guard reports its lock as lost, and later calls raise `ClientClosed`. The lock of a block,
+        a decorated function, `once`, `every` or `lead` is renewed until its canceled task has left it. Other locks are released immediately.
+
+        Wait up to 5 s for the work and the releases, and then up to 1 s for the event hook to receive the queued events.
         """
+        for guard in self._open_blocks():
+            if isinstance(guard, AsyncGuard) and guard._loss is not None and guard._loss.is_loop_closed():
+                guard._end_block()
         await result(self._close())
 
     async def __aenter__(self) -> Self:
@@ -257,20 +298,24 @@ class AsyncLock(LockBase["AsyncGuard"]):
         """Like `acquire`, but raise `NotAcquired` if the lock is not granted within its `wait`."""
         return self._acquire(self._wait).__await__()
 
-    async def _request(self, wait: Seconds | None) -> AsyncGuard:
+    async def _request(self, wait: Seconds | None, is_block: bool = False) -> AsyncGuard:
         releases = self._client._releases
         if releases.pending:
             began = time.monotonic()
             for release in releases.of(self._names):
                 await _wait_for_release(releases, release)
             wait = rest_of_wait(wait, began)
-        return AsyncGuard(self._client, await result(self._ask(wait)), self._background_release)
+        return AsyncGuard(self._client, await result(self._ask(wait, is_block)), self._background_release)
 
     async def _acquire(self, wait: Seconds | None) -> AsyncGuard:
         caller = asyncio.current_task()
         if wait != 0:
             self._check_not_held(caller, None)
-        guard = await self._request(wait)
+        try:
+            guard = await self._request(wait)
+        except BaseException:
+            self._note_failure(caller)
+            raise
         self._keep_acquired(caller, guard)
         return guard
 
@@ -284,7 +329,7 @@ class AsyncLock(LockBase["AsyncGuard"]):
         return self._enter(frame, self._next_exit(frame))
 
     async def _enter(self, frame: FrameType, block_exit: BlockExit | None) -> AsyncGuard:
-        guard = await self._request(self._wait)
+        guard = await self._request(self._wait, is_block=True)
         guard._loss = _Loss(guard)
         self._begin_block(frame, block_exit, guard)
         return guard
@@ -292,12 +337,16 @@ class AsyncLock(LockBase["AsyncGuard"]):
     @ends_block
     async def __aexit__(self, guard: AsyncGuard, error: BaseException | None) -> None:
         is_cancelled = guard._loss is not None and guard._loss.has_cancelled(error)
-        if error is None:
-            await guard._end()
-        else:
-            await guard._end_quietly()
-            if is_cancelled:
-                guard.check()
+        try:
+            if self._keeps_delay(error):
+                guard._native.discard()
+            else:
+                guard._complete()
+                await (guard._end() if error is None else guard._end_quietly())
+        finally:
+            guard._end_block()
+        if is_cancelled:
+            guard.check()
 
     async def acquire(self, blocking: bool = True, timeout: Seconds | None = None) -> AsyncGuard | None:
         """
@@ -313,7 +362,9 @@ class AsyncLock(LockBase["AsyncGuard"]):
 
     async def release(self) -> None:
         """Release the lock. Raise `LockLost` if it was already lost."""
-        await self._take_acquired(asyncio.current_task())._end()
+        caller = asyncio.current_task()
+        await _warn(self._mistaken_release(caller))
+        await self._take_acquired(caller)._end()
 
     def _caller(self) -> object:
         return asyncio.current_task()
@@ -331,7 +382,7 @@ class AsyncLock(LockBase["AsyncGuard"]):
         @functools.wraps(function)
         async def locked(*args: P.args, **kwargs: P.kwargs) -> T:
             async with self:
-                output: T = await _finished(function(*args, **kwargs))
+                output: T = await _finished(self._names[0], function(*args, **kwargs))
                 return output
 
         return locked
@@ -348,15 +399,15 @@ class AsyncLock(LockBase["AsyncGuard"]):
             guard = None
             try:
                 async with candidate as guard:
-                    output: T = await _finished(work(guard))
-                    guard.check()
+                    output: T = await _finished(guard.name, work(guard))
+                    guard._complete_term()
                     await guard._end_quietly()
                 return output
             except LockLost as error:
                 # It may also be another lock that was lost.
                 if guard is not None and guard.state != "lost":
                     raise
-                log_lost_term(self, error)
+                await _warn(lost_term(self, error))
 
 
 class AsyncGuard(GuardBase):
@@ -386,7 +437,10 @@ class AsyncGuard(GuardBase):
         return await result(self._native.revoked())
 
     async def extend(self, ttl: Seconds) -> None:
-        """Renew the lease immediately with a new TTL. The TTL of an automatically renewed lock can only be increased."""
+        """
+        Renew the lease immediately with a new TTL. The TTL of an automatically renewed lock can only be increased. The increase also
+        applies to the client's other locks with the same TTL that are held or requested already, but not to later ones.
+        """
         await result(self._native.extend(ttl))
 
     async def annotate(self, metadata: Mapping[str, str]) -> None:
@@ -411,12 +465,25 @@ class AsyncGuard(GuardBase):
         """
         self._forget()
         await result(self._native.finish(keep))
+        self._is_marked = True
+
+    async def _finish_job(self, keep: Seconds) -> None:
+        """Marks the lock done after the work has returned, unless the work has done that itself."""
+        try:
+            if not self._is_marked:
+                self._native.complete_block()
+                await result(self._native.finish_within_lease(keep))
+        except RaftLockError as error:
+            raise may_run_again(error) from None
 
     async def _end(self) -> None:
         """Releases the lock if that was not done yet. The client repeats a release without an answer in the background."""
-        if self.state != "released":
-            with contextlib.suppress(Unavailable):
+        if (state := self.state) != "released":
+            try:
                 await self.release()
+            except RaftLockError as error:
+                if not self._forgives(error, state):
+                    raise
 
     async def _end_quietly(self) -> None:
         """As `_end`, when there is an exception already."""
@@ -451,6 +518,10 @@ class _Loss:
         elif (guard := self._guard()) is not None and guard.state == "lost":
             self._is_lost = True
             self._task.cancel()
+
+    def is_loop_closed(self) -> bool:
+        """If so, the block can never end."""
+        return self._task.get_loop().is_closed()
 
     def has_cancelled(self, error: BaseException | None) -> bool:
         """Ends the watch. Whether `error` is the cancellation by this object, and by nobody else."""

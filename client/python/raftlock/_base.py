@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import os
 import sys
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from . import _raftlock
 from ._events import Reader, check_hook, start_client
 from ._releases import Releases
-from ._types import AlreadyDone, InvalidArgument, LockEvent, Revocation
+from ._types import ClientClosed, InvalidArgument, LockEvent, LockLost, RaftLockError, Revocation, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -116,6 +117,11 @@ class ClientBase(Generic[LockT]):
                 reader.start()
         return self._calls
 
+    def _open_blocks(self) -> dict[GuardBase, threading.Thread]:
+        # Unlike iterating, `keyrefs` is safe while other threads enter and leave blocks.
+        guards = [guard for reference in _open_blocks.keyrefs() if (guard := reference()) is not None and guard._client is self]
+        return {guard: thread for guard in guards if (thread := _open_blocks.get(guard)) is not None}
+
     def _close(self) -> _raftlock.Call[None]:
         for reader in self._readers:
             reader.detach_if_current()
@@ -143,8 +149,8 @@ class ClientBase(Generic[LockT]):
         - `shared`: acquire a shared (read) lock, which other shared holders can hold concurrently.
         - `permits`: use the lock as a semaphore. `(1, 4)` acquires one of four permits.
         - `metadata`: up to 4 KiB of keys and values, reported by `get` and `watch`.
-        - `lock_delay`: how long other clients must wait after the lock is lost, up to 60 s. Use this to protect services that do not
-          check fencing tokens.
+        - `lock_delay`: how long other clients must wait after the lock is lost or its block is canceled, up to 60 s. Use this to protect
+          services that do not check fencing tokens.
         - `auto_renew`: if `False`, the lease is only renewed when you call `extend`.
         - `max_hold`: the maximum hold time, counted from the grant. At the limit, the lock is lost with the cause `max_hold` and renewals
           stop. The lock is freed when you release it or its lease expires. Default: the client's `default_max_hold`; `math.inf` is unlimited.
@@ -213,6 +219,7 @@ class GuardBase:
         self._noted_in: dict[Any, object] = {}
         # The thread or task that has called `__enter__` itself.
         self._entered_by: object = None
+        self._is_marked = False
 
     @property
     def name(self) -> str:
@@ -256,6 +263,28 @@ class GuardBase:
     def _forget(self) -> None:
         acquired.discard(self)
         self._noted_in.pop(self, None)
+
+    def _end_block(self) -> None:
+        _open_blocks.pop(self, None)
+        self._native.end_block()
+
+    def _complete(self) -> None:
+        """Records that the block's work has returned or failed. The release reports a loss."""
+        with contextlib.suppress(LockLost):
+            self._native.complete_block()
+
+    def _complete_term(self) -> None:
+        """Like `_complete`, but raises `LockLost` if a leader has lost or released its lock."""
+        self._native.complete_block()
+        if self.state == "released":
+            self.check()
+
+    def _forgives(self, error: RaftLockError, state: str) -> bool:
+        """Whether a release that began in this `state` failed for a reason that cannot have affected the work under the lock."""
+        if not isinstance(error, LockLost):
+            return isinstance(error, (Unavailable, ClientClosed))
+        # Otherwise the lock may have been revoked with `--now` while the work was running.
+        return self.state == "released" and (error.cause not in ("not_holder", "revoked") or state == "revoked")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} token={self.token} {self.state}>"
@@ -316,8 +345,13 @@ class LockBase(Generic[GuardT]):
         # The guards of `acquire` with the threads or tasks that have called it, and those of who calls `__enter__` himself, with his frame.
         self._acquired: dict[GuardT, object] = {}
 
-    def _ask(self, wait: Seconds | None) -> _raftlock.Call[_raftlock.Guard]:
-        return self._client._native.acquire(self._names, wait=wait, **self._options)
+    def _ask(self, wait: Seconds | None, is_block: bool) -> _raftlock.Call[_raftlock.Guard]:
+        return self._client._native.acquire(self._names, wait=wait, is_block=is_block, **self._options)
+
+    def _keeps_delay(self, error: BaseException | None) -> bool:
+        """Whether `error` has canceled a block whose requests may still be in flight. A leader that stops hands over immediately."""
+        is_canceled = error is not None and not isinstance(error, (Exception, GeneratorExit))
+        return is_canceled and bool(self._options["lock_delay"]) and "candidate" not in self._options
 
     def _with_options(self, **options: object) -> Self:
         """This lock with further options of the native `acquire`. Both objects know the same holders, so re-entry is still detected."""
@@ -329,10 +363,13 @@ class LockBase(Generic[GuardT]):
         """Who holds an exclusive lock and waits for it waits for himself. He is `caller`, or in a block that `frame` is in."""
         if not (self._blocks or self._acquired) or self._options["shared"] or self._options["permits"] is not None:
             return
-        holders = [holder for guard, holder in {**self._blocks, **self._acquired}.items() if guard.held]
-        while holders and caller not in holders and frame is not None:
-            caller, frame = frame, frame.f_back
-        if caller in holders:
+        holders = {**self._blocks, **self._acquired}
+        callers = [caller]
+        while frame is not None:
+            callers.append(frame)
+            frame = frame.f_back
+        # Only the caller's own guards are checked. Checking a guard counts as its work having noticed that the client is closed.
+        if any(holder in callers and guard.held for guard, holder in holders.items()):
             raise RuntimeError(f"{self} is already held by the caller, and locks are not reentrant")
 
     def _next_exit(self, frame: FrameType) -> BlockExit | None:
@@ -344,6 +381,7 @@ class LockBase(Generic[GuardT]):
         return found
 
     def _begin_block(self, frame: FrameType, block_exit: BlockExit | None, guard: GuardT) -> None:
+        _open_blocks[guard] = threading.current_thread()
         if block_exit is None:
             guard._entered_by = self._caller()
             self._acquired[guard] = frame
@@ -363,9 +401,24 @@ class LockBase(Generic[GuardT]):
         raise NotImplementedError
 
     def _keep_acquired(self, caller: object, guard: GuardT) -> None:
+        if _failed:
+            _failed.pop(caller, None)
         guard._noted_in = self._acquired
         self._acquired[guard] = caller
         acquired.add(guard)
+
+    def _note_failure(self, caller: object) -> None:
+        if caller is not None:
+            _failed[caller] = weakref.ref(self)
+
+    def _mistaken_release(self, caller: object) -> str | None:
+        """Describes a release by a caller whose last acquire failed, which frees the lock under another thread or task."""
+        failed = _failed.get(caller) if _failed and caller is not None else None
+        if failed is None or failed() is not self or not self._acquired or caller in self._acquired.copy().values():
+            return None
+        return (
+            f"{self}: release() by a caller whose last acquire failed frees another holder's lock. Release only after a successful acquire"
+        )
 
     def _take_acquired(self, caller: object, are_alike: bool = True) -> GuardT:
         """
@@ -406,6 +459,12 @@ class LockBase(Generic[GuardT]):
 #: What `acquire` has acquired stays held until it is released, also if nobody has a reference to it.
 acquired: set[GuardBase] = set()
 
+#: The guards of the blocks that have not ended, and the threads that entered them.
+_open_blocks: weakref.WeakKeyDictionary[GuardBase, threading.Thread] = weakref.WeakKeyDictionary()
+
+#: The threads and tasks whose last `acquire` failed, and the lock object of that call.
+_failed: weakref.WeakKeyDictionary[object, weakref.ref[LockBase[Any]]] = weakref.WeakKeyDictionary()
+
 #: Clients to close when Python ends.
 clients: weakref.WeakSet[ClientBase[Any]] = weakref.WeakSet()
 
@@ -416,20 +475,3 @@ def rest_of_wait(wait: Seconds | None, began: float) -> Seconds | None:
     if isinstance(seconds, (int, float)) and seconds > 0:
         return max(0, round(seconds - (time.monotonic() - began), 3))
     return wait
-
-
-def log_skipped_run(done: AlreadyDone, period: Seconds) -> None:
-    """Hosts that start together skip each other's runs all the time. An older run may mean that a period is missed."""
-    seconds = period.total_seconds() if hasattr(period, "total_seconds") else period
-    if done.last_run is not None and done.last_run > seconds / 2:
-        import logging
-
-        text = "%s: job skipped, although its last run, by %s, started %.1f s ago, which is over half a period"
-        logging.getLogger("raftlock").warning(text, done.name, done.owner, done.last_run)
-
-
-def log_lost_term(lock: object, error: Exception) -> None:
-    """Only who leads again needs this: otherwise the error itself comes out."""
-    import logging
-
-    logging.getLogger("raftlock").warning("%s: lost leadership, waiting to reacquire the lock: %s", lock, error)

@@ -12,10 +12,11 @@ import time
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, log_lost_term, log_skipped_run, rest_of_wait
+from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, rest_of_wait
 from ._doorbell import current_pool
 from ._events import wait_for_readers
-from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, Unavailable
+from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, may_run_again
+from ._warnings import deferred_work, lost_term, skipped_run, warn
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -29,19 +30,24 @@ P = ParamSpec("P")
 _local = threading.local()
 
 
+class _Caller:
+    """Unlike a plain `object`, it can be weakly referenced."""
+
+
 def _this_thread() -> object:
     """Stands for the calling thread or greenlet. The number of a thread would be used again after its end."""
     if not hasattr(_local, "caller"):
-        _local.caller = object()
+        _local.caller = _Caller()
     caller: object = _local.caller
     return caller
 
 
-def _check_ended(output: T) -> T:
+def _check_ended(name: str, output: T) -> T:
     """Refuses coroutines and generators: they have not run yet, and would do so without the lock."""
     if hasattr(output, "send") and hasattr(output, "close"):
         output.close()
         raise TypeError(f"{output} would run without the lock. Use AsyncClient for coroutines, or a `with` block inside a generator")
+    warn(deferred_work(name, output))
     return output
 
 
@@ -51,6 +57,7 @@ def result(call: _raftlock.Call[T], until: float = math.inf) -> T:
     doorbell = pool.take()
     try:
         while (answer := call.poll(doorbell, 0)) is None:
+            warn(call.take_warning())
             left = until - time.monotonic()
             if left <= 0:
                 raise TimeoutError
@@ -59,7 +66,7 @@ def result(call: _raftlock.Call[T], until: float = math.inf) -> T:
     except ClientClosed:
         if _ends and threading.current_thread().daemon:
             # Python stops this thread in a moment, and users want no traceback of that.
-            threading.Event().wait(EXIT_LIMIT)
+            threading.Event().wait(2 * EXIT_LIMIT)
         raise
     finally:
         call.cancel()
@@ -108,17 +115,18 @@ class Client(ClientBase["Lock"]):
         If another client is running the work, wait for it, and raise `NotAcquired` after `wait`. If `work` raises or the process dies,
         the next client to acquire the lock runs the work again.
 
-        A normal return means that the cluster has recorded the done mark. During an outage, this retries until the lease expires and
-        then raises `LockLost`, in which case the next client may repeat the work.
+        A normal return means that the cluster has recorded the done mark. During an outage, this retries until the lease expires.
+        `MayRunAgain` means that `work` returned but was not marked done. Any other `LimitReached` means that `work` did not start.
 
         The other options are those of `lock`. Work that exceeds `max_hold` is not marked done.
         """
         _raftlock.check_keep(keep)
+        lock = self.lock(name, wait=wait, ttl=ttl, max_hold=max_hold, metadata=metadata, lock_delay=lock_delay)
         guard = None
         try:
-            with self.lock(name, wait=wait, ttl=ttl, max_hold=max_hold, metadata=metadata, lock_delay=lock_delay) as guard:
-                _check_ended(work(guard))
-                result(guard._native.finish_within_lease(keep))
+            with lock._with_options(marks_done=True) as guard:
+                _check_ended(name, work(guard))
+                guard._finish_job(keep)
         except AlreadyDone as done:
             # It may also be a lock that `work` asked for.
             if guard is not None:
@@ -153,15 +161,15 @@ class Client(ClientBase["Lock"]):
         guard = None
         try:
             with lock._with_options(schedule=schedule) as guard:
-                _check_ended(work(guard))
+                _check_ended(name, work(guard))
                 keep = _raftlock.keep_of_run(schedule, time.monotonic() - started)
-                result(guard._native.finish_within_lease(keep))
+                guard._finish_job(keep)
         except AlreadyDone as done:
             # It may also be a lock that `work` asked for.
             if guard is not None:
                 raise
             self._native.report_skip(name, done.last_run)
-            log_skipped_run(done, period)
+            warn(skipped_run(done, period))
             return False
         return True
 
@@ -198,10 +206,18 @@ class Client(ClientBase["Lock"]):
 
     def close(self) -> None:
         """
-        Release all locks that this client holds in this process, and wait up to 5 s for confirmation. Then wait up to 1 s for the
-        event hook to receive the queued events. Later calls raise `ClientClosed`.
+        Close the client in this process. Every guard reports its lock as lost, and later calls raise `ClientClosed`. The lock of a block,
+        a decorated function, `once`, `every` or `lead` is renewed until that work ends. Other locks are released immediately.
+
+        Wait up to 5 s for the work and the releases, and then up to 1 s for the event hook to receive the queued events. Do not
+        wait if called inside one of this client's blocks.
         """
-        result(self._close())
+        closing = self._close()
+        if threading.current_thread() in self._open_blocks().values():
+            # The caller, such as a signal handler, would wait for its own block. The first poll starts the close.
+            closing.poll(None, 0)
+        else:
+            result(closing)
         current_pool().idle.clear()
 
     def __enter__(self) -> Self:
@@ -214,31 +230,38 @@ class Client(ClientBase["Lock"]):
 class Lock(LockBase["Guard"]):
     """A lock, created by `Client.lock`. Use it as a context manager, as a decorator, or with `acquire` and `release`."""
 
-    def _request(self, wait: Seconds | None) -> Guard:
+    def _request(self, wait: Seconds | None, is_block: bool = False) -> Guard:
         releases = self._client._releases
         if releases.pending:
             began = time.monotonic()
             for release in releases.of(self._names):
                 _wait_for_release(releases, release)
             wait = rest_of_wait(wait, began)
-        return Guard(self._client, result(self._ask(wait)), self._background_release)
+        return Guard(self._client, result(self._ask(wait, is_block)), self._background_release)
 
     def __enter__(self) -> Guard:
         """Acquire the lock, or raise `NotAcquired` if it is not granted within its `wait`."""
         frame = sys._getframe(1)
         block_exit = self._next_exit(frame)
         self._check_not_held(None, frame)
-        guard = self._request(self._wait)
+        guard = self._request(self._wait, is_block=True)
         self._begin_block(frame, block_exit, guard)
         return guard
 
     @ends_block
     def __exit__(self, guard: Guard, error: BaseException | None) -> None:
         """Release the lock. Raise `LockLost` if it was lost during the block, unless the block raised an exception of its own."""
-        if error is None:
-            guard._end()
-        else:
-            guard._end_quietly()
+        try:
+            if self._keeps_delay(error):
+                guard._native.discard()
+                return
+            guard._complete()
+            if error is None:
+                guard._end()
+            else:
+                guard._end_quietly()
+        finally:
+            guard._end_block()
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = None) -> Guard | None:
         """
@@ -253,14 +276,19 @@ class Lock(LockBase["Guard"]):
             self._check_not_held(caller, sys._getframe(1))
         try:
             guard = self._request(wait)
-        except NotAcquired:
-            return None
+        except BaseException as error:
+            self._note_failure(caller)
+            if isinstance(error, NotAcquired):
+                return None
+            raise
         self._keep_acquired(caller, guard)
         return guard
 
     def release(self) -> None:
         """Release the lock. Raise `LockLost` if it was already lost."""
-        self._take_acquired(_this_thread())._end()
+        caller = _this_thread()
+        warn(self._mistaken_release(caller))
+        self._take_acquired(caller)._end()
 
     def _caller(self) -> object:
         return _this_thread()
@@ -278,7 +306,7 @@ class Lock(LockBase["Guard"]):
         @functools.wraps(function)
         def locked(*args: P.args, **kwargs: P.kwargs) -> T:
             with self:
-                return _check_ended(function(*args, **kwargs))
+                return _check_ended(self._names[0], function(*args, **kwargs))
 
         return locked
 
@@ -297,15 +325,15 @@ class Lock(LockBase["Guard"]):
             guard = None
             try:
                 with candidate as guard:
-                    output = _check_ended(work(guard))
-                    guard.check()
+                    output = _check_ended(guard.name, work(guard))
+                    guard._complete_term()
                     guard._end_quietly()
                 return output
             except LockLost as error:
                 # It may also be another lock that was lost.
                 if guard is not None and guard.state != "lost":
                     raise
-                log_lost_term(self, error)
+                warn(lost_term(self, error))
 
 
 class Guard(GuardBase):
@@ -321,7 +349,10 @@ class Guard(GuardBase):
         return True
 
     def extend(self, ttl: Seconds) -> None:
-        """Renew the lease immediately with a new TTL. The TTL of an automatically renewed lock can only be increased."""
+        """
+        Renew the lease immediately with a new TTL. The TTL of an automatically renewed lock can only be increased. The increase also
+        applies to the client's other locks with the same TTL that are held or requested already, but not to later ones.
+        """
         result(self._native.extend(ttl))
 
     def annotate(self, metadata: Mapping[str, str]) -> None:
@@ -346,12 +377,25 @@ class Guard(GuardBase):
         """
         self._forget()
         result(self._native.finish(keep))
+        self._is_marked = True
+
+    def _finish_job(self, keep: Seconds) -> None:
+        """Marks the lock done after the work has returned, unless the work has done that itself."""
+        try:
+            if not self._is_marked:
+                self._native.complete_block()
+                result(self._native.finish_within_lease(keep))
+        except RaftLockError as error:
+            raise may_run_again(error) from None
 
     def _end(self) -> None:
         """Releases the lock if that was not done yet. The client repeats a release without an answer in the background."""
-        if self.state != "released":
-            with contextlib.suppress(Unavailable):
+        if (state := self.state) != "released":
+            try:
                 self.release()
+            except RaftLockError as error:
+                if not self._forgives(error, state):
+                    raise
 
     def _end_quietly(self) -> None:
         """As `_end`, when there is an exception already."""
@@ -368,10 +412,16 @@ _ends = False
 
 @atexit.register
 def close_clients() -> None:
-    """Frees the locks that are still held, also those of threads that Python does not wait for."""
+    """Frees the locks that are still held, except those of blocks on daemon threads, which may run until the process is gone."""
     global _ends
     _ends = True
     until = time.monotonic() + EXIT_LIMIT
+    others = set(threading.enumerate()) - {threading.current_thread()}
+    for client in list(clients):
+        for guard, thread in client._open_blocks().items():
+            if thread not in others:
+                guard._complete()
+                guard._end_block()
     closing = [client._calls.close() for client in list(clients) if client._calls.is_started()]
     # The first poll sends it. So a cluster that does not answer keeps no other waiting.
     for call in [call for call in closing if call.poll(None, 0) is None]:

@@ -83,6 +83,42 @@ class ClientClosed(RaftLockError):
     """The client was closed."""
 
 
+class MayRunAgain(RaftLockError):
+    """
+    The work of `once` or `every` returned, but the lock was not marked done, so another client may run the work again. Do not retry.
+
+    The error is also an instance of the class that describes the cause, such as `LockLost` or `LimitReached`, so catch `MayRunAgain` first.
+    """
+
+
+class _MayRunAgainLost(MayRunAgain, LockLost):
+    pass
+
+
+class _MayRunAgainAtLimit(MayRunAgain, LimitReached):
+    pass
+
+
+class _MayRunAgainClosed(MayRunAgain, ClientClosed):
+    pass
+
+
+class _MayRunAgainDenied(MayRunAgain, PermissionDenied):
+    pass
+
+
+class _MayRunAgainInvalid(MayRunAgain, InvalidArgument):
+    pass
+
+
+def may_run_again(cause: RaftLockError) -> MayRunAgain:
+    """Returns an error that has the message and attributes of `cause`, and is also an instance of its class."""
+    kinds = (_MayRunAgainLost, _MayRunAgainAtLimit, _MayRunAgainClosed, _MayRunAgainDenied, _MayRunAgainInvalid)
+    error = next((kind for kind in kinds if issubclass(kind, type(cause)) and type(cause) is not RaftLockError), MayRunAgain)(*cause.args)
+    vars(error).update(vars(cause))
+    return error
+
+
 class LockEvent(NamedTuple):
     """An event for a client's `on_event` hook. Each hold produces one `acquired`, then either `released` or `lost`. Durations are in seconds."""
 

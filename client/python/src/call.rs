@@ -31,7 +31,7 @@ pub struct Call {
 }
 
 /// A warning that a call has produced but not yet logged. Python's log handlers may block or raise, so they must not run inside
-/// the future. `Call::poll` logs the warning after polling the future.
+/// the future, or on an event loop.
 pub type PendingWarning = Arc<Mutex<Option<String>>>;
 
 impl Call {
@@ -48,7 +48,7 @@ impl Call {
         Call { running: OfProcess::new(Mutex::new(Some(running))), warning: None }
     }
 
-    /// Forwards any message that the call stores in `warning` to Python's `raftlock` logger.
+    /// Lets Python take any message that the call stores in `warning`.
     pub fn logging(self, warning: PendingWarning) -> Call {
         Call { warning: Some(warning), ..self }
     }
@@ -72,15 +72,15 @@ impl Call {
         let waker = waker(doorbell, number);
         let polled = running.as_mut().poll(&mut Context::from_waker(&waker));
         drop(slot);
-        if let Some(text) = self.warning.as_ref().and_then(|warning| lock(warning).take()) {
-            py.import("logging")?
-                .call_method1("getLogger", ("raftlock",))?
-                .call_method1("warning", ("%s", text))?;
-        }
         let Poll::Ready(output) = polled else { return Ok(None) };
         self.cancel();
         let to_python = output.map_err(|error| convert::error(py, &error))?;
         Ok(Some((to_python(py)?,)))
+    }
+
+    /// Returns a warning that the last poll has produced, for the caller to log.
+    fn take_warning(&self) -> Option<String> {
+        lock(self.warning.as_ref()?).take()
     }
 
     /// Cancels the request if it is still pending.

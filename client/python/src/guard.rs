@@ -5,7 +5,7 @@ use std::sync::{Mutex, OnceLock};
 
 use futures_util::FutureExt as _;
 use pyo3::prelude::*;
-use raftlock::{GuardState, LockGuard, LostReason};
+use raftlock::{GuardState, LockGuard, LostReason, Work};
 
 use crate::call::{Call, lock};
 use crate::convert::{self, duration};
@@ -19,15 +19,28 @@ pub struct Guard {
     #[pyo3(get)]
     token: u64,
     held: OfProcess<Mutex<Option<LockGuard>>>,
+    /// Set while a `with` block is open.
+    block: OfProcess<Mutex<Option<Work>>>,
     /// The error text for an *overdue* lock: one that has exceeded its maximum hold time. `take_overdue` removes the guard from
     /// `held` and saves the text here, so that later calls still report the lock as lost rather than released.
     overdue: OnceLock<String>,
 }
 
 impl Guard {
-    pub fn new(guard: LockGuard) -> Guard {
+    pub fn new(guard: LockGuard, block: Option<Work>) -> Guard {
         let (names, token) = (guard.names().to_vec(), guard.token().get());
-        Guard { names, token, held: OfProcess::new(Mutex::new(Some(guard))), overdue: OnceLock::new() }
+        let (held, block) = (OfProcess::new(Mutex::new(Some(guard))), OfProcess::new(Mutex::new(block)));
+        Guard { names, token, held, block, overdue: OnceLock::new() }
+    }
+
+    fn take_block(&self) -> Option<Work> {
+        lock(self.block.get()?).take()
+    }
+
+    /// Whether the client is closed, but keeps the lock for an open block.
+    fn is_kept_for_block(&self, py: Python<'_>) -> bool {
+        self.ask(py, LockGuard::state).is_ok_and(|state| state == GuardState::Lost(LostReason::ClientClosed))
+            && self.block.get().is_some_and(|block| lock(block).is_some())
     }
 
     /// Calls the closure with the guard. Fails if the guard has been released or belongs to the parent process.
@@ -54,9 +67,11 @@ impl Guard {
     }
 
     /// Takes the guard in order to release it. Fails if the lock is lost, and leaves the guard in place so that Python can still
-    /// read its state. An overdue lock is the exception: it is still held on the cluster, so its guard is returned.
+    /// read its state. The exceptions are still held on the cluster: an overdue lock, and one that is kept for a block.
     fn take(&self, py: Python<'_>) -> PyResult<LockGuard> {
-        if let Err(lost) = self.check(py) {
+        if let Err(lost) = self.check(py)
+            && !self.is_kept_for_block(py)
+        {
             return self.take_overdue().ok_or(lost);
         }
         let held = self.held.get().ok_or_else(|| convert::inherited(py))?;
@@ -139,6 +154,27 @@ impl Guard {
     /// lock protects. Threads started by that work may still be running, so the lock must stay held until its lease expires.
     fn abandon_if_overdue(&self) {
         drop(self.take_overdue().map(LockGuard::for_aborted_work));
+    }
+
+    /// Records that the block's work has returned or failed. Raises `LockLost` if the lock was lost first, or if the work has noticed
+    /// that the client is closed. Otherwise the lock can still be released or marked done, until `end_block`.
+    fn complete_block(&self, py: Python<'_>) -> PyResult<()> {
+        let Some(block) = self.block.get() else { return Err(convert::inherited(py)) };
+        if lock(block).take_if(|work| work.complete().is_err()).is_some() {
+            self.check(py)?;
+        }
+        Ok(())
+    }
+
+    /// Lets a closed client free the lock. Without an earlier `complete_block`, the work counts as canceled.
+    fn end_block(&self) {
+        drop(self.take_block());
+    }
+
+    /// Drops the guard unless the lock is lost. After canceled work, the SDK then releases the lock when its lock delay has passed.
+    fn discard(&self, py: Python<'_>) {
+        self.end_block();
+        drop(self.take(py));
     }
 
     /// Sends the release immediately. The returned call waits for the cluster's response.

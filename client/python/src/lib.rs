@@ -151,7 +151,7 @@ impl Client {
         lock(&self.started).as_ref().is_some_and(|client| client.get().is_some())
     }
 
-    #[pyo3(signature = (names, *, wait, ttl, max_hold, lock_delay, metadata, shared, permits, auto_renew, schedule=None, candidate=false))]
+    #[pyo3(signature = (names, *, wait, ttl, max_hold, lock_delay, metadata, shared, permits, auto_renew, schedule=None, candidate=false, marks_done=false, is_block=false))]
     #[allow(clippy::too_many_arguments, reason = "Python's keyword arguments")]
     fn acquire(
         &self,
@@ -167,6 +167,8 @@ impl Client {
         auto_renew: bool,
         schedule: Option<ScheduleArguments<'_>>,
         candidate: bool,
+        marks_done: bool,
+        is_block: bool,
     ) -> PyResult<Call> {
         let candidate = candidate.then(|| names.join(", "));
         let mut acquiring = self.started(py)?.lock_all(names).auto_renew(auto_renew);
@@ -193,7 +195,16 @@ impl Client {
         if let Some(schedule) = schedule {
             acquiring = acquiring.scheduled(convert::schedule(schedule)?, Duration::ZERO);
         }
-        let to_python = |py: Python<'_>, guard| Ok(Py::new(py, Guard::new(guard))?.into_any());
+        if marks_done {
+            acquiring = acquiring.marks_done();
+        }
+        let to_python = move |py: Python<'_>, guard: raftlock::LockGuard| {
+            let block = is_block
+                .then(|| guard.begin_work())
+                .transpose()
+                .map_err(|error| convert::error(py, &error))?;
+            Ok(Py::new(py, Guard::new(guard, block))?.into_any())
+        };
         let Some(name) = candidate else { return Ok(Call::new(async { acquiring.await }, to_python)) };
         let warning = PendingWarning::default();
         let reported = warning.clone();
@@ -232,7 +243,7 @@ impl Client {
         Ok(Watch(OfProcess::new(Arc::new(tokio::sync::Mutex::new(watch)))))
     }
 
-    /// Closes all of the client's sessions in this process.
+    /// Closes the client in this process.
     fn close(&self, py: Python<'_>) -> PyResult<Call> {
         let client = self.started(py)?;
         let closed = async move {

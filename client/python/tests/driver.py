@@ -7,6 +7,7 @@ import contextlib
 import ctypes
 import logging
 import os
+import queue
 import sys
 import threading
 from collections.abc import Iterable
@@ -50,6 +51,8 @@ def parse(words: list[str]) -> dict[str, Any]:
         match key:
             case "shared":
                 options["shared"] = True
+            case "stubborn":
+                options["stubborn"] = True
             case "renew":
                 options["auto_renew"] = value != "0"
             case "permits":
@@ -64,6 +67,14 @@ def parse(words: list[str]) -> dict[str, Any]:
 class LogLines(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         say("log", record.getMessage())
+
+
+class BlockableLog(logging.Handler):
+    is_blocked = False
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self.is_blocked:
+            threading.Event().wait()
 
 
 def print_event(mode: str, event: raftlock.LockEvent) -> None:
@@ -107,6 +118,9 @@ class Driver:
         self.skips: asyncio.Queue[raftlock.LockEvent] = asyncio.Queue()
         settings = {**client_settings(), "on_event": self.hook}
         self.client = AsyncStubClient(**settings) if "DRIVER_STUB" in os.environ else raftlock.AsyncClient(endpoints, **settings)
+        # A task cannot ignore its cancellation without noticing it, so stubborn work runs on threads.
+        self.blocking_client = raftlock.Client(endpoints, **client_settings())
+        self.stubborn: dict[str, queue.Queue[str]] = {}
 
     def hook(self, event: raftlock.LockEvent) -> None:
         if event.kind == "skipped":
@@ -122,18 +136,28 @@ class Driver:
         except raftlock.AlreadyDone:
             say(key, "done")
         except (raftlock.RaftLockError, OSError) as error:
-            say(key, "error", ERROR_KINDS.get(type(error), "other"), error)
+            say(key, "error", next((kind for base, kind in ERROR_KINDS.items() if isinstance(error, base)), "other"), error)
 
     async def run(self, key: str, command: list[str]) -> None:
         client = self.client
         match command:
-            case ["lock", names, *options]:
-                await self.lock(key, client.lock(*names.split(","), **parse(options)))
-            case ["once" | "every" as kind, name, *options]:
-                await self.job(key, kind, name, parse(options))
-            case ["lead", name, *options]:
-                await client.lock(name, **parse(options)).lead(lambda guard: self.term(key, guard))
-                say(key, "ran")
+            case ["lock", names, *words]:
+                await self.lock(key, client.lock(*names.split(","), **parse(words)))
+            case ["block" | "once" | "every" | "lead" as kind, name, *words]:
+                options = parse(words)
+                if options.pop("stubborn", False):
+                    self.stubborn[key] = queue.Queue()
+                    threading.Thread(target=self.stubborn_job, args=(key, kind, name, options), daemon=True).start()
+                else:
+                    await self.job(key, kind, name, options)
+            case ["client", "close"]:
+                await asyncio.gather(client.close(), asyncio.to_thread(self.blocking_client.close))
+                say(key, "closed")
+            case ["client", "block-log"]:
+                BlockableLog.is_blocked = True
+                say(key, "blocked")
+            case ["finish" | "fail" as order] if key in self.stubborn:
+                self.stubborn[key].put(order)
             case ["cancel"]:
                 self.tasks[key].cancel()
             case ["finish" | "fail" as order]:
@@ -187,10 +211,13 @@ class Driver:
             case _:
                 return f"error other unknown command {command}"
 
-    async def lock(self, key: str, lock: raftlock.AsyncLock) -> None:
+    def allow_cancel(self, key: str) -> None:
         task = asyncio.current_task()
         assert task is not None
         self.tasks[key] = task
+
+    async def lock(self, key: str, lock: raftlock.AsyncLock) -> None:
+        self.allow_cancel(key)
         try:
             guard = self.held[key] = await lock
         except asyncio.CancelledError:
@@ -214,8 +241,16 @@ class Driver:
                 say(key, "lost", lost.cause)
 
     async def job(self, key: str, kind: str, name: str, options: dict[str, Any]) -> None:
+        self.allow_cancel(key)
         try:
-            if await getattr(self.client, kind)(name, lambda guard: self.work(key, guard), **options):
+            if kind == "lead":
+                await self.client.lock(name, **options).lead(lambda guard: self.term(key, guard))
+                say(key, "ran")
+            elif kind == "block":
+                async with self.client.lock(name, **options) as guard:
+                    await self.work(key, guard)
+                say(key, "ran")
+            elif await getattr(self.client, kind)(name, lambda guard: self.work(key, guard), **options):
                 say(key, "ran")
             elif kind == "once":
                 say(key, "done")
@@ -225,6 +260,25 @@ class Driver:
                 say(key, "done", millis(skip.last_run or 0))
         except WorkFailed:
             say(key, "failed")
+        except (asyncio.CancelledError, raftlock.ClientClosed):
+            say(key, "cancelled")
+        except raftlock.LockLost as lost:
+            say(key, "cancelled" if lost.cause == "closed" else "unsure")
+
+    def stubborn_job(self, key: str, kind: str, name: str, options: dict[str, Any]) -> None:
+        def work(guard: raftlock.Guard) -> None:
+            say(key, "working", guard.token)
+            self.stubborn[key].get()
+
+        try:
+            if kind == "lead":
+                self.blocking_client.lock(name, **options).lead(work)
+            elif kind == "block":
+                with self.blocking_client.lock(name, **options) as guard:
+                    work(guard)
+            else:
+                getattr(self.blocking_client, kind)(name, work, **options)
+            say(key, "ran")
         except raftlock.LockLost:
             say(key, "unsure")
 
@@ -249,6 +303,8 @@ async def serve(endpoints: str | None) -> None:
     await driver.loop.run_in_executor(reader, say, "-", "ready")
     while line := await driver.loop.run_in_executor(reader, sys.stdin.buffer.readline):
         key, *command = line.decode().split()
+        if command == ["client", "exit"]:
+            return
         task = asyncio.create_task(driver.execute(key, command))
         running.add(task)
         task.add_done_callback(running.discard)
@@ -257,6 +313,8 @@ async def serve(endpoints: str | None) -> None:
 
 def main() -> None:
     logging.getLogger("raftlock").addHandler(LogLines() if "DRIVER_EVENTS" in os.environ else logging.NullHandler())
+    if level := os.environ.get("DRIVER_LOG"):
+        logging.basicConfig(handlers=[BlockableLog()], level=logging.DEBUG if level == "all" else logging.INFO)
     with Server() if "DRIVER_FIXTURE" in os.environ else contextlib.nullcontext() as server:
         asyncio.run(serve(server.endpoints if server else None))
 

@@ -79,9 +79,9 @@ def test_acquisitions_are_not_sent_before_the_release_is_confirmed(
     lock = either.lock(f"{name}/first", name, background_release=True)
     guard, sent, ask = call(lock.acquire), [], type(lock)._ask
 
-    def record(lock: Any, wait: float) -> Any:
+    def record(lock: Any, *arguments: object) -> Any:
         sent.append(lock._names)
-        return ask(lock, wait)
+        return ask(lock, *arguments)
 
     monkeypatch.setattr(type(lock), "_ask", record)
     with single.frozen():

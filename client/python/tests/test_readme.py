@@ -16,8 +16,6 @@ async def charge_async(payment: int, token: int) -> None:
 def test_the_code_of_the_readme(client: raftlock.Client) -> None:
     done: list[Any] = []
     names: dict[str, Any] = {
-        "is_charged": lambda payment: payment in done,
-        "charge": lambda payment, token: done.append(payment),
         "charge_async": charge_async,
         "send_report": lambda: done.append("report"),
         "sync": lambda: done.append("sync"),
@@ -28,5 +26,5 @@ def test_the_code_of_the_readme(client: raftlock.Client) -> None:
     blocks = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
     code = "\n".join(blocks).replace("127.0.0.1:50051", ",".join(client._settings["endpoints"]))
     exec(compile(code, "README.md", "exec"), names)  # noqa: S102
-    assert done == [42, "report", "sync", "job"] and names["ran_here"]
+    assert done == ["report", "sync", "job"] and names["ran_here"]
     names["test_a_lost_lock_is_reported"]()

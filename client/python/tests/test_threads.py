@@ -480,8 +480,8 @@ import signal
 held = client.lock(name)
 held.acquire()
 def wait():
-    with client.lock(name + '/thread'):
-        client.lock(name + '/busy').acquire()
+    client.lock(name + '/thread').acquire()
+    client.lock(name + '/busy').acquire()
 threading.Thread(target=wait, daemon=True).start()
 while not client.get(name + '/busy').queue_length: time.sleep(0.01)
 print('holds', flush=True)

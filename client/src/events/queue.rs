@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::LockEvent;
+use crate::log::{Log, log};
 
 /// The queue's capacity. It absorbs a burst of tens of thousands of locks, but limits a blocked hook's backlog to a few
 /// megabytes.
@@ -56,12 +57,12 @@ pub fn event_queue(filter: EventFilter) -> (EventSender, EventReceiver) {
 }
 
 impl EventSender {
-    pub(super) fn send(&self, event: LockEvent) {
+    pub(super) fn send(&self, event: LockEvent, log: &Log) {
         if let Err(TrySendError::Full(_)) = self.events.try_send(event) {
             let dropped = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
             // Warn at exponentially growing intervals, so that a blocked hook does not flood the log.
             if dropped.is_power_of_two() {
-                warn!(dropped, "dropping lock events, because the event hook is too slow");
+                log!(log, WARN, [], dropped, "dropping lock events, because the event hook is too slow");
             }
         }
     }
@@ -139,7 +140,7 @@ mod tests {
     fn a_full_queue_drops_and_counts_new_events() {
         let (sender, receiver) = event_queue(EventFilter::All);
         for _ in 0..EVENTS_MAX + 3 {
-            sender.send(LockEvent::Skipped { name: String::new(), last_run: None });
+            sender.send(LockEvent::Skipped { name: String::new(), last_run: None }, &Log::default());
         }
         assert_eq!((receiver.events.len(), receiver.dropped()), (EVENTS_MAX, 3));
     }

@@ -3,19 +3,22 @@
 
 use std::time::Duration;
 
-use tracing::{debug, info, warn};
-
 use super::LockEvent;
 use super::queue::{EventFilter, EventSender};
 use crate::error::{HumanDuration, LostReason};
+use crate::exit::PAUSE;
 use crate::lease::{BootTime, GuardCell};
+use crate::log::{Log, log};
 
-/// How long closing a client waits for its hook. A hook that updates metrics needs far less, even for a full queue.
+/// How long closing a client waits for its hook and its log. A hook that updates metrics needs far less, even for a full queue.
 const DELIVERY_LIMIT: Duration = Duration::from_secs(1);
 
-/// A client's event queues. Most clients have none.
 #[derive(Debug, Default)]
-pub(crate) struct Reporter(pub Vec<EventSender>);
+pub(crate) struct Reporter {
+    /// The client's event queues. Most clients have none.
+    pub queues: Vec<EventSender>,
+    pub log: Log,
+}
 
 impl Reporter {
     pub(crate) fn acquired(&self, cell: &GuardCell, waited: Duration) {
@@ -24,7 +27,8 @@ impl Reporter {
             token: cell.token,
             waited,
         });
-        debug!(name = cell.name(), token = cell.token.get(), ?waited, "lock acquired");
+        let (name, token) = (cell.name(), cell.token.get());
+        log!(self.log, DEBUG, [name], name, token, ?waited, "lock acquired");
     }
 
     pub(crate) fn released(&self, now: BootTime, cell: &GuardCell) {
@@ -34,13 +38,15 @@ impl Reporter {
             token: cell.token,
             held,
         });
-        debug!(name = cell.name(), token = cell.token.get(), ?held, "lock released");
+        let (name, token) = (cell.name(), cell.token.get());
+        log!(self.log, DEBUG, [name], name, token, ?held, "lock released");
     }
 
     /// Reports the loss of a single lock: calls [`lost_with_session`](Self::lost_with_session), and logs a warning.
     pub(crate) fn lost(&self, now: BootTime, cell: &GuardCell, reason: LostReason, why_expired: &str) {
         let (cause, reason) = self.lost_with_session(now, cell, reason, why_expired);
-        warn!(name = cell.name(), token = cell.token.get(), cause = cause.code(), %reason, "lock lost");
+        let (name, token) = (cell.name(), cell.token.get());
+        log!(self.log, WARN, [name], name, token, cause = cause.code(), %reason, "lock lost");
     }
 
     /// Signals the loss to the guard, sends a `Lost` event, and returns the cause and its explanation. Logs nothing, so that the
@@ -85,23 +91,27 @@ impl Reporter {
 
     pub(crate) fn skipped(&self, name: &str, last_run: Option<Duration>) {
         self.send(|| LockEvent::Skipped { name: name.to_owned(), last_run });
-        debug!(name, "work skipped, because the lock is marked done");
+        log!(self.log, DEBUG, [name], name, "work skipped, because the lock is marked done");
     }
 
     pub(crate) fn failover(&self, endpoint: &str, reason: &str) {
         self.send(|| LockEvent::Failover { endpoint: endpoint.to_owned(), reason: reason.to_owned() });
-        info!(endpoint, reason, "failing over to another server");
+        log!(self.log, INFO, [endpoint, reason], endpoint, reason, "failing over to another server");
     }
 
-    /// Resolves when the hooks have received all events, or after [`DELIVERY_LIMIT`]. Drop `self` before awaiting the future,
-    /// because a hook's thread exits only when its queue is closed.
+    /// Resolves when the hooks have received all events and the log is written, or after [`DELIVERY_LIMIT`]. Drop `self` before
+    /// awaiting the future, because a hook's thread exits only when its queue is closed.
     pub(crate) fn delivered(&self) -> impl Future<Output = ()> + Send + use<> {
-        let queues: Vec<_> = self.0.iter().map(|queue| queue.delivered.clone()).collect();
+        let queues: Vec<_> = self.queues.iter().map(|queue| queue.delivered.clone()).collect();
+        let log = self.log.clone();
         async move {
-            if !queues.is_empty() {
+            if !queues.is_empty() || !log.is_written() {
                 let all = async {
                     for delivered in &queues {
                         delivered.cancelled().await;
+                    }
+                    while !log.is_written() {
+                        tokio::time::sleep(PAUSE).await;
                     }
                 };
                 let _ = tokio::time::timeout(DELIVERY_LIMIT, all).await;
@@ -110,10 +120,13 @@ impl Reporter {
     }
 
     fn send(&self, event: impl Fn() -> LockEvent) {
-        self.0.iter().for_each(|queue| queue.send(event()));
+        self.queues.iter().for_each(|queue| queue.send(event(), &self.log));
     }
 
     fn send_frequent(&self, event: impl Fn() -> LockEvent) {
-        self.0.iter().filter(|queue| queue.filter == EventFilter::All).for_each(|queue| queue.send(event()));
+        self.queues
+            .iter()
+            .filter(|queue| queue.filter == EventFilter::All)
+            .for_each(|queue| queue.send(event(), &self.log));
     }
 }

@@ -46,7 +46,7 @@ pub(super) enum CallState {
     Acquiring { slot: Slot, wanted: AcquireRequest, position: Option<u32>, reply: ReplySender<Acquired> },
     Holding { slot: Slot, cell: Arc<GuardCell> },
     // The guard has reported a loss because its maximum hold time elapsed, but the cluster still considers the lock held.
-    Overdue { slot: Slot },
+    Overdue { slot: Slot, cell: Arc<GuardCell> },
     // `unreported` is the lock, if its final event is still to be sent. The outcome decides between `Released` and `Lost`.
     Releasing { reply: Option<ReplySender<()>>, unreported: Option<Arc<GuardCell>>, marks_done: bool },
     Extending { slot: Slot, reply: ReplySender<()> },
@@ -54,6 +54,16 @@ pub(super) enum CallState {
     Pausing { reply: ReplySender<()> },
     // `task` is the latest attempt, or `None` if that attempt failed or lost its connection.
     Reading { query: Query, task: Option<AbortOnDropHandle<()>>, reply: ReplySender<QueryResponse> },
+}
+
+impl CallState {
+    /// The lock, if the cluster considers it held and the application has not released it.
+    pub(super) fn hold(&self) -> Option<(Slot, &Arc<GuardCell>)> {
+        match self {
+            CallState::Holding { slot, cell } | CallState::Overdue { slot, cell } => Some((*slot, cell)),
+            _ => None,
+        }
+    }
 }
 
 impl Call {
@@ -128,8 +138,17 @@ impl Keeper {
         match command {
             KeeperCommand::Close { done } => self.close(Some(done)),
             KeeperCommand::Skipped { name, last_run } => self.reporter.skipped(&name, last_run),
+            KeeperCommand::WorkEnded => {}
+            KeeperCommand::Release { request, keep, limit, reply }
+                if self.closing.is_none() || self.calls.contains_key(&request) =>
+            {
+                let limit = limit.unwrap_or(self.connect_timeout);
+                self.release(now, request, keep, reply.map(|reply| (reply, now.at + limit)));
+            }
+            KeeperCommand::LetExpire { guard } => self.let_expire(now, guard),
             // Dropping the command's reply channel tells the caller that the client is closed.
-            _ if self.closing_until.is_some() => {}
+            KeeperCommand::Release { .. } => {}
+            _ if self.closing.is_some() => {}
             KeeperCommand::Acquire { request, wanted, reply } if self.exit_stage.is_some() => {
                 self.acquire_while_exiting(now, request, wanted, reply);
             }
@@ -141,10 +160,6 @@ impl Keeper {
                 self.begin_limited(now, request, CallState::Connecting { reply });
             }
             KeeperCommand::Acquire { request, wanted, reply } => self.acquire(now, request, wanted, reply),
-            KeeperCommand::Release { request, keep, limit, reply } => {
-                let limit = limit.unwrap_or(self.connect_timeout);
-                self.release(now, request, keep, reply.map(|reply| (reply, now.at + limit)));
-            }
             KeeperCommand::Extend { request, guard, ttl, reply } => {
                 self.extend(now, request, guard, ttl, reply)
             }
@@ -152,7 +167,6 @@ impl Keeper {
                 self.annotate(now, request, guard, metadata, reply)
             }
             KeeperCommand::Expire { guard, why } => self.expire(guard, why),
-            KeeperCommand::LetExpire { guard } => self.let_expire(now, guard),
             KeeperCommand::Read { request, query, reply } => {
                 let is_watch = query.is_watch();
                 let state = CallState::Reading { query, task: None, reply };
@@ -226,7 +240,7 @@ impl Keeper {
     }
 
     /// Returns the calls whose state matches the predicate, oldest first.
-    fn calls_that(&self, predicate: impl Fn(&CallState) -> bool) -> Vec<AcquireId> {
+    pub(super) fn calls_that(&self, predicate: impl Fn(&CallState) -> bool) -> Vec<AcquireId> {
         let matching = self.calls.iter().filter(|(_, call)| predicate(&call.state));
         let mut requests: Vec<AcquireId> = matching.map(|(&request, _)| request).collect();
         requests.sort_unstable();
@@ -279,14 +293,14 @@ impl Keeper {
         }
     }
 
-    /// Fails all calls and marks all guards as lost. Releases stay pending, and complete when their sessions close.
+    /// Fails all calls, except held locks and releases.
     pub(super) fn end_calls(&mut self) {
-        for request in self.calls_that(|state| !matches!(state, CallState::Releasing { .. })) {
-            match self.finish(request) {
-                Some(CallState::Holding { cell, .. }) => self.reporter.closed(self.turn, &cell),
-                Some(CallState::Acquiring { slot, .. }) => self.abandon(slot, request),
-                // Dropping the call's reply channel tells the caller that the client is closed.
-                _ => {}
+        for request in
+            self.calls_that(|state| state.hold().is_none() && !matches!(state, CallState::Releasing { .. }))
+        {
+            // Dropping the call's reply channel tells the caller that the client is closed.
+            if let Some(CallState::Acquiring { slot, .. }) = self.finish(request) {
+                self.abandon(slot, request);
             }
         }
     }

@@ -1,57 +1,152 @@
 //! Shuts down the keeper (the client's background thread): closes its sessions and delivers its last events.
+//!
+//! Every holder is told to stop, but a lock is kept and renewed while work is running under it. Closing a session would free all
+//! of its locks, so a session with such a lock stays open, and its other locks are released individually.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use super::Keeper;
+use super::calls::CallState;
+use super::{Keeper, Slot};
+use crate::error::LostReason;
 use crate::exit::EndStage;
+use crate::lease::{GuardCell, Now};
 use crate::session::ClientSession;
 
-/// How long closing the client waits for the cluster's responses.
+/// How long `Client::close` waits, and how long the keeper waits for the cluster's responses once all work has ended.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
+#[derive(Default)]
+pub(super) struct Closing {
+    /// Dropping these senders lets the pending `Client::close` calls return.
+    callers: Vec<oneshot::Sender<()>>,
+    callers_until: Option<Instant>,
+    /// Set once all work has ended. The keeper exits when all sessions are closed, or at this deadline.
+    until: Option<Instant>,
+}
+
+impl Closing {
+    pub(super) fn wakes_at(&self) -> Option<Instant> {
+        self.callers_until.into_iter().chain(self.until).min()
+    }
+}
+
 impl Keeper {
-    /// Starts closing all sessions, after which the keeper exits. Waiting callers get an error immediately, and guards report
-    /// their locks as lost before the cluster frees them.
+    /// Starts closing the client. Waiting callers get an error immediately, and guards report their locks as lost before the
+    /// cluster frees them.
     pub(super) fn close(&mut self, done: Option<oneshot::Sender<()>>) {
         let now = self.now();
-        self.closing_until.get_or_insert(now.at + CLOSE_LIMIT);
-        self.closers.extend(done);
+        let closing = self.closing.get_or_insert_default();
+        closing.callers.extend(done);
+        closing.callers_until.get_or_insert(now.at + CLOSE_LIMIT);
         // Check maximum hold times first. A lock that has just exceeded its limit is lost, so its lock delay (the wait before a
         // lost lock is granted again) must apply. Closing its session would free the lock immediately. The check removes such a
-        // session from `sessions`, so that it expires instead of being closed below.
+        // session from `sessions`, so that it expires instead of being closed.
         self.sessions.wake_all();
         self.end_overdue_holds(now);
         self.end_calls();
+        self.calls.values().filter_map(|call| call.state.hold()).for_each(|(_, cell)| cell.signal_close());
         self.shared.clear();
-        self.sessions.iter_mut().for_each(ClientSession::close);
+        self.continue_closing(now);
     }
 
-    /// Drops the keeper, and lets `Client::close` return once the event hook has received all events.
+    /// While the client is closing, gives up the locks and sessions that no work needs anymore.
+    pub(super) fn continue_closing(&mut self, now: Now) {
+        let Some(closing) = &self.closing else { return };
+        if closing.until.is_none() {
+            let in_use = self.release_unused_locks(now);
+            self.sessions.wake_all();
+            for slot in self.sessions.awake().into_iter().filter(|slot| !in_use.contains(slot)) {
+                self.session(slot).close();
+            }
+            // A done mark has its own deadline: it is retried for the rest of its lease.
+            let is_marking = !self.has_ended(EndStage::Work);
+            if let Some(closing) = self.closing.as_mut().filter(|_| in_use.is_empty() && !is_marking) {
+                closing.until = Some(now.at + CLOSE_LIMIT);
+            }
+        }
+        // A lock delay can outlast the process, so let those leases expire.
+        for slot in self.sessions.awake() {
+            if self.sessions.get(slot).is_some_and(ClientSession::only_delays) {
+                self.forget(slot);
+            }
+        }
+    }
+
+    /// Returns the sessions that still have a lock in use.
+    fn release_unused_locks(&mut self, now: Now) -> BTreeSet<Slot> {
+        let (mut in_use, mut unused) = (BTreeSet::new(), Vec::new());
+        for request in self.calls_that(|state| state.hold().is_some()) {
+            let state = &self.calls[&request].state;
+            let (slot, cell) = state.hold().expect("only holds were selected");
+            if is_in_use(cell) {
+                in_use.insert(slot);
+                continue;
+            }
+            if let CallState::Holding { cell, .. } = state {
+                self.reporter.closed(now.boot, cell);
+            }
+            if !self.delay_release(now, request) {
+                self.finish(request);
+                unused.push((slot, request));
+            }
+        }
+        let mut open: BTreeSet<Slot> = unused.iter().map(|(slot, _)| *slot).collect();
+        open.retain(|&slot| in_use.contains(&slot) || self.session(slot).must_stay_open());
+        for (slot, request) in unused.into_iter().filter(|(slot, _)| open.contains(slot)) {
+            self.abandon(slot, request);
+        }
+        in_use
+    }
+
+    /// Lets `Client::close` return at its time limit, although work is still running.
+    pub(super) fn stop_waiting_for_close(&mut self) {
+        if let Some(closing) = &mut self.closing
+            && closing.callers_until.take_if(|until| *until <= Instant::now()).is_some()
+        {
+            closing.callers.clear();
+        }
+    }
+
+    /// Drops the keeper, and lets `Client::close` return once the event hook and the log have received everything.
     pub(super) async fn end(mut self) {
-        let (delivered, _closers) = (self.reporter.delivered(), std::mem::take(&mut self.closers));
+        let (delivered, _closing, _exit) =
+            (self.reporter.delivered(), self.closing.take(), self.exit.clone());
         drop(self);
         delivered.await;
     }
 
     /// Whether any release or cancellation is still awaiting the cluster's response.
     pub(super) fn has_pending_releases(&self) -> bool {
-        let is_closing = self.closing_until.is_some();
-        let mut tickets = self.sessions.iter().map(|session| &session.tickets);
-        tickets.any(|tickets| if is_closing { !tickets.is_empty() } else { tickets.has_pending_releases() })
+        self.sessions.iter().any(|session| match self.closing.is_some() && session.is_closing() {
+            true => !session.tickets.is_empty(),
+            false => session.tickets.has_pending_releases(),
+        })
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.closing_until.is_some_and(|until| self.sessions.is_empty() || until <= self.now().at)
+        let until = self.closing.as_ref().and_then(|closing| closing.until);
+        until.is_some_and(|until| self.sessions.is_empty() || until <= self.now().at)
     }
+}
+
+/// Whether work is running under the lock, or its release is on the way to the keeper. That release may carry a done mark.
+fn is_in_use(cell: &GuardCell) -> bool {
+    cell.work.needs_lock() || cell.end_quietly(LostReason::ClientClosed) == LostReason::Released
 }
 
 impl Drop for Keeper {
     /// Marks all guards as lost, because no lease is renewed without the keeper. Also runs if the keeper's runtime is dropped.
     fn drop(&mut self) {
+        for request in self.calls_that(|state| matches!(state, CallState::Holding { .. })) {
+            if let Some(CallState::Holding { cell, .. }) = self.finish(request) {
+                self.reporter.closed(self.turn, &cell);
+            }
+        }
         self.sessions.iter().filter_map(ClientSession::cell).for_each(|cell| cell.end());
-        self.end_calls();
         self.end_releases();
         self.exit.report(EndStage::Releases);
     }

@@ -19,6 +19,7 @@ use crate::process::ProcessId;
 use crate::session::LeaseUse;
 use crate::tickets::AcquireId;
 use crate::transport::{Query, QueryResponse};
+use crate::watchdog::WatchdogHandle;
 use crate::wire::{LockArguments, WaitLimit};
 
 /// Delivers a command's result. If the sender is dropped, the caller gets [`Error::Closed`].
@@ -66,6 +67,8 @@ pub(crate) enum KeeperCommand {
     LetExpire {
         guard: AcquireId,
     },
+    // Wakes the keeper of a closing client, which keeps a lock only while work is running under it.
+    WorkEnded,
     // Reports that `once` or `every` skipped its work, because the lock was marked done.
     Skipped {
         name: String,
@@ -86,7 +89,7 @@ pub(crate) enum KeeperCommand {
         limit: Option<Duration>,
         reply: ReplySender<()>,
     },
-    // `done` is dropped when the keeper has exited.
+    // `done` is dropped when `Client::close` may return.
     Close {
         done: oneshot::Sender<()>,
     },
@@ -133,6 +136,7 @@ struct HandleShared {
     default_ttl: Duration,
     default_max_hold: Option<Duration>,
     hook: Option<HookThread>,
+    watchdog: Option<WatchdogHandle>,
     owner: String,
     last_request: AtomicU64,
     warned_of_ttl: AtomicBool,
@@ -150,12 +154,14 @@ impl KeeperHandle {
         commands: mpsc::UnboundedSender<KeeperCommand>,
         config: &ClientConfig,
         hook: Option<HookThread>,
+        watchdog: Option<WatchdogHandle>,
     ) -> KeeperHandle {
         let shared = HandleShared {
             clock: config.environment.clock.clone(),
             default_ttl: config.default_ttl,
             default_max_hold: config.default_max_hold,
             hook,
+            watchdog,
             owner: config.owner.clone(),
             last_request: AtomicU64::new(0),
             warned_of_ttl: AtomicBool::new(false),
@@ -178,6 +184,13 @@ impl KeeperHandle {
 
     pub(crate) fn hook(&self) -> Option<&HookThread> {
         self.shared.hook.as_ref()
+    }
+
+    /// Makes sure that the lock's loss is signaled even if the keeper is stuck.
+    pub(crate) fn watch(&self, cell: &Arc<GuardCell>) {
+        if let Some(watchdog) = &self.shared.watchdog {
+            watchdog.watch(cell);
+        }
     }
 
     pub(crate) fn clock(&self) -> LeaseClock {

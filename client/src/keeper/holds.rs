@@ -31,8 +31,8 @@ impl Keeper {
             }
             Some(&CallState::Holding { slot, ref cell }) => match cell.reason() {
                 None | Some(LostReason::Released) if reply.is_some() => (slot, Some(cell.clone())),
-                None | Some(LostReason::Released) => {
-                    self.reporter.released(now.boot, cell);
+                None | Some(LostReason::Released | LostReason::ClientClosed) => {
+                    self.reporter.closed(now.boot, cell);
                     (slot, None)
                 }
                 // Guards check the clock themselves. In the next two arms, the guard noticed a loss that is not yet reported.
@@ -45,11 +45,14 @@ impl Keeper {
                     (slot, None)
                 }
             },
-            Some(&CallState::Overdue { slot }) => (slot, None),
+            Some(&CallState::Overdue { slot, .. }) => (slot, None),
             Some(_) => return,
             // The lock was lost before the release command arrived.
             None => return drop(reply.map(|(reply, _)| reply.send(Err(LostReason::Expired.into())))),
         };
+        if reply.is_none() && self.delay_release(now, request) {
+            return;
+        }
         let (reply, until) = reply.unzip();
         self.begin(now, request, CallState::Releasing { reply, unreported, marks_done: keep.is_some() });
         if let Some(until) = until {
@@ -61,12 +64,30 @@ impl Keeper {
         }
     }
 
+    /// Keeps a lock for its lock delay if it was lost or its work was canceled, because that work's requests may still be in
+    /// flight. Returns whether it did so, which completes the call.
+    pub(super) fn delay_release(&mut self, now: Now, request: AcquireId) -> bool {
+        let Some((slot, cell)) = self.calls.get(&request).and_then(|call| call.state.hold()) else {
+            return false;
+        };
+        let is_lost = !matches!(cell.reason(), None | Some(LostReason::Released | LostReason::ClientClosed));
+        let is_canceled = cell.work.was_canceled() && !cell.lock.is_election;
+        let is_delayed = (is_lost || is_canceled) && self.session(slot).has_lock_delay();
+        if is_delayed {
+            self.finish(request);
+            self.session(slot).release_after_delay(now, request);
+        }
+        is_delayed
+    }
+
     /// Reports the outcome of a release that its caller waited for.
     pub(super) fn report_release(&self, cell: &GuardCell, marks_done: bool, result: &Result<(), Error>) {
         match *result {
             // If the response to marking a lock done goes missing, the client only learns that it no longer holds the lock:
             // `NotHolder`. The request has almost always succeeded in that case, so do not report a loss.
             Err(Error::Lost(LostReason::NotHolder)) if marks_done => self.reporter.released(self.turn, cell),
+            // The holder had finished before the lease expired.
+            Err(Error::Lost(LostReason::Expired)) if !marks_done => self.reporter.released(self.turn, cell),
             Err(Error::Lost(reason)) => self.reporter.lost(self.turn, cell, reason, &self.why_expired(None)),
             _ => self.reporter.released(self.turn, cell),
         }
@@ -98,7 +119,7 @@ impl Keeper {
             // If the reason is already `Released`, the holder was just in time, and its release command is on the way.
             if cell.end_quietly(LostReason::MaxHold) != LostReason::Released {
                 self.reporter.lost(now.boot, cell, LostReason::MaxHold, "");
-                call.state = CallState::Overdue { slot };
+                call.state = CallState::Overdue { slot, cell: cell.clone() };
                 // A lock delay keeps other clients out for a while after a loss. The cluster applies it only when a lease
                 // expires, not after a release. So forget the lock now, which keeps its guard from releasing it.
                 if has_lock_delay {
@@ -114,7 +135,7 @@ impl Keeper {
         if let Some(&CallState::Holding { slot, .. }) = self.calls.get(&request).map(|call| &call.state) {
             self.end_overdue_hold(now, slot);
         }
-        if let Some(&CallState::Overdue { slot }) = self.calls.get(&request).map(|call| &call.state) {
+        if let Some(&CallState::Overdue { slot, .. }) = self.calls.get(&request).map(|call| &call.state) {
             self.finish(request);
             self.forget(slot);
         }

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{info, warn};
-
 use super::calls::{Call, CallState, Timer};
 use super::{AcquireId, AcquireRequest, Acquired, Keeper, ReplySender, Slot};
 use crate::error::{Done, EndpointFailure, Error, HumanDuration, LostReason, WaitTimeout};
 use crate::info::{FencingToken, LockContention, Mode, Revocation};
 use crate::lease::{BootTime, GuardCell, LeaseTerms, Now};
+use crate::log::log;
 use crate::session::{ClientSession, LeaseUse};
 use crate::tickets::{Effect, Effects};
 use crate::wire::{LockArguments, OpError};
@@ -102,6 +101,15 @@ impl Keeper {
         slot
     }
 
+    /// Keeps new requests out of a session, which is then closed as soon as its last lock is gone.
+    fn stop_sharing(&mut self, slot: Slot) {
+        let session = self.session(slot);
+        if session.kind == LeaseUse::Shared {
+            session.kind = LeaseUse::Private;
+            self.shared.retain(|_, shared| *shared != slot);
+        }
+    }
+
     pub(super) fn abandon(&mut self, slot: Slot, request: AcquireId) {
         if let Some(session) = self.sessions.get_mut(slot) {
             session.tickets.abandon(request);
@@ -120,7 +128,10 @@ impl Keeper {
             let _ = reply.send(Err(LostReason::Expired.into()));
             return;
         };
-        self.session(slot).extend(now, request, ttl);
+        if self.session(slot).extend(now, request, ttl) {
+            // Later locks must not inherit the longer TTL.
+            self.stop_sharing(slot);
+        }
         self.begin_limited(now, request, CallState::Extending { slot, reply });
     }
 
@@ -162,7 +173,13 @@ impl Keeper {
             _ => None,
         });
         if let Some(name) = held {
-            warn!(name, "waited 10s for a lock that this client already holds; locks are not reentrant");
+            log!(
+                self.reporter.log,
+                WARN,
+                [name],
+                name,
+                "waited 10s for a lock that this client already holds; locks are not reentrant"
+            );
             self.warned_of_own_lock = true;
         }
     }
@@ -184,18 +201,21 @@ impl Keeper {
                 let holders = || self.sessions.iter().filter(|session| session.holds_locks());
                 let locks: usize = holders().map(|session| session.tickets.held()).sum();
                 let left = holders().filter_map(|session| session.remaining(now)).min().map(HumanDuration);
-                let left = left.as_ref().map(tracing::field::display);
                 let why: Vec<String> = self.streams.report().iter().map(ToString::to_string).collect();
-                warn!(
+                log!(
+                    self.reporter.log,
+                    WARN,
+                    [],
                     locks,
-                    left,
+                    left = left.map(tracing::field::display),
                     why = why.join("; "),
                     "outage: held locks will be lost if no server answers before their leases expire"
                 );
             }
             (Some(since), None) => {
                 self.logged_outage = None;
-                info!(after = %HumanDuration(now.at - since), "outage over: a server answers again");
+                let after = HumanDuration(now.at - since);
+                log!(self.reporter.log, INFO, [], %after, "outage over: a server answers again");
             }
             _ => {}
         }
@@ -330,8 +350,8 @@ impl Keeper {
         if let Some(CallState::Holding { cell, .. }) = self.calls.get(&request).map(|call| &call.state)
             && cell.revocation().is_none()
         {
-            let (by, reason) = (&why.by, &why.reason);
-            warn!(name = cell.name(), token = cell.token.get(), by, reason, "lock revoked");
+            let (name, token, by, reason) = (cell.name(), cell.token.get(), &why.by, &why.reason);
+            log!(self.reporter.log, WARN, [name, by, reason], name, token, by, reason, "lock revoked");
             cell.revoke(ends, why);
         }
     }
@@ -363,8 +383,8 @@ impl Keeper {
             self.respond(request, Err(reason.into()));
         }
         if let Some((token, (first, (cause, reason)))) = lost.first_key_value() {
-            let (name, cause) = (first.name(), cause.code());
-            warn!(name, token = token.get(), locks = lost.len(), cause, %reason, "lease lost");
+            let (name, token, locks, cause) = (first.name(), token.get(), lost.len(), cause.code());
+            log!(self.reporter.log, WARN, [name, reason], name, token, locks, cause, %reason, "lease lost");
         }
         if reason == LostReason::Expired
             && let Some(session) = session.left_behind(self.now())

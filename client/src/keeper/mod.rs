@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use raftlock_proto::v1::{self, session_op::Op};
 use rustc_hash::FxHashMap;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use crate::config::ClientConfig;
@@ -34,11 +34,13 @@ use crate::error::{CallFailure, LostReason, ServerFailure};
 use crate::events::report::Reporter;
 use crate::exit::{EndStage, ExitSignal};
 use crate::lease::{BootTime, LeaseTerms, Now};
+use crate::log::log;
 use crate::session::{ClientSession, Over};
 use crate::tickets::{AcquireId, Effects};
 use crate::transport::{AcceptedStream, Conn, Connector, QueryResponse};
 use crate::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
 use calls::{Call, Timers};
+use close::Closing;
 pub(crate) use command::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle, ReplySender};
 use probe::Probe;
 use sessions::Sessions;
@@ -117,10 +119,8 @@ pub(crate) struct Keeper {
     last_slot: u64,
     last_key: u64,
     last_number: u64,
-    /// Set while the client is closing. The keeper exits once all sessions are closed, or at this deadline.
-    closing_until: Option<Instant>,
-    /// Dropping these senders lets the pending `Client::close` calls return.
-    closers: Vec<oneshot::Sender<()>>,
+    /// Set while the client is closing.
+    closing: Option<Closing>,
     /// Whether the client and all guards have been dropped, so that no more commands can arrive.
     is_unreferenced: bool,
     /// The number of events in the last message. Reset to 0 after lingering; see [`LINGER_EVENTS_MIN`].
@@ -155,6 +155,7 @@ impl Keeper {
         let (sender, keeper_events) = mpsc::channel(KEEPER_EVENTS_MAX);
         let connector = Connector { dial: environment.dial, auth_token: environment.auth_token };
         let network = (environment.resolve, connector, random);
+        let log = reporter.log.clone();
         Ok(Keeper {
             commands,
             keeper_events,
@@ -164,7 +165,7 @@ impl Keeper {
             turn: BootTime::ZERO,
             clock: environment.clock,
             reporter,
-            streams: ServerStreams::new(network, sender, config.connect_timeout, endpoints),
+            streams: ServerStreams::new(network, sender, config.connect_timeout, endpoints, log.clone()),
             sessions: Sessions::default(),
             shared: BTreeMap::new(),
             by_id: BTreeMap::new(),
@@ -175,12 +176,11 @@ impl Keeper {
             last_slot: 0,
             last_key: 0,
             last_number: 0,
-            closing_until: None,
-            closers: Vec::new(),
+            closing: None,
             is_unreferenced: false,
             new_responses: 0,
             exit: match environment.executor {
-                Executor::OwnThread => ExitSignal::registered(),
+                Executor::OwnThread => ExitSignal::registered(log),
                 Executor::Given(_) => Arc::default(),
             },
             exit_stage: None,
@@ -219,6 +219,7 @@ impl Keeper {
             if self.is_closed() {
                 return self.end().await;
             }
+            self.stop_waiting_for_close();
             if let Some(stage) = self.exit_stage.filter(|&stage| self.has_ended(stage)) {
                 self.exit.report(stage);
             }
@@ -266,7 +267,7 @@ impl Keeper {
             self.timers.first(),
             streams,
             probe,
-            self.closing_until,
+            self.closing.as_ref().and_then(Closing::wakes_at),
             self.paused_until,
         ];
         let far = now.at + Duration::from_secs(60 * 60);
@@ -300,6 +301,7 @@ impl Keeper {
         self.end_delays_if_due(now);
         self.end_overdue_leases(now);
         self.end_overdue_holds(now);
+        self.continue_closing(now);
         self.fire_timers(now);
         self.leave_silent_stream(now);
         self.resume_if_responses_missing(now);
@@ -351,7 +353,14 @@ impl Keeper {
         if let Some(stream) = &self.streams.current
             && self.sessions.any_awake(|session| session.is_missing_response(now))
         {
-            tracing::debug!(attachment = stream.id.0, "responses are overdue; resuming on the same stream");
+            let attachment = stream.id.0;
+            log!(
+                self.reporter.log,
+                DEBUG,
+                [],
+                attachment,
+                "responses are overdue; resuming on the same stream"
+            );
             self.resume_all();
         }
     }
@@ -407,7 +416,8 @@ impl Keeper {
         }
         for (ttl, sessions) in due {
             for sessions in sessions.chunks(RENEWED_TOGETHER) {
-                tracing::trace!(number = number.0, sessions = sessions.len(), "renewal queued");
+                let count = sessions.len();
+                log!(self.reporter.log, TRACE, [], number = number.0, sessions = count, "renewal queued");
                 let (sessions, ttl_ms) = (sessions.to_vec(), ttl.map_or(0, millis));
                 self.streams.push(Op::Renew(v1::RenewSessions { sessions, number: number.0, ttl_ms }));
             }
@@ -417,8 +427,8 @@ impl Keeper {
     /// Queues the opens and resumes that are due, and the operations of attached sessions.
     fn send(&mut self, now: Now) {
         let attachment = self.streams.current.as_ref().map(|stream| stream.id);
-        let mut ops = Vec::new();
-        for slot in self.sessions.awake() {
+        let (mut ops, awake) = (Vec::new(), self.sessions.awake());
+        for &slot in &awake {
             let session = self.sessions.get_mut(slot).expect("awake sessions exist");
             let is_paused = self.paused_until.is_some();
             if is_paused {
@@ -433,6 +443,10 @@ impl Keeper {
             }
             session.note_risk(now);
             session.take_ops(now, &mut ops);
+        }
+        if awake.len() > 1 {
+            // An acquire must not overtake the release of the same lock in another session.
+            ops.sort_by_key(|op| !matches!(op, Op::Release(_)));
         }
         for op in ops {
             self.streams.push(op);

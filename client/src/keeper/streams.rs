@@ -23,7 +23,6 @@ use raftlock_proto::v1::{self, session_op::Op};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use tracing::{debug, warn};
 
 use super::KeeperEvent;
 use super::lookups::Lookups;
@@ -34,6 +33,7 @@ use crate::environment::{
     ConnectTarget, DIAL_LIMIT, HEAD_START, LOOKUP_LIMIT, REDIAL_DELAY, Random, Resolve,
 };
 use crate::error::{EndpointFailure, ServerFailure};
+use crate::log::{Log, log};
 use crate::retry::Retry;
 use crate::transport::{self, AcceptedStream, Conn, Connector};
 use crate::wire::{Attachment, SendQueue};
@@ -119,6 +119,7 @@ pub(super) struct ServerStreams {
     pub random: Random,
     keeper_events: mpsc::Sender<KeeperEvent>,
     connect_timeout: Duration,
+    log: Log,
     pub endpoints: EndpointRotation,
     retry: Retry,
     /// The stream in use.
@@ -151,6 +152,7 @@ impl ServerStreams {
         keeper_events: mpsc::Sender<KeeperEvent>,
         connect_timeout: Duration,
         endpoints: EndpointRotation,
+        log: Log,
     ) -> ServerStreams {
         ServerStreams {
             resolve,
@@ -158,6 +160,7 @@ impl ServerStreams {
             random,
             keeper_events,
             connect_timeout,
+            log,
             endpoints,
             retry: Retry::new(),
             current: None,
@@ -423,7 +426,8 @@ impl ServerStreams {
                 true
             }
             Err(failure) => {
-                debug!(endpoint = target.address, reason = failure.reason, "endpoint failed");
+                let (endpoint, reason) = (&target.address, &failure.reason);
+                log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "endpoint failed");
                 if !is_optional || self.current.is_none() {
                     self.try_next(&target, &failure, need);
                 }
@@ -441,16 +445,21 @@ impl ServerStreams {
         match self.endpoints.reached(target, accepted.cluster.as_deref(), need.lease.is_none()) {
             Reached::Ours => Ok(accepted),
             Reached::Changed { before } => {
-                warn!(
+                let now = &accepted.cluster;
+                log!(
+                    self.log,
+                    WARN,
+                    [now],
                     before,
-                    now = accepted.cluster,
+                    now,
                     "all endpoints belong to another cluster; switching to that cluster"
                 );
                 Ok(accepted)
             }
             Reached::Foreign { reason, should_warn } => {
                 if should_warn {
-                    warn!(endpoint = target.address, reason, "endpoint skipped");
+                    let (endpoint, reason) = (&target.address, &reason);
+                    log!(self.log, WARN, [endpoint, reason], endpoint, reason, "endpoint skipped");
                 }
                 Err(ServerFailure { cluster: accepted.cluster, ..ServerFailure::new(reason) })
             }
@@ -481,7 +490,8 @@ impl ServerStreams {
     fn use_stream(&mut self, target: ConnectTarget, accepted: AcceptedStream, now: Instant) {
         let AcceptedStream { conn, leader, outbound, mut inbound, .. } = accepted;
         let id = Attachment(self.next_id());
-        debug!(endpoint = target.address, attachment = id.0, "stream opened");
+        let endpoint = &target.address;
+        log!(self.log, DEBUG, [endpoint], endpoint, attachment = id.0, "stream opened");
         let keeper_events = self.keeper_events.clone();
         let reader = tokio::spawn(async move {
             loop {
@@ -586,7 +596,8 @@ impl ServerStreams {
     fn suspect(&mut self, now: Instant) {
         let Some(stream) = &mut self.current else { return };
         if stream.probe.set_suspect(true) {
-            debug!(endpoint = stream.target.address, "health check failed");
+            let endpoint = &stream.target.address;
+            log!(self.log, DEBUG, [endpoint], endpoint, "health check failed");
             self.endpoints.lost(&stream.target, &ServerFailure::new("health check failed"));
             self.begin_round(now);
             self.retry.reset();
@@ -648,7 +659,8 @@ impl ServerStreams {
     fn left(&mut self, stream: &OpenStream, failure: &ServerFailure, need: Need) {
         self.note_failover(stream, &failure.reason);
         self.silent_since.get_or_insert(need.now);
-        debug!(endpoint = stream.target.address, reason = failure.reason, "stream lost");
+        let (endpoint, reason) = (&stream.target.address, &failure.reason);
+        log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "stream lost");
         self.send_queue.clear();
         if stream.is_steady(need.now) {
             self.begin_round(need.now);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::SetOnce;
 use tokio_util::sync::CancellationToken;
 
+use super::work_state::WorkState;
 use super::{BootTime, Deadline, LeaseCell};
 use crate::error::LostReason;
 use crate::info::{FencingToken, Revocation};
@@ -20,6 +21,7 @@ pub(crate) struct GuardCell {
     pub token: FencingToken,
     pub lease: Arc<LeaseCell>,
     pub granted: BootTime,
+    pub work: WorkState,
     /// When the maximum hold time expires.
     hold_limit: Deadline,
     /// A grant to a waiter is provisional, because the waiter may have died. The grant expires at this *confirmation deadline*
@@ -53,8 +55,8 @@ impl GuardCell {
     ) -> GuardCell {
         let unconfirmed = Deadline::new(unconfirmed);
         let hold_limit = Deadline::new(lock.max_hold.map(|limit| granted.plus(limit)));
-        let (revoked, end, detail, over) = Default::default();
-        GuardCell { lock, token, lease, granted, hold_limit, unconfirmed, revoked, end, detail, over }
+        let (work, revoked, end, detail, over) = Default::default();
+        GuardCell { lock, token, lease, granted, work, hold_limit, unconfirmed, revoked, end, detail, over }
     }
 
     /// Removes the confirmation deadline. Returns `false` if the deadline has already passed.
@@ -106,24 +108,35 @@ impl GuardCell {
     /// Ends the grant and wakes all waiting tasks. Returns the first reason recorded, which may differ from `reason`.
     pub(crate) fn end(&self, reason: LostReason) -> LostReason {
         let first = self.end_quietly(reason);
+        self.signal();
+        first
+    }
+
+    /// Tells the holder to stop because the client is closing. The grant does not end, because work may still be running.
+    pub(crate) fn signal_close(&self) {
+        self.work.set_closing();
+        self.signal();
+    }
+
+    fn signal(&self) {
         // Pairs with the fence in `over`: either this call sees the cancellation token, or `over` sees the reason.
         fence(Ordering::SeqCst);
         if let Some(over) = self.over.get() {
             over.cancel();
         }
-        first
     }
 
-    /// Returns a cancellation token that fires when the grant ends.
+    /// Returns a cancellation token that fires when the grant ends or the client is closed.
     pub(crate) fn over(&self) -> &CancellationToken {
         let over = self.over.get_or_init(CancellationToken::new);
         fence(Ordering::SeqCst);
-        if self.end.get().is_some() {
+        if self.end.get().is_some() || self.work.is_closing() {
             over.cancel();
         }
         over
     }
 
+    /// The time for which the lock stays held. Closing the client does not shorten it.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         let leased = self.leased()?;
         let Some(allowed) = self.hold_limit.remaining(&self.lease.clock) else {
@@ -153,7 +166,18 @@ impl GuardCell {
     }
 
     /// Fails if the lock is no longer held.
-    pub(crate) fn check(&self) -> Result<(), LostReason> {
+    pub(crate) fn check_leased(&self) -> Result<(), LostReason> {
         self.remaining().map(drop).ok_or_else(|| self.end(LostReason::Expired))
+    }
+
+    /// Fails if the holder must stop.
+    pub(crate) fn check(&self) -> Result<(), LostReason> {
+        self.check_leased()?;
+        if self.work.is_closing() { Err(LostReason::ClientClosed) } else { Ok(()) }
+    }
+
+    /// Like [`check`](Self::check), for a result that the application gets to see.
+    pub(crate) fn observe(&self) -> Result<(), LostReason> {
+        self.check().inspect_err(|_| self.work.set_observed())
     }
 }

@@ -1,5 +1,6 @@
 //! Retries the acquire of a leader election candidate while the cluster is out of capacity, for example because a quota is full.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -17,7 +18,8 @@ impl LockBuilder {
     /// Acquires the lock as [`lead`](LockBuilder::lead) does, and passes the reason for a retry to `report`. For the Python
     /// package; not part of the stable API.
     #[doc(hidden)]
-    pub async fn campaign(self, report: impl Fn(&Error) + Send) -> Result<LockGuard, Error> {
+    pub async fn campaign(mut self, report: impl Fn(&Error) + Send) -> Result<LockGuard, Error> {
+        Arc::make_mut(&mut self.wanted.lock).is_election = true;
         let started = Instant::now();
         let wait_left = || self.wanted.wait.map(|wait| wait.saturating_sub(started.elapsed()));
         let mut reported: Option<Instant> = None;

@@ -53,7 +53,7 @@ impl ClientSession {
 
     /// Whether the close must wait. Closing frees all of the session's locks immediately. That is too early for a lock that is
     /// still being marked done, and for a lock that was just lost, whose holder may still be stopping its work.
-    pub(super) fn must_stay_open(&self) -> bool {
+    pub(crate) fn must_stay_open(&self) -> bool {
         self.tickets.finishing().next().is_some() || self.tickets.has_lost()
     }
 
@@ -109,7 +109,20 @@ impl ClientSession {
         self.tickets.release_at(now.boot.plus(margin(self.lease.ttl)), request);
     }
 
-    /// Whether the session can be closed: a single-lock session once its lock is gone, or a shared session after one TTL without
+    /// Schedules the release of a lock for the end of its lock delay. If the session is not renewed until then, the cluster applies
+    /// the delay, which is part of the lease.
+    pub(crate) fn release_after_delay(&mut self, now: Now, request: AcquireId) {
+        // The margin covers a clock that runs faster than the cluster's.
+        let delay = self.lease.lock_delay;
+        self.tickets.release_at(now.boot.plus(delay + margin(delay)), request);
+    }
+
+    /// Whether the session only waits for lock delays to pass.
+    pub(crate) fn only_delays(&self) -> bool {
+        self.has_lock_delay() && self.tickets.are_all_lost()
+    }
+
+    /// Whether the session can be closed: an unshared session once its locks are gone, or a shared session after one TTL without
     /// requests. This keeps a client that uses many different TTLs from accumulating sessions.
     pub(crate) fn is_unused(&mut self, now: Now) -> bool {
         if !self.tickets.is_empty() || !self.extends.is_empty() {

@@ -80,6 +80,11 @@ impl Tickets {
         !self.lost.is_empty()
     }
 
+    /// Whether there are tickets, and all of them are locks that no caller holds anymore.
+    pub(crate) fn are_all_lost(&self) -> bool {
+        self.held > 0 && self.held == self.entries.len() && self.by_request.is_empty()
+    }
+
     /// The next time at which an individual lock expires or must be released.
     pub(crate) fn ends_at(&self) -> Option<BootTime> {
         let held = [self.unconfirmed.first(), self.revoked.first()];
@@ -106,7 +111,7 @@ impl Tickets {
         }
     }
 
-    /// Schedules the release, at `free_at`, of a lock that its guard has already seen expire.
+    /// Schedules the release, at `free_at`, of a lock that its caller no longer holds.
     pub(crate) fn release_at(&mut self, free_at: BootTime, request: AcquireId) {
         if let Some(ticket) = self.by_request.remove(&request) {
             self.entries.get_mut(&ticket).expect("indexed tickets have an entry").request = None;

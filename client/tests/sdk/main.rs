@@ -20,3 +20,4 @@ mod spread;
 mod stub;
 mod threads;
 mod watch;
+mod work;

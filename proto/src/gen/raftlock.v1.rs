@@ -50,6 +50,11 @@ pub struct LockRequest {
     /// Makes the request one run of a periodic job. Only for `MODE_EXCLUSIVE`.
     #[prost(message, optional, tag = "13")]
     pub schedule: ::core::option::Option<Schedule>,
+    /// Declares that the holder will mark the lock done. If the cluster has no room for another done mark, the call then fails
+    /// with `LIMIT_REACHED`, unless it is a retry or the lock is already marked done. No room is reserved. Servers before 0.1.3 ignore this field
+    /// in gRPC, and reject it in JSON.
+    #[prost(bool, tag = "14")]
+    pub marks_done: bool,
 }
 /// The schedule of a periodic job. The cluster records when the run started, by the leader's wall clock, and keeps that time with the done mark.
 /// A later request with a schedule replaces the mark if it is due, even if the mark has not expired. Ignored before state machine version 3.
@@ -858,6 +863,9 @@ pub struct Acquire {
     /// Makes the request one run of a periodic job. Only for a single lock in `MODE_EXCLUSIVE`.
     #[prost(message, optional, tag = "12")]
     pub schedule: ::core::option::Option<Schedule>,
+    /// Declares that the holder will mark the lock done. See `LockRequest`.
+    #[prost(bool, tag = "13")]
+    pub marks_done: bool,
     /// How long to wait. If unset, the request does not wait.
     #[prost(oneof = "acquire::Wait", tags = "7, 8")]
     pub wait: ::core::option::Option<acquire::Wait>,
@@ -1527,6 +1535,13 @@ pub struct StatusResponse {
     /// Whether this server was started with `--last-resort-leader`, and so leads only when no other server can.
     #[prost(bool, tag = "46")]
     pub last_resort_leader: bool,
+    /// The number of locks that are marked done.
+    #[prost(uint64, tag = "47")]
+    pub done_marks: u64,
+    /// How much of their limit the done marks use, in percent: of half of `sessions_max`, or of half of `table_bytes_max`, whichever is closer.
+    /// At 100, new jobs are rejected.
+    #[prost(uint32, tag = "48")]
+    pub done_marks_percent: u32,
 }
 /// The request for `SetLogLevel`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -17,12 +17,18 @@ use proptest::test_runner::RngSeed;
 
 fn read_all(view: MidBatchView<'_>, commands: &[Command]) {
     black_box((view.now(), view.rules(), view.settings(), view.last_token(), view.needs_time()));
-    black_box((view.more_due(), view.counts(), view.memory_bytes(), view.no_room()));
+    black_box((
+        view.more_due(),
+        view.counts(),
+        view.memory_bytes(),
+        view.no_room(),
+        view.done_marks_percent(),
+    ));
     black_box(view.check_unary_annotations().is_ok());
     black_box((view.teams().count(), view.team(""), view.all_but(["a"].into_iter())));
     black_box(view.has_session(SessionId::new(1)));
     for name in view.names("", None) {
-        black_box(view.queue_length(name));
+        black_box((view.queue_length(name), view.no_room_for_mark(name)));
     }
     for command in commands {
         black_box((view.is_repeat(command), view.would_wait(command), view.successor(command)));

@@ -108,6 +108,8 @@ impl AdminService {
             status.locks = counts.locks;
             status.sessions = counts.sessions;
             status.waiters = counts.waiters;
+            status.done_marks = counts.done;
+            status.done_marks_percent = table.done_marks_percent().try_into().unwrap_or(u32::MAX);
             status.cluster_time_ms = table.now().get();
             status.last_token = table.last_token().get();
             status.table_bytes = table.memory_bytes();

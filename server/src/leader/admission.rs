@@ -1,10 +1,14 @@
-//! Decides which commands the leader still accepts when it is overloaded or low on disk space. Quotas are in `quota.rs`.
+//! Decides which commands the leader still accepts when it is overloaded, low on disk space, or out of room for done marks.
+//! Quotas are in `quota.rs`.
 
 use lock_table::{Command, MidBatchView, Ttl};
+use raftlock_proto::reason;
+use raftlock_proto::v1::OpError;
 
 use super::LocalLeader;
 use crate::proposer::{CommandClass, CommandRejected};
 use crate::raft::Shortage;
+use crate::responses::convert;
 
 /// Under overload, the renewal of a fresh lease may be rejected. A lease is fresh for the first tenth of its TTL, but at most
 /// this long.
@@ -24,6 +28,22 @@ impl LocalLeader {
             self.raft.machine().activity().note_rejection(Shortage::Disk);
         }
         has_room
+    }
+
+    /// Rejects the acquire of a job that could not be marked done, because every host would then run the job. Retries are exempt.
+    pub(super) fn admit_job(&self, command: &Command) -> Result<(), OpError> {
+        let name = match command {
+            Command::UnaryLock { name, .. } => Some(name),
+            Command::Acquire { names, .. } => names.first(),
+            _ => None,
+        };
+        match self.raft.machine().read_unsynchronized(|table| table.no_room_for_mark(name?)) {
+            Some(full) if !self.is_repeat(command) => {
+                let message = format!("the job was not started, because it could not be marked done: {full}");
+                Err(convert::error(reason::LIMIT_REACHED, message))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the command's class, or an error if the proposal queue is too full for it. The queue has a separate limit for each

@@ -96,7 +96,7 @@ impl LocalLeader {
         }
     }
 
-    /// Checks the first command of a call against the rate limit, free disk space and the leader's load.
+    /// Checks the first command of a call against the rate limit, free disk space, the limits on done marks and the leader's load.
     fn admit_lock(&self, request: &v1::LockRequest, command: &Command) -> Result<CommandClass, Status> {
         if let Some(rejection) = &request.unless_repeated
             && !self.is_repeat(command)
@@ -105,6 +105,9 @@ impl LocalLeader {
         }
         if !self.has_room_for(command) {
             return Err(status::disk_low());
+        }
+        if request.marks_done {
+            self.admit_job(command).map_err(status::limited)?;
         }
         self.classify(command).map_err(|why| self.not_proposed(why))
     }

@@ -6,7 +6,7 @@
 //! lock_call   the unary `Lock` call, which can wait
 //! abandon     releases the lock or queue position of a canceled `Lock` call
 //! linger      decides which commands may wait briefly to share a commit
-//! admission   rejects commands under overload or when disk space is low
+//! admission   rejects commands under overload, when disk space is low, or at the limit on done marks
 //! quota       applies the `locks` and `memory` quotas
 //! ledger      tracks each principal's usage for those quotas
 //! status      converts errors to gRPC statuses
@@ -160,6 +160,11 @@ pub trait Leader {
     /// Whether the command is a retry of a known request.
     fn is_repeat(&self, command: &Command) -> bool;
 
+    /// Fails if the command acquires a lock that could not be marked done.
+    fn admit_job(&self, _command: &Command) -> Result<(), OpError> {
+        Ok(())
+    }
+
     /// Submits renewals of attached sessions.
     fn renew(&mut self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>);
 }
@@ -204,6 +209,10 @@ impl Leader for Intake<'_> {
         self.leader.is_repeat(command)
     }
 
+    fn admit_job(&self, command: &Command) -> Result<(), OpError> {
+        self.leader.admit_job(command)
+    }
+
     fn renew(&mut self, mut sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>) {
         self.leader.streams.while_attached(self.stream, |is_attached| {
             sessions.retain(|session| is_attached(*session));
@@ -225,7 +234,11 @@ pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1
         Op::Acquire(mut acquire) => {
             let (session, ticket) = (acquire.session, acquire.ticket);
             let deferred = acquire.unless_repeated.take();
-            let command = unless_rejected(leader, convert::acquire_command(acquire), deferred);
+            let is_job = acquire.marks_done;
+            let command =
+                unless_rejected(leader, convert::acquire_command(acquire), deferred).and_then(|command| {
+                    if is_job { leader.admit_job(&command).map(|()| command) } else { Ok(command) }
+                });
             submit(leader, stream, session, ticket, command);
         }
         Op::Cancel(cancel) => {

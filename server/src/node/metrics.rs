@@ -176,6 +176,17 @@ pub fn page(observed: &Observed) -> String {
         "Number of requests waiting for a lock. Nearly the same on all servers: aggregate with `max`.",
         status.waiters as f64,
     );
+    page.gauge(
+        "raftlock_done_marks",
+        "Number of locks that are marked done. Nearly the same on all servers: aggregate with `max`.",
+        status.done_marks as f64,
+    );
+    page.gauge(
+        "raftlock_done_marks_usage_ratio",
+        "How much of their limit the done marks use: half of `sessions_max`, or half of `table_bytes_max`, whichever is \
+         closer. At 1, new jobs are rejected.",
+        f64::from(status.done_marks_percent) / 100.0,
+    );
     page.known(
         "raftlock_last_token",
         "Most recent fencing token. Each grant increases it by one. Absent until known. Nearly the same \

@@ -1,15 +1,17 @@
 //! Executes the commands of the conformance suite with the Rust SDK.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use raftlock::{Client, Error, GuardState, LockBuilder, LockGuard, LockInfo, LostReason};
+use raftlock::{CancellationToken, Client, Error, GuardState, LockBuilder, LockGuard, LockInfo, LostReason};
 use raftlock_testing::Stub;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::options::{Request, millis, request};
+use crate::setup::IS_LOG_BLOCKED;
 
 /// The name of each skipped job, and the time since its last run started.
 pub type Skips = mpsc::UnboundedReceiver<(String, Duration)>;
@@ -19,8 +21,9 @@ pub struct Driver {
     stub: Option<Stub>,
     skips: tokio::sync::Mutex<Skips>,
     held: Mutex<HashMap<String, LockGuard>>,
-    /// The running commands that wait for a `cancel`, `finish` or `fail` command, by ID. Only `finish` sends `true`.
+    /// The work that waits for a `finish` or `fail` command, by ID. Only `finish` sends `true`.
     waiting: Mutex<HashMap<String, oneshot::Sender<bool>>>,
+    cancellations: Mutex<HashMap<String, CancellationToken>>,
 }
 
 #[derive(Debug)]
@@ -37,7 +40,8 @@ impl From<Error> for JobError {
 
 impl Driver {
     pub fn new(client: Client, stub: Option<Stub>, skips: Skips) -> Driver {
-        Driver { client, stub, skips: skips.into(), held: Mutex::default(), waiting: Mutex::default() }
+        let (held, waiting, cancellations) = Default::default();
+        Driver { client, stub, skips: skips.into(), held, waiting, cancellations }
     }
 
     /// Executes a command, and returns its final output line, if it has one.
@@ -47,19 +51,27 @@ impl Driver {
             ["lock", names, ref options @ ..] => {
                 return self.lock(id, request(client, names, options)?.lock).await;
             }
-            [kind @ ("once" | "every"), name, ref options @ ..] => {
-                self.job(id, kind, name, request(client, name, options)?).await?
+            [kind @ ("block" | "once" | "every" | "lead"), name, ref options @ ..] => {
+                let job = self.job(id, kind, name, request(client, name, options)?);
+                self.cancellation(id)
+                    .run_until_cancelled_owned(job)
+                    .await
+                    .unwrap_or(Ok("cancelled".into()))?
             }
-            ["lead", name, ref options @ ..] => {
-                let (driver, id) = (self.clone(), id.to_owned());
-                let work = async move |guard: &LockGuard| {
-                    let _term = Term { id: &id, guard };
-                    driver.work(&id, guard).await
-                };
-                let _ = request(client, name, options)?.lock.lead(work).await?;
-                "ran".into()
+            ["cancel"] => {
+                self.cancellation(id).cancel();
+                return Ok(None);
             }
-            [order @ ("cancel" | "finish" | "fail")] => {
+            ["client", "close"] => {
+                client.close().await;
+                "closed".into()
+            }
+            ["client", "exit"] => std::process::exit(0),
+            ["client", "block-log"] => {
+                IS_LOG_BLOCKED.store(true, Ordering::Relaxed);
+                "blocked".into()
+            }
+            [order @ ("finish" | "fail")] => {
                 let _ = locked(&self.waiting).remove(id).map(|waiting| waiting.send(order == "finish"));
                 return Ok(None);
             }
@@ -143,16 +155,15 @@ impl Driver {
         locked(&self.held).get(id).map(ask).ok_or(Error::Lost(LostReason::Released))
     }
 
-    fn next_order(&self, id: &str) -> oneshot::Receiver<bool> {
-        let (waiting, order) = oneshot::channel();
-        locked(&self.waiting).insert(id.to_owned(), waiting);
-        order
+    fn cancellation(&self, id: &str) -> CancellationToken {
+        locked(&self.cancellations).entry(id.to_owned()).or_default().clone()
     }
 
     async fn lock(&self, id: &str, lock: LockBuilder) -> anyhow::Result<Option<String>> {
-        let guard = tokio::select! {
-            guard = lock.acquire() => guard?,
-            Ok(_) = self.next_order(id) => return Ok(Some("cancelled".into())),
+        let Some(guard) =
+            self.cancellation(id).run_until_cancelled_owned(lock.acquire()).await.transpose()?
+        else {
+            return Ok(Some("cancelled".into()));
         };
         let (token, revoked, mut lost) = (guard.token(), guard.revoked(), Box::pin(guard.lost()));
         locked(&self.held).insert(id.to_owned(), guard);
@@ -177,8 +188,14 @@ impl Driver {
         request: Request,
     ) -> anyhow::Result<String> {
         let (driver, id) = (self.clone(), id.to_owned());
-        let work = async move |guard: &LockGuard| driver.work(&id, guard).await;
+        let (is_stubborn, leads) = (request.is_stubborn, kind == "lead");
+        let work = async move |guard: &LockGuard| {
+            let _term = leads.then(|| Term { id: &id, guard });
+            driver.work(&id, guard, is_stubborn).await
+        };
         let outcome = match kind {
+            "block" => request.lock.with_lock(work).await.unwrap_or_else(|error| Err(error.into())).map(Some),
+            "lead" => request.lock.lead(work).await.unwrap_or_else(|error| Err(error.into())).map(Some),
             "once" => request.lock.once(request.keep, work).await,
             _ => request.lock.every(request.schedule, work).await,
         };
@@ -187,6 +204,7 @@ impl Driver {
             Ok(None) if kind == "once" => "done".into(),
             Ok(None) => format!("done {}", self.last_run(name).await?.as_millis()),
             Err(JobError::Failed) => "failed".into(),
+            Err(JobError::Lock(Error::Lost(LostReason::ClientClosed) | Error::Closed)) => "cancelled".into(),
             Err(JobError::Lock(Error::Lost(_) | Error::MayRunAgain(_))) => "unsure".into(),
             Err(JobError::Lock(error)) => return Err(error.into()),
         })
@@ -202,10 +220,13 @@ impl Driver {
         }
     }
 
-    async fn work(&self, id: &str, guard: &LockGuard) -> Result<(), JobError> {
-        let order = self.next_order(id);
+    async fn work(&self, id: &str, guard: &LockGuard, is_stubborn: bool) -> Result<(), JobError> {
+        let (waiting, order) = oneshot::channel();
+        locked(&self.waiting).insert(id.to_owned(), waiting);
         println!("{id} working {}", guard.token());
-        if order.await == Ok(true) { Ok(()) } else { Err(JobError::Failed) }
+        let order =
+            if is_stubborn { tokio::task::block_in_place(|| order.blocking_recv()) } else { order.await };
+        if order == Ok(true) { Ok(()) } else { Err(JobError::Failed) }
     }
 }
 

@@ -10,6 +10,7 @@ pub struct Request {
     pub lock: LockBuilder,
     pub keep: Duration,
     pub schedule: Schedule,
+    pub is_stubborn: bool,
 }
 
 pub fn millis(text: &str) -> anyhow::Result<Duration> {
@@ -35,6 +36,7 @@ pub fn request(client: &Client, names: &str, options: &[&str]) -> anyhow::Result
                 let (key, value) = entry.split_once(':').context("metadata is KEY:VALUE")?;
                 lock = lock.metadata(key, value);
             }
+            ("stubborn", _) => {}
             ("keep", ms) => keep = millis(ms)?,
             ("period", ms) => period = millis(ms)?,
             ("gap", ms) => gap = Some(millis(ms)?),
@@ -42,5 +44,6 @@ pub fn request(client: &Client, names: &str, options: &[&str]) -> anyhow::Result
         }
     }
     let schedule = Schedule::every(period);
-    Ok(Request { lock, keep, schedule: gap.map_or(schedule, |gap| schedule.min_gap(gap)) })
+    let schedule = gap.map_or(schedule, |gap| schedule.min_gap(gap));
+    Ok(Request { lock, keep, schedule, is_stubborn: options.contains(&"stubborn=1") })
 }

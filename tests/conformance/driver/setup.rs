@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use raftlock::{ClientBuilder, LockEvent};
 use raftlock_testing::{Servers, Stub};
@@ -9,6 +10,8 @@ use tokio::sync::mpsc;
 
 use crate::commands::Driver;
 use crate::options::millis;
+
+pub static IS_LOG_BLOCKED: AtomicBool = AtomicBool::new(false);
 
 pub fn driver(fixture: Option<&Servers>) -> anyhow::Result<Driver> {
     let variable = |name: &str| std::env::var(format!("DRIVER_{name}")).ok();
@@ -36,6 +39,16 @@ pub fn driver(fixture: Option<&Servers>) -> anyhow::Result<Driver> {
     if mode.is_some() {
         let log = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
         log.with_writer(|| LogLine).init();
+    }
+    if let Some(level) = variable("LOG") {
+        let level = if level == "all" { tracing::Level::TRACE } else { tracing::Level::INFO };
+        let writer = || {
+            while IS_LOG_BLOCKED.load(Ordering::Relaxed) {
+                std::thread::park();
+            }
+            io::sink()
+        };
+        tracing_subscriber::fmt().with_max_level(level).with_writer(writer).init();
     }
     // When the SDK's `every` skips a periodic job, the driver must print how long ago the job last ran. `every` does not return
     // that, so take it from the `Skipped` event.

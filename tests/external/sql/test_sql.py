@@ -1,14 +1,16 @@
-"""Runs `fence/tests/sql/servers.rs` on PostgreSQL, MariaDB and MySQL, and the tests of `examples/service` on PostgreSQL.
+"""Runs `fence/tests/sql/servers.rs` on PostgreSQL, MariaDB and MySQL, and `examples/service` and Python's recipe on PostgreSQL.
 
 The databases listen only on Unix sockets in a temporary directory.
 """
 
 import os
+import shutil
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
-from raftlock_harness import RAFTLOCK, ROOT, Rig, attempt, run
+from raftlock_harness import PATIENT_ELECTIONS, RAFTLOCK, ROOT, Rig, attempt, run
 
 MYSQL = ROOT / "target/external/mysql/bin"
 
@@ -74,3 +76,13 @@ def test_the_example_service(rig: Rig) -> None:
     env = {"DATABASE_URL": f"postgres://raftlock@localhost/service?host={rig.dir}", "RAFTLOCK_PROGRAM": str(RAFTLOCK)}
     for command in ("cargo clippy --all-targets --locked -- -D warnings", "cargo test --locked"):
         run(*command.split(), env=env, cwd=ROOT / "examples/service", limit=SLOW_SECONDS)
+
+
+def test_the_python_recipe_charges_once_inside_a_request_transaction(rig: Rig) -> None:
+    postgresql(rig)
+    package = shutil.copytree(ROOT / "client/python/raftlock", rig.dir / "package/raftlock")
+    run("cargo", "build", "--workspace", "--locked", "--lib", "--tests", cwd=ROOT, limit=SLOW_SECONDS)
+    shutil.copy(ROOT / "target/debug/lib_raftlock.so", package / "_raftlock.abi3.so")
+    env = {"PYTHONPATH": str(package.parent), "RAFTLOCK_ENDPOINTS": rig.cluster(*PATIENT_ELECTIONS).endpoints}
+    charges = run(sys.executable, Path(__file__).with_name("payments.py"), ROOT / "client/python/README.md", rig.dir, 200, env=env)
+    assert sorted(map(int, charges.split())) == list(range(200))

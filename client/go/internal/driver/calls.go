@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"strconv"
 	"strings"
 	"sync"
@@ -73,6 +74,19 @@ func (t *task) tellStub(arguments []string) error {
 	tell[arguments[0]](arguments[1])
 	t.say("stubbed")
 	return nil
+}
+
+func (t *task) tellClient(order string) {
+	switch order {
+	case "close":
+		t.close()
+		t.say("closed")
+	case "exit":
+		os.Exit(0)
+	case "block-log":
+		isLogBlocked.Store(true)
+		t.say("blocked")
+	}
 }
 
 // starve deprives the client of CPU time for span, by running thousands of busy goroutines.

@@ -18,7 +18,7 @@ import (
 
 var errFailed = errors.New("the work was told to fail")
 
-// endOfInput is closed at the end of stdin. It stops the jobs of the once and every commands, which ignore their context.
+// endOfInput is closed at the end of stdin. It stops stubborn work.
 var endOfInput = make(chan struct{})
 
 // updates are the commands whose argument applies to a held lock.
@@ -37,6 +37,7 @@ type task struct {
 	name, file   string
 	options      []raftlock.Option
 	keep, period time.Duration
+	isStubborn   bool
 }
 
 func main() {
@@ -58,7 +59,7 @@ func main() {
 		if t == nil || len(words) > 2 && !updates[words[1]] {
 			t = &task{id: words[0], subject: client, keep: time.Minute}
 			t.ctx, t.cancel = context.WithCancel(context.Background())
-			t.working, t.finish = context.WithCancelCause(t.ctx)
+			t.working, t.finish = context.WithCancelCause(context.Background())
 			tasks[t.id] = t
 			if err := t.parse(words[1], words[2:]); err != nil {
 				t.report(err)
@@ -113,6 +114,8 @@ func (t *task) parse(verb string, words []string) error {
 			t.options = append(t.options, raftlock.LockDelay(span))
 		case "max":
 			t.options = append(t.options, raftlock.MaxHold(span))
+		case "stubborn":
+			t.isStubborn = true
 		case "keep":
 			t.keep = span
 		case "period":
@@ -130,6 +133,10 @@ func (t *task) run(verb string, arguments []string) error {
 	switch lock := t.held.Load(); verb {
 	case "lock":
 		return t.lock()
+	case "block":
+		return t.sayUnless(t.locker.Do(t.ctx, t.name, t.job, t.options...), "ran")
+	case "client":
+		t.tellClient(t.name)
 	case "once":
 		return t.once()
 	case "every":
@@ -225,9 +232,14 @@ func (t *task) every() error {
 	return err
 }
 
-func (t *task) job(_ context.Context, lock *raftlock.Lock) error {
+func (t *task) job(ctx context.Context, lock *raftlock.Lock) error {
 	t.say("working", lock.Token())
+	if t.isStubborn {
+		ctx = context.Background()
+	}
 	select {
+	case <-ctx.Done():
+		return context.Cause(ctx)
 	case <-t.working.Done():
 	case <-endOfInput:
 		return raftlock.ErrClosed
@@ -240,13 +252,8 @@ func (t *task) job(_ context.Context, lock *raftlock.Lock) error {
 
 func (t *task) lead() error {
 	err := t.locker.Lead(t.ctx, t.name, func(ctx context.Context, lock *raftlock.Lock) error {
-		t.say("working", lock.Token())
-		select {
-		case <-t.working.Done():
-		case <-ctx.Done():
-		}
-		t.sayIfLost(ctx)
-		return context.Cause(ctx)
+		defer t.sayIfLost(ctx)
+		return t.job(ctx, lock)
 	}, t.options...)
 	if err == nil {
 		t.say("ran")
@@ -287,7 +294,7 @@ func (t *task) state(info raftlock.Info, err error) error {
 func (t *task) report(err error) {
 	is := func(kind error) bool { return errors.Is(err, kind) }
 	switch text := oneLine(err); {
-	case err == nil, is(raftlock.ErrClosed):
+	case err == nil:
 	case is(raftlock.ErrLost), is(raftlock.ErrMayRunAgain):
 		t.say("unsure")
 	case is(errFailed):
@@ -296,7 +303,7 @@ func (t *task) report(err error) {
 		t.say("busy")
 	case is(raftlock.ErrDone):
 		t.say("done")
-	case is(context.Canceled):
+	case is(context.Canceled), is(raftlock.ErrClosed):
 		t.say("cancelled")
 	case is(raftlock.ErrInvalid):
 		t.say("error invalid", text)

@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"raftlock"
@@ -38,6 +39,9 @@ func newSubject() (_ *subject, err error) {
 	if mode := os.Getenv("DRIVER_EVENTS"); mode != "" {
 		config.Hook = hook(mode)
 		config.Logger = slog.New(slog.NewTextHandler(logLines{}, &slog.HandlerOptions{Level: slog.LevelWarn}))
+	}
+	if level, isSet := map[string]slog.Level{"default": slog.LevelInfo, "all": slog.LevelDebug}[os.Getenv("DRIVER_LOG")]; isSet {
+		config.Logger = slog.New(slog.NewTextHandler(blockableLog{}, &slog.HandlerOptions{Level: level}))
 	}
 	if config.TLSConfig, err = tlsConfig(); err != nil {
 		return nil, err
@@ -110,6 +114,18 @@ type logLines struct{}
 func (logLines) Write(record []byte) (int, error) {
 	_, err := fmt.Print("log " + string(record))
 	return len(record), err
+}
+
+var isLogBlocked atomic.Bool
+
+// blockableLog discards log records.
+type blockableLog struct{}
+
+func (blockableLog) Write(record []byte) (int, error) {
+	if isLogBlocked.Load() {
+		select {}
+	}
+	return len(record), nil
 }
 
 func millis(text string) time.Duration {

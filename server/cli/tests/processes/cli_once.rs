@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use raftlock_harness::http::metric;
 use raftlock_harness::proxy::Proxy;
 
 use crate::cli_run_support::{Held, PRINT_ALIVE, RUN_FOREVER, STUBBORN, is_dead, state};
@@ -248,4 +249,30 @@ fn the_readme_example_runs_its_job_only_once() {
         finish(shell).exits(0);
         assert_eq!(starts(dir.path()), 1);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_limit_on_done_marks_is_announced_and_then_keeps_jobs_from_starting() {
+    let cluster = Processes::start(1, &[]).await;
+    let endpoints = cluster.endpoints();
+    let run = |line: &str| {
+        let mut command = raftlock(line.split(' '));
+        command.env("RAFTLOCK_ENDPOINTS", &endpoints);
+        finish(command)
+    };
+    run("limits sessions_max 20").exits(0);
+    for number in 0..10 {
+        assert_eq!(run("health").exits(0).stderr.contains("done marks use"), number >= 8, "{number}");
+        run(&format!("once job:{number} --keep 1h -- true")).exits(0);
+    }
+    for (name, value) in [("raftlock_done_marks", 10), ("raftlock_done_marks_usage_ratio", 1)] {
+        assert_eq!(metric(&cluster.http(0), name).await, value);
+    }
+    assert_eq!(run("list --prefix job:3 --json").exits(0).json().as_array().map(Vec::len), Some(1));
+
+    for period in ["--keep 1h", "--every 1h"] {
+        let rejected = run(&format!("once job:10 {period} --wait 0 -- echo began"));
+        assert_eq!(rejected.complains(&["was not started", "done marks"]).stdout, "");
+    }
+    run("once job:0 --keep 1h -- false").exits(0);
 }

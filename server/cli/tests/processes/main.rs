@@ -16,6 +16,7 @@ mod cli_every_server;
 mod cli_history;
 mod cli_hold;
 mod cli_incidents;
+mod cli_lock_delay;
 mod cli_log_level;
 mod cli_network;
 mod cli_once;

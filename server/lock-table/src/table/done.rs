@@ -8,11 +8,11 @@
 use super::grant::NewDoneMark;
 use super::unary::UnaryKey;
 use super::{HoldEnd, LockTable};
-use crate::limits::{KEEP_MS_MAX, KEEP_MS_MIN};
+use crate::limits::{KEEP_MS_MAX, KEEP_MS_MIN, Settings};
 use crate::lock::Lock;
 use crate::outcome::Output;
 use crate::session::{Names, ONLY_TICKET, SessionKind};
-use crate::types::{LockMode, Rejection, Sequence, SessionId, Token, Ttl};
+use crate::types::{LockMode, Name, Rejection, Sequence, SessionId, Token, Ttl};
 
 impl LockTable {
     /// Marks a request's lock done for `keep`. The caller must then finish the request's original ticket or unary session.
@@ -28,15 +28,7 @@ impl LockTable {
                 "only a single, exclusively held lock can be marked done",
             ));
         };
-        let max = self.limits().sessions_max / 2;
-        if self.done >= max {
-            return Err(Rejection::LimitReached { what: "done marks", max });
-        }
-        // Done marks are long-lived, so they may use only half of the table's memory.
-        let bytes_max = self.limits().table_bytes_max / 2;
-        if self.done_bytes >= bytes_max {
-            return Err(Rejection::LimitReached { what: "bytes used by done marks", max: bytes_max });
-        }
+        self.check_room_for_mark()?;
         let (name, owner) = (name.clone(), self.session(request.session).owner.clone());
         let granted = request.state.since();
         let lease_end = self.header.now.after(keep.get());
@@ -47,6 +39,36 @@ impl LockTable {
         self.note_change(&name);
         self.work.new_done_mark = Some(NewDoneMark { name, granted, last_due: None });
         Ok(())
+    }
+
+    /// What the done marks use, its limit, and its name. Done marks are long-lived, so they may use only half of the table.
+    fn done_usage(&self) -> impl Iterator<Item = (u64, u64, &'static str)> {
+        self.settings().into_iter().flat_map(|Settings { limits, .. }| {
+            [
+                (self.done, limits.sessions_max / 2, "done marks"),
+                (self.done_bytes, limits.table_bytes_max / 2, "bytes used by done marks"),
+            ]
+        })
+    }
+
+    fn check_room_for_mark(&self) -> Result<(), Rejection> {
+        let reached = self.done_usage().find(|(used, max, _)| used >= max);
+        reached.map_or(Ok(()), |(_, max, what)| Err(Rejection::LimitReached { what, max }))
+    }
+
+    /// How much of their nearest limit the done marks use, in percent. Can be called in the middle of a batch.
+    pub fn done_marks_percent(&self) -> u64 {
+        let percent =
+            |(used, max, _): (u64, u64, _)| used.saturating_mul(100).checked_div(max).unwrap_or(100);
+        self.done_usage().map(percent).max().unwrap_or_default()
+    }
+
+    /// Why a job that acquires this lock now could not be marked done. A lock that has a done mark needs no room: the job is skipped,
+    /// or replaces the mark. Can be called in the middle of a batch.
+    pub fn no_room_for_mark(&self, name: &Name) -> Option<Rejection> {
+        self.check_room_for_mark()
+            .err()
+            .filter(|_| !self.locks.get(name).is_some_and(|lock| self.is_done(lock)))
     }
 
     /// Processes the next waiter of a lock that was just marked done. Normally this ends the wait, because the work is done.

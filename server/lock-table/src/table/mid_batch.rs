@@ -42,6 +42,8 @@ impl<'a> MidBatchView<'a> {
         counts() -> TableCounts;
         memory_bytes() -> u64;
         no_room() -> Option<Rejection>;
+        no_room_for_mark(name: &Name) -> Option<Rejection>;
+        done_marks_percent() -> u64;
         check_unary_annotations() -> Result<(), Rejection>;
 
         // Usage by principal.

@@ -53,6 +53,7 @@ public final class Driver {
     private static final Set<String> ON_HELD_LOCK = Set.of("extend", "annotate", "mark");
     /** Kept in a field, because a logger that is garbage collected loses its filter. */
     private static final Logger LOG = Logger.getLogger("raftlock");
+    private static volatile boolean isLogBlocked;
 
     private final LockClient client;
     private final String[] words;
@@ -61,6 +62,7 @@ public final class Driver {
     private volatile Guard held;
     private Thread waiter;
     private boolean isCancelled;
+    private boolean isStubborn;
     private Duration keep = Duration.ofHours(1);
     private Duration period = Duration.ZERO;
     private Duration gap;
@@ -98,6 +100,10 @@ public final class Driver {
         variable("DRIVER_MAX_HOLD").map(Driver::millis).ifPresent(builder::defaultMaxHold);
         variable("DRIVER_CONNECT_TIMEOUT").map(Driver::millis).ifPresent(builder::connectTimeout);
         variable("DRIVER_EVENTS").ifPresent(mode -> observe(builder, mode));
+        variable("DRIVER_LOG").ifPresent(level -> {
+            LOG.setLevel(level.equals("all") ? Level.ALL : Level.INFO);
+            LOG.setFilter(record -> isLogBlocked && new CompletableFuture<Boolean>().join());
+        });
         var pem = variable("DRIVER_TLS_PEM").map(Path::of).orElse(null);
         if (pem != null) {
             builder.tlsCa(Files.readString(pem.resolve("ca.crt")));
@@ -142,16 +148,14 @@ public final class Driver {
             try {
                 execute(command, line);
             } catch (InterruptedException ended) {
-                if (command.equals("lock")) say("cancelled");
+                say("cancelled");
             } catch (RaftLockException error) {
                 switch (error.kind()) {
                     case BUSY -> say("busy");
                     case DONE -> say("done");
                     case LOST -> say(ON_HELD_LOCK.contains(command) ? describe(error) : "unsure");
                     case MAY_RUN_AGAIN -> say("unsure");
-                    case CLOSED -> {
-                        if (command.equals("lock")) say("cancelled");
-                    }
+                    case CLOSED -> say("cancelled");
                     default -> say(describe(error));
                 }
             } catch (Exception | Error error) {
@@ -177,6 +181,11 @@ public final class Driver {
             }
             case "finish", "fail" -> outcome.complete(command.equals("finish"));
             case "once" -> say(request(3).once(keep, this::workUntilTold) ? "ran" : "done");
+            case "block" -> {
+                request(3).run(this::workUntilTold);
+                say("ran");
+            }
+            case "client" -> tellClient();
             case "every" -> every();
             case "lead" -> lead();
             case "work" -> work();
@@ -219,6 +228,21 @@ public final class Driver {
             }
             case "stub" -> instruct((RaftLockStub) client);
             default -> throw new IllegalArgumentException(command);
+        }
+    }
+
+    private void tellClient() {
+        switch (words[2]) {
+            case "close" -> {
+                client.close();
+                say("closed");
+            }
+            case "exit" -> System.exit(0);
+            case "block-log" -> {
+                isLogBlocked = true;
+                say("blocked");
+            }
+            default -> throw new IllegalArgumentException(words[2]);
         }
     }
 
@@ -269,8 +293,17 @@ public final class Driver {
     }
 
     private void workUntilTold(Guard guard) throws Exception {
+        synchronized (this) {
+            waiter = Thread.currentThread();
+        }
         say("working " + guard.token());
-        if (!outcome.get()) throw new IOException("told to fail");
+        try {
+            if (!(isStubborn ? outcome.join() : outcome.get())) throw new IOException("told to fail");
+        } finally {
+            synchronized (this) {
+                waiter = null;
+            }
+        }
     }
 
     private void every() throws Exception {
@@ -288,6 +321,7 @@ public final class Driver {
                 } catch (LockLostException lost) {
                     say("lost " + lowerCase(lost.lossCause()));
                 }
+                throw told;
             }
         });
         say("ran");
@@ -322,6 +356,7 @@ public final class Driver {
             switch (parts[0]) {
                 case "ttl" -> request = request.ttl(millis(parts[1]));
                 case "wait" -> request = request.waitAtMost(millis(parts[1]));
+                case "stubborn" -> isStubborn = true;
                 case "keep" -> keep = millis(parts[1]);
                 case "period" -> period = millis(parts[1]);
                 case "gap" -> gap = millis(parts[1]);

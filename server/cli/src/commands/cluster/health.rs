@@ -10,6 +10,9 @@ use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::output::print;
 
+/// The same threshold as in the alert rules.
+const DONE_MARKS_WARNING_PERCENT: u32 = 80;
+
 const EXAMPLES: &str = "\
 Examples:
   # Check the whole cluster
@@ -74,6 +77,17 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     {
         print::aside(format_args!("warning: {address}: {warning}"));
     }
+    if let Some(percent) = statuses
+        .iter()
+        .filter_map(done_marks_percent)
+        .max()
+        .filter(|percent| *percent >= DONE_MARKS_WARNING_PERCENT)
+    {
+        print::aside(format_args!(
+            "warning: done marks use {percent}% of their limit, and new jobs are rejected at 100%; shorten their retention periods, \
+             or raise sessions_max or table_bytes_max with `raftlock limits`"
+        ));
+    }
     let mut problems = if args.before_restart {
         restart_check::objections(&statuses, args.restart_first.as_deref())
     } else {
@@ -105,6 +119,10 @@ fn no_new_locks(status: &StatusResponse) -> Option<&str> {
     status.no_new_locks.as_deref().filter(|why| leads && !yields && !why.is_empty())
 }
 
+fn done_marks_percent((_, response): &ServerStatus) -> Option<u32> {
+    response.as_ref().ok().map(|status| status.done_marks_percent)
+}
+
 fn timing_warning((_, response): &ServerStatus) -> Option<&str> {
     response.as_ref().ok().map(|status| &*status.timing_warning).filter(|warning| !warning.is_empty())
 }
@@ -112,5 +130,5 @@ fn timing_warning((_, response): &ServerStatus) -> Option<&str> {
 fn as_json(server: &ServerStatus) -> Value {
     let (address, response) = server;
     let leader = response.as_ref().map(|status| status.leader_name.clone()).unwrap_or_default();
-    json!({ "endpoint": address, "healthy": is_healthy(server), "leader_name": leader, "no_new_locks": response.as_ref().ok().and_then(no_new_locks), "timing_warning": timing_warning(server), "error": response.as_ref().err().map(Failure::to_string) })
+    json!({ "endpoint": address, "healthy": is_healthy(server), "leader_name": leader, "no_new_locks": response.as_ref().ok().and_then(no_new_locks), "timing_warning": timing_warning(server), "done_marks_percent": done_marks_percent(server), "error": response.as_ref().err().map(Failure::to_string) })
 }

@@ -41,6 +41,9 @@ pub struct Args {
     /// List only locks whose names start with PREFIX.
     #[arg(value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
+    /// The same as PREFIX, as in `watch` and `why`.
+    #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "prefix")]
+    prefix_flag: Option<String>,
     /// List only locks that have waiters, longest queue first.
     #[arg(long, conflicts_with = "holder")]
     waiting: bool,
@@ -70,7 +73,8 @@ enum Source {
 }
 
 /// Requests the locks page by page, and prints each page when it arrives.
-pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
+pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
+    args.prefix = args.prefix_flag.take().unwrap_or(args.prefix);
     let source = match &args.stopped {
         Some(dir) => {
             let server = StoppedServer::read(dir).await?;

@@ -26,6 +26,9 @@ const REPORT_HOLDER_AFTER: Duration = Duration::from_secs(1);
 /// that starts during the restart still runs.
 const SERVERS_LIMIT: Duration = Duration::from_secs(60);
 
+/// The highest signal number.
+const SIGNAL_MAX: i32 = 64;
+
 /// The command's lock, with its own dedicated client.
 pub struct CommandLock {
     name: String,
@@ -60,9 +63,11 @@ impl CommandLock {
         for (key, value) in &args.metadata {
             request = request.metadata(key, value);
         }
-        if let AtEnd::Finish(Keep::Every { schedule, backdated }) = at_end {
-            request = request.scheduled(schedule, backdated);
-        }
+        request = match at_end {
+            AtEnd::Finish(Keep::Every { schedule, backdated }) => request.scheduled(schedule, backdated),
+            AtEnd::Finish(Keep::For(_)) => request.marks_done(),
+            AtEnd::Release | AtEnd::Rejoin => request,
+        };
         let has_delay = !args.lock_delay.is_zero();
         let clock = SystemClock::shared();
         let started = clock.monotonic();
@@ -153,8 +158,13 @@ impl CommandLock {
         capacity::retry(request, limit).await
     }
 
+    /// Whether a termination signal changes what happens to the lock after the command has exited.
+    pub fn depends_on_signals(&self) -> bool {
+        self.marks_done() || self.has_delay
+    }
+
     /// Whether the lock is marked done when the command succeeds.
-    pub fn marks_done(&self) -> bool {
+    fn marks_done(&self) -> bool {
         matches!(self.at_end, AtEnd::Finish(_))
     }
 
@@ -205,9 +215,19 @@ impl CommandLock {
     ///
     /// - The command's processes may still be running.
     /// - The command was terminated, and `--lock-delay` is set. That flag keeps the lock unavailable for a while, so that the
-    ///   command's in-flight requests can drain. A release would skip the delay.
-    pub fn stays_held(&self, outcome: &Result<ExitCode, Failure>) -> bool {
+    ///   command's in-flight requests can drain. A release would skip the delay. A leader that was told to stop is exempt, so that
+    ///   a deployment hands over leadership immediately.
+    pub fn stays_held(&self, outcome: &Result<ExitCode, Failure>, asked_to_end: Option<i32>) -> bool {
         match outcome {
+            // On a terminal, Ctrl-C reaches only the command.
+            Ok(code)
+                if self.at_end == AtEnd::Rejoin
+                    && (asked_to_end.is_some() || *code == exit_code(128 + libc::SIGINT)) =>
+            {
+                false
+            }
+            // A shell also exits with such a code if a signal has terminated its child.
+            Ok(code) => self.has_delay && (1..=SIGNAL_MAX).any(|signal| *code == exit_code(128 + signal)),
             Err(Failure::NotReleased(_)) => true,
             Err(Failure::Lost(_)) => self.has_delay,
             _ => false,

@@ -125,8 +125,9 @@ pub struct CommandArgs {
     /// Metadata to attach to the lock, such as addr=10.0.0.7:8080. Visible to other clients. At most 4 KiB in total. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     metadata: Vec<(String, String)>,
-    /// If the lock is lost or revoked, keep it unavailable for this long, from 0s to 60s. This lets CMD's in-flight requests drain
-    /// when the protected service does not check fencing tokens. Does not apply when CMD exits on its own.
+    /// If the lock is lost or revoked, or a signal terminates CMD (exit code 129 to 192), keep the lock unavailable for at least this long,
+    /// from 0s to 60s. This lets CMD's in-flight requests drain when the protected service does not check fencing tokens. Does not
+    /// apply when CMD exits on its own, or when `elect` is told to stop.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = values::duration)]
     lock_delay: Duration,
     /// Grace period between SIGTERM and SIGKILL when terminating CMD or processes that CMD left behind. Shortened if the lease is
@@ -162,9 +163,8 @@ pub fn hold_while(
     let outcome = runtime.block_on(async {
         let mut signals = Signals::listen()?;
         let lock = CommandLock::new(&args, mode, ttl, wait, at_end, &target)?;
-        let outcome = run(&args, ttl, &lock, watchdog, &mut signals).await;
         // If the lock must be left to expire, the client is not closed below, because closing it would release the lock.
-        let stays_held = lock.stays_held(&outcome);
+        let (outcome, stays_held) = run(&args, ttl, &lock, watchdog, &mut signals).await;
         let ended = match outcome {
             Err(loss @ (Failure::Lost(_) | Failure::NoLeader(_))) if at_end == AtEnd::Rejoin => {
                 print::aside(format_args!("raftlock: {loss}; waiting for the lock again"));
@@ -184,33 +184,34 @@ pub fn hold_while(
     outcome
 }
 
+/// Returns the outcome, and whether the lock was left to expire.
 async fn run(
     args: &CommandArgs,
     ttl: Duration,
     lock: &CommandLock,
     watchdog: Watchdog,
     signals: &mut Signals,
-) -> Result<ExitCode, Failure> {
+) -> (Result<ExitCode, Failure>, bool) {
     // A signal drops the acquire, which withdraws the request.
     let acquired = tokio::select! {
-        acquired = lock.acquire() => acquired?,
-        signal = signals.next_to_stop_service() => return Ok(exit_code(128 + signal)),
+        acquired = lock.acquire() => acquired,
+        signal = signals.next_to_stop_service() => return (Ok(exit_code(128 + signal)), false),
     };
-    let Some(guard) = acquired else { return Ok(ExitCode::SUCCESS) };
+    let Ok(Some(guard)) = acquired else { return (acquired.map(|_| ExitCode::SUCCESS), false) };
     let outcome = hold(args, ttl, &guard, signals, watchdog).await;
-    if lock.stays_held(&outcome) {
+    let asked_to_end = if lock.depends_on_signals() { signals.asked_to_end().await } else { None };
+    if lock.stays_held(&outcome, asked_to_end) {
         // Dropping the guard would release the lock.
         std::mem::forget(guard);
-        return outcome;
+        return (outcome, true);
     }
-    let asked_to_end = if lock.marks_done() { signals.asked_to_end().await } else { None };
     let released = lock.release_or_mark_done(guard, outcome, asked_to_end);
     tokio::select! {
         // Poll `released` first, so that it sends its request even if a signal is pending. Otherwise a job that succeeded might
         // not be marked done.
         biased;
-        outcome = released => outcome,
-        signal = signals.next_to_stop_service() => Ok(exit_code(128 + signal)),
+        outcome = released => (outcome, false),
+        signal = signals.next_to_stop_service() => (Ok(exit_code(128 + signal)), false),
     }
 }
 

@@ -123,6 +123,11 @@ impl Driver {
     /// Closes stdin, and asserts that the driver closes its client and exits successfully.
     pub async fn end(mut self) {
         drop(self.child.stdin.take());
+        self.exits().await;
+    }
+
+    /// Asserts that the driver exits successfully.
+    pub async fn exits(mut self) {
         let status = eventually("the driver ends", async || self.child.try_wait().expect("ours")).await;
         assert!(status.success(), "{status}");
     }

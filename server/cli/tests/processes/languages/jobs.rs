@@ -6,6 +6,7 @@ use raftlock_harness::cluster::eventually;
 use tokio::time::sleep_until;
 
 use super::driver::{Driver, start, waiters};
+use crate::cli_support::{finish, raftlock};
 use crate::support::Processes;
 
 /// The standard example of the Java library ShedLock, with a minute scaled down to 300 ms: a 3-minute job is scheduled every 15
@@ -67,6 +68,9 @@ async fn released_servers_run_jobs_with_or_without_their_schedule() {
     driver.ask("1", "every report period=3600000", "working").await;
     driver.ask("1", "finish", "ran").await;
     let since_ms = driver.ask("2", "every report period=3600000", "done").await;
+    // No release knows the `marksDone` field.
+    driver.ask("3", "once invoice keep=3600000", "working").await;
+    driver.ask("3", "finish", "ran").await;
     let version = eventually("a status", async || cluster.status(0).await).await.rules;
     assert!(version >= 3 || since_ms == "0", "{since_ms}");
 }
@@ -86,4 +90,26 @@ async fn a_candidate_keeps_campaigning_while_its_quota_is_full() {
     driver.ask("other", "release", "released").await;
     driver.says("endless", "working").await;
     driver.ask("endless", "finish", "ran").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn at_the_done_mark_limit_a_job_fails_before_it_starts() {
+    let (cluster, mut driver, sdk) = start(1).await;
+    finish(raftlock(["limits", "sessions_max", "20", "--endpoints", &cluster.endpoints()])).exits(0);
+    driver.tell("first", "every report period=3600000");
+    let (_, started) = driver.says("first", "working").await;
+    driver.ask("first", "finish", "ran").await;
+    for number in 1..10 {
+        let guard = sdk.lock(format!("paid:{number}")).await.expect("free");
+        guard.finish(Duration::from_secs(3600)).await.expect("below the limit");
+    }
+    driver.ask("new", "once paid:10 keep=3600000", "error limit").await;
+    driver.ask("periodic", "every other period=3600000", "error limit").await;
+    driver.ask("old", "once paid:1 keep=3600000", "done").await;
+    driver.ask("plain", "lock plain", "held").await;
+    // A run that replaces its own mark needs no room.
+    sleep_until(started + Duration::from_secs(1)).await;
+    driver.ask("again", "every report period=1000", "working").await;
+    driver.ask("again", "finish", "ran").await;
 }

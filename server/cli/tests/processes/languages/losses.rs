@@ -37,7 +37,7 @@ pub async fn successors(
     waiting
 }
 
-async fn is_notified_in_time(
+pub async fn is_notified_in_time(
     driver: &mut Driver,
     held: &[(String, u64)],
     successors: Vec<JoinHandle<Instant>>,

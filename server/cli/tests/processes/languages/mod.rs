@@ -5,10 +5,12 @@
 
 mod driver;
 
+mod contract;
 mod events;
 mod failures;
 mod features;
 mod jobs;
+mod loggers;
 mod losses;
 mod schedulers;
 mod shortages;

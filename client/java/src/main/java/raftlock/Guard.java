@@ -193,6 +193,19 @@ public final class Guard implements AutoCloseable {
         if (end(failure) && !release()) throw hold.lostBeforeRelease().toError(failure);
     }
 
+    /**
+     * Like `close`, after the work has thrown. If the work was interrupted, a lock with a lock delay is left to expire, because the work's
+     * requests may still be in flight.
+     */
+    void closeUnlessCanceled(Throwable failure) {
+        if (hold.options.delay == 0 || !client.isClosed() && !Interrupts.caused(failure)) {
+            close(failure);
+        } else if (end(failure)) {
+            hold.reportReleased();
+            abandon();
+        }
+    }
+
     boolean wasLost() {
         return lost.isDone() || wasRefused;
     }

@@ -1,6 +1,11 @@
 package raftlock;
 
+import java.io.InterruptedIOException;
 import java.lang.ref.WeakReference;
+import java.net.SocketTimeoutException;
+import java.nio.channels.ClosedByInterruptException;
+import java.util.Objects;
+import java.util.stream.Stream;
 
 /**
  * Tracks the interrupts that guards have sent to one thread. A thread has only one interrupt flag, so closing an inner guard must not
@@ -9,6 +14,8 @@ import java.lang.ref.WeakReference;
 final class Interrupts {
     /** Only guards keep the value alive. Otherwise a pool thread that outlives the application would keep its class loader. */
     private static final ThreadLocal<WeakReference<Interrupts>> OF_THREAD = new ThreadLocal<>();
+    /** A chain of causes can be circular. */
+    private static final int CAUSES_MAX = 32;
 
     /** A group of interrupts that the thread may have seen as one. The flag is restored for as long as any of their guards is open. */
     static final class Round {
@@ -29,6 +36,13 @@ final class Interrupts {
         }
         interrupts.beginRoundIfHandled();
         return interrupts;
+    }
+
+    /** Whether an interrupt of the current thread has probably caused this failure. */
+    static boolean caused(Throwable failure) {
+        return Thread.currentThread().isInterrupted() || Stream.iterate(failure, Objects::nonNull, Throwable::getCause).limit(CAUSES_MAX)
+            .anyMatch(cause -> cause instanceof InterruptedException || cause instanceof ClosedByInterruptException
+                || cause instanceof InterruptedIOException && !(cause instanceof SocketTimeoutException));
     }
 
     /** Interrupts the thread. Returns the argument for `withdraw`. */

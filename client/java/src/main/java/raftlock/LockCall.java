@@ -26,6 +26,8 @@ final class LockCall extends Call {
     private final ScheduledRun scheduled;
     private final long waitEnd;
     private volatile boolean isQueued;
+    /** Whether a server has rejected the `marksDone` field. */
+    private volatile boolean omitsMarksDone;
 
     /** `waitEnd` is 0 for a call that does not wait. */
     LockCall(Cluster cluster, Lease lease, Map<String, Object> terms, ScheduledRun scheduled, long waitEnd) {
@@ -39,6 +41,7 @@ final class LockCall extends Call {
     @Override
     Map<String, ?> fields(Server server) {
         var fields = new HashMap<>(terms);
+        if (omitsMarksDone) fields.remove("marksDone");
         fields.putAll(lease.key);
         fields.put("ttlMs", lease.terms.onServer());
         if (scheduled != null) fields.putAll(scheduled.fields());
@@ -97,6 +100,10 @@ final class LockCall extends Call {
     @Override
     boolean adapt(Server server, Map<String, ?> request, String refusal) {
         if (scheduled != null && scheduled.adapt(request, refusal)) return true;
+        if (request.containsKey("marksDone") && refusal.contains("unrecognized field name 'marksDone'")) {
+            omitsMarksDone = true;
+            return true;
+        }
         if (request.containsKey("answerMs") && refusal.contains("answerMs")) {
             server.refusesPartsUntil = Background.now() + REFUSAL_MEMORY;
             return true;

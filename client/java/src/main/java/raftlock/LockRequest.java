@@ -8,7 +8,9 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.BiConsumer;
 import java.util.function.Consumer;
 import java.util.function.LongSupplier;
 import raftlock.RaftLockException.Kind;
@@ -27,7 +29,8 @@ public final class LockRequest {
     @FunctionalInterface
     public interface Work<E extends Exception> {
         /**
-         * Runs the task on the calling thread.
+         * Runs the task on the calling thread. Wait for any future that the task starts: the lock is released, or marked done, as soon as
+         * this method returns. A lambda such as {@code guard -> startCharge()} compiles, but discards its future.
          *
          * @param guard the held lock
          * @throws E if the task fails
@@ -77,7 +80,8 @@ public final class LockRequest {
     /**
      * {@return a copy of this request with a lock delay} The delay lets requests to a resource that checks no fencing tokens drain.
      *
-     * @param delay how much longer others must wait after a loss or a crash, but not after a normal release; up to 60 seconds
+     * @param delay how much longer others must wait after a loss, a crash, or work other than a leader's that was interrupted, but
+     *     not after a normal release; up to 60 seconds
      */
     public LockRequest lockDelay(Duration delay) {
         return with(copy -> copy.delay = Durations.lockDelay(delay));
@@ -201,12 +205,13 @@ public final class LockRequest {
      */
     public <E extends Exception> void run(Work<E> work) throws E, InterruptedException {
         var guard = acquire();
-        perform(work, guard);
+        perform(work, guard, Guard::closeUnlessCanceled);
         guard.close();
     }
 
     /**
-     * Like {@link #run}, for work that returns a value.
+     * Like {@link #run}, for work that returns a value. Logs a warning if the value is a pending future, whose work continues without the
+     * lock.
      *
      * @param <T> the type of the value
      * @param work the task to run, which is interrupted if the lock is lost
@@ -216,6 +221,10 @@ public final class LockRequest {
     public <T> T call(Callable<T> work) throws Exception {
         var result = new AtomicReference<T>();
         run(guard -> result.set(work.call()));
+        if (result.get() instanceof Future<?> future && !future.isDone()) {
+            client.events.warn(String.join(", ", names) + ": the work returned a pending future, which continues without the lock;"
+                + " wait for the future in the work, or use acquireAsync()");
+        }
         return result.get();
     }
 
@@ -237,7 +246,7 @@ public final class LockRequest {
     public <E extends Exception> boolean once(Duration keep, Work<E> work) throws E, InterruptedException {
         long kept = Durations.keep(keep);
         options.requireSingleExclusiveLock(names.size(), "once");
-        return runUnlessDone(acquisition(), work, () -> kept);
+        return runUnlessDone(jobAcquisition(), work, () -> kept);
     }
 
     /**
@@ -288,7 +297,7 @@ public final class LockRequest {
         while (true) {
             var guard = acquisition().of(candidate).run();
             try {
-                perform(work, guard);
+                perform(work, guard, Guard::close); // A leader that stops hands over immediately.
                 guard.resign();
                 return;
             } catch (LockLostException lost) {
@@ -307,9 +316,13 @@ public final class LockRequest {
         return new Acquisition(client, names, options);
     }
 
+    private Acquisition jobAcquisition() {
+        return with(copy -> copy.fields.put("marksDone", true)).acquisition();
+    }
+
     private <E extends Exception> boolean runIfDue(ScheduledRun scheduled, Work<E> work) throws E, InterruptedException {
         options.requireSingleExclusiveLock(names.size(), "every");
-        boolean ran = runUnlessDone(acquisition().of(scheduled), work, scheduled::keep);
+        boolean ran = runUnlessDone(jobAcquisition().of(scheduled), work, scheduled::keep);
         if (!ran && scheduled.isUnexpectedSkip()) client.events.warn(scheduled.describeSkip(names.get(0)));
         if (!ran) options.onSkip.accept(scheduled.sinceLastRun());
         return ran;
@@ -326,13 +339,14 @@ public final class LockRequest {
             client.events.routine(new LockEvent.Skipped(names.get(0)), Events.logsRoutine());
             return false;
         }
-        perform(work, guard);
+        perform(work, guard, Guard::closeUnlessCanceled);
         guard.finishJob(keep.getAsLong());
         return true;
     }
 
     /** Closes the guard if the work throws. A loss wins over an exception, which it has probably caused, but not over an Error. */
-    private static <E extends Exception> void perform(Work<E> work, Guard guard) throws E, InterruptedException {
+    private static <E extends Exception> void perform(Work<E> work, Guard guard, BiConsumer<Guard, Throwable> close)
+        throws E, InterruptedException {
         try {
             work.run(guard);
         } catch (Error fatal) {
@@ -340,7 +354,7 @@ public final class LockRequest {
                 throw fatal;
             }
         } catch (Throwable failure) {
-            guard.close(failure);
+            close.accept(guard, failure);
             throw failure;
         }
     }

@@ -1,0 +1,45 @@
+"""The warnings that calls log to the `raftlock` logger. The functions that describe a problem return `None` if there is none."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ._base import Seconds
+    from ._types import AlreadyDone
+
+#: The results of a function whose body has not run yet. The last is the base class of what `@contextmanager` functions return.
+_DEFERRED = (GeneratorType, AsyncGeneratorType, CoroutineType, contextlib._GeneratorContextManagerBase)
+
+
+def warn(text: str | None) -> None:
+    """Log handlers can block, so an event loop must not call this."""
+    if text is not None:
+        import logging  # Not earlier, to keep `import raftlock` fast.
+
+        logging.getLogger("raftlock").warning("%s", text)
+
+
+def skipped_run(done: AlreadyDone, period: Seconds) -> str | None:
+    """Hosts that start together skip each other's runs all the time. An older run may mean that a period is missed."""
+    seconds = period.total_seconds() if hasattr(period, "total_seconds") else period
+    if done.last_run is None or done.last_run <= seconds / 2:
+        return None
+    return (
+        f"{done.name}: job skipped, although its last run, by {done.owner}, started {done.last_run:.1f} s ago, which is over half a period"
+    )
+
+
+def lost_term(lock: object, error: Exception) -> str:
+    return f"{lock}: lost leadership, waiting to reacquire the lock: {error}"
+
+
+def deferred_work(name: str, output: object) -> str | None:
+    """Describes a result that continues its work after the lock is released. Raising an error would break released programs."""
+    futures = tuple(module.Future for module in map(sys.modules.get, ("asyncio.futures", "concurrent.futures")) if module)
+    if not isinstance(output, _DEFERRED) and not (isinstance(output, futures) and not output.done()):
+        return None
+    return f"{name}: the function returned {output!r}, which will run without the lock. Acquire the lock inside that work, or wait for it"

@@ -1,0 +1,163 @@
+"""The parts of the contract in `docs/guides/clients.md` that are specific to Python. The conformance suite covers the rest."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import pickle
+import signal
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import pytest
+import raftlock
+from conftest import LONG_TTL, Program
+from raftlock_harness import PATIENT_ELECTIONS, RAFTLOCK, WAIT_SECONDS, Rig, run, until
+
+
+@pytest.mark.parametrize(
+    ("error", "stays_held"), [(KeyboardInterrupt, True), (SystemExit, True), (ValueError, False), (GeneratorExit, False)]
+)
+def test_only_a_canceled_block_keeps_its_lock_delay(
+    client: raftlock.Client, name: str, error: type[BaseException], stays_held: bool
+) -> None:
+    with raftlock.Client(connect_timeout=WAIT_SECONDS) as holder, pytest.raises(error), holder.lock(name, lock_delay=60):
+        raise error
+    assert client.lock(name).locked() == stays_held
+
+
+def test_a_signal_handler_that_closes_the_client_leaves_a_running_job_its_lock(client: raftlock.Client, name: str) -> None:
+    source = """
+def close(*_):
+    client.close()
+    print('closed', flush=True)
+signal.signal(signal.SIGTERM, close)
+def work(_):
+    print('works', flush=True)
+    while not select.select([sys.stdin], [], [], 0.01)[0]: pass
+import select
+print(client.once(name, work, keep=600))
+"""
+    program = Program(source, name)
+    assert program.line() == "works"
+    program.process.send_signal(signal.SIGTERM)
+    assert program.line() == "closed" and client.lock(name).locked()
+    program.write("end\n")
+    assert program.line() == "True", program.end()
+    assert not client.once(name, lambda _: pytest.fail("it ran twice"), keep=600)
+
+
+def test_a_job_that_noticed_the_close_is_not_marked_done(client: raftlock.Client, name: str) -> None:
+    holder = raftlock.Client(connect_timeout=WAIT_SECONDS, default_ttl=LONG_TTL)
+
+    def work(guard: raftlock.Guard) -> None:
+        threading.Thread(target=holder.close).start()
+        guard.wait_until_lost()
+
+    with pytest.raises(raftlock.MayRunAgain) as raised:
+        holder.once(name, work, keep=600)
+    assert isinstance(raised.value, raftlock.LockLost) and raised.value.cause == "closed"
+    assert client.once(name, lambda _: None, keep=600, wait=WAIT_SECONDS)
+
+
+@pytest.mark.parametrize("with_asyncio", [False, True])
+def test_a_job_can_set_its_own_done_mark(client: raftlock.Client, name: str, with_asyncio: bool) -> None:
+    if with_asyncio:
+        assert asyncio.run(raftlock.AsyncClient(connect_timeout=WAIT_SECONDS).once(name, lambda guard: guard.finish(600), keep=1))
+    else:
+        assert client.once(name, lambda guard: guard.finish(600), keep=1)
+    assert client.get(name).holders[0].remaining > 1
+
+
+def test_closing_frees_the_lock_of_a_block_whose_event_loop_is_closed(client: raftlock.Client, name: str) -> None:
+    holder, loop = raftlock.AsyncClient(connect_timeout=WAIT_SECONDS, default_ttl=LONG_TTL), asyncio.new_event_loop()
+    guard = loop.run_until_complete(holder.lock(name).__aenter__())
+    loop.close()
+    asyncio.run(holder.close())
+    until("the lock is free", lambda: not client.holds(name, guard.token))
+
+
+def test_only_a_block_on_another_thread_keeps_its_lock_at_exit(client: raftlock.Client, name: str) -> None:
+    source = """
+raftlock._client.EXIT_LIMIT = 1
+began = threading.Event()
+def work():
+    with client.lock(f'{name}/daemon'):
+        began.set()
+        client.lock(f'{name}/daemon').acquire()
+threading.Thread(target=work, daemon=True).start()
+began.wait()
+client.lock(f'{name}/plain').acquire()
+own = client.lock(f'{name}/own', lock_delay=60)
+own.__enter__()
+"""
+    assert Program(source, name).end() == ""
+    until("the other locks are free", lambda: not client.lock(f"{name}/plain", f"{name}/own").locked())
+    assert client.lock(f"{name}/daemon").locked()
+
+
+@pytest.mark.parametrize("with_asyncio", [False, True])
+def test_a_job_that_ran_is_told_apart_from_one_that_never_started(rig: Rig, with_asyncio: bool) -> None:
+    endpoints = rig.cluster(*PATIENT_ELECTIONS).endpoints
+    run(RAFTLOCK, "limits", "sessions_max", "8", "--endpoints", endpoints)
+    with raftlock.Client(endpoints, connect_timeout=WAIT_SECONDS) as other:
+
+        def use_up_the_marks(_: object) -> None:
+            for number in range(4):
+                other.once(f"other:{number}", lambda _: None, keep=600)
+
+        def once(work: Callable[[object], None]) -> bool:
+            if with_asyncio:
+                return asyncio.run(raftlock.AsyncClient(endpoints, connect_timeout=WAIT_SECONDS).once("job", work, keep=600))
+            return other.once("job", work, keep=600)
+
+        with pytest.raises(raftlock.LimitReached) as ran:
+            once(use_up_the_marks)
+        with pytest.raises(raftlock.LimitReached) as rejected:
+            once(lambda _: pytest.fail("it started"))
+    assert isinstance(pickle.loads(pickle.dumps(ran.value)), raftlock.MayRunAgain)
+    assert not isinstance(rejected.value, raftlock.MayRunAgain)
+
+
+def rows() -> Iterator[int]:
+    yield 1
+
+
+async def streamed_rows() -> AsyncIterator[int]:
+    yield 1
+
+
+@pytest.mark.parametrize(
+    "deferred", [streamed_rows, contextlib.contextmanager(rows), contextlib.asynccontextmanager(streamed_rows), Future]
+)
+def test_work_that_would_run_without_its_lock_is_reported(
+    client: raftlock.Client, name: str, deferred: Callable[[], Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    client.lock(name)(lambda: [1])()
+    assert not caplog.text
+    client.lock(name)(deferred)()
+    assert "will run without the lock" in caplog.text
+
+
+def test_a_generator_under_the_asyncio_decorator_is_reported(client: raftlock.Client, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    decorate: Any = raftlock.AsyncClient(connect_timeout=WAIT_SECONDS).lock(name)
+    assert list(asyncio.run(decorate(rows)())) == [1]
+    until("the warning is logged", lambda: "will run without the lock" in caplog.text)
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_release_after_a_failed_acquire_is_reported(
+    client: raftlock.Client, name: str, has_failed: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    lock = client.lock(name)
+    lock.acquire()
+
+    def release() -> None:
+        assert not (has_failed and lock.acquire(blocking=False))
+        lock.release()
+
+    with ThreadPoolExecutor(1) as other_thread:
+        other_thread.submit(release).result()
+    assert not lock.locked() and ("whose last acquire failed" in caplog.text) == has_failed

@@ -1,0 +1,143 @@
+//! Tests what the client does with a lock while work is running under it, and after that work was canceled.
+
+use std::future::pending;
+
+use crate::support::*;
+use raftlock::{Client, Error, LockGuard, LostReason};
+use tokio::time::{Instant, timeout};
+
+async fn with_delay(stream: &mut Script, client: &Client) -> LockGuard {
+    let waiting = tokio::spawn(client.lock("k").ttl(s(9.0)).lock_delay(s(20.0)).acquire());
+    stream.open(1).await;
+    let ticket = stream.acquire().await.ticket;
+    stream.granted(1, ticket, 5).await;
+    waiting.await.unwrap().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_that_is_dropped_after_a_canceled_run_is_released_after_its_lock_delay() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let guard = with_delay(&mut stream, &client).await;
+    timeout(s(1.0), guard.run(pending::<()>())).await.unwrap_err();
+    drop(guard);
+    assert!(stream.is_quiet_for(s(20.0)).await);
+    assert_eq!(stream.release().await.token, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_explicit_release_skips_the_lock_delay_of_a_canceled_run() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let guard = with_delay(&mut stream, &client).await;
+    timeout(s(1.0), guard.run(pending::<()>())).await.unwrap_err();
+    let started = Instant::now();
+    drop(guard.release());
+    stream.release().await;
+    assert!(started.elapsed() < s(1.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_after_a_canceled_run_leaves_the_lock_to_expire() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let guard = with_delay(&mut stream, &client).await;
+    timeout(s(1.0), guard.run(pending::<()>())).await.unwrap_err();
+    let started = Instant::now();
+    client.close().await;
+    assert!(started.elapsed() < s(1.0));
+    stream.ends().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acquire_does_not_overtake_a_release_in_another_session() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let _other = stream.grant(&client, "other", s(9.0), 5).await;
+    let waiting = tokio::spawn(client.lock("k").ttl(s(60.0)).acquire());
+    stream.open(2).await;
+    stream.acquire().await;
+    stream.granted(2, 1, 6).await;
+    drop(waiting.await.unwrap().unwrap());
+    let mut again = Box::pin(client.lock("k").ttl(s(9.0)).try_acquire());
+    assert!(futures_util::FutureExt::now_or_never(&mut again).is_none());
+    assert_eq!(stream.release().await.token, 6);
+    stream.acquire().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocking_work_keeps_its_lock_when_the_guard_is_dropped_or_the_client_is_closed() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let guard = stream.grant(&client, "k", s(9.0), 5).await;
+    let mut work = guard.begin_work().unwrap();
+    drop(guard);
+    let started = Instant::now();
+    let closing = async {
+        client.close().await;
+        started.elapsed().as_secs()
+    };
+    assert_eq!(tokio::join!(closing, stream.is_quiet_for(s(30.0))), (5, true));
+    work.complete().unwrap();
+    drop(work);
+    assert_eq!(stream.release().await.token, 5);
+    stream.close().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_may_have_noticed_the_close_does_not_complete() {
+    let observers: [fn(&LockGuard) -> bool; 3] = [
+        LockGuard::is_held,
+        |guard| !guard.remaining().is_zero(),
+        |guard| !guard.cancellation_token().is_cancelled(),
+    ];
+    for may_continue in observers {
+        let (_net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let guard = stream.grant(&client, "k", s(60.0), 5).await;
+        let mut work = guard.begin_work().unwrap();
+        client.close().await;
+        assert!(!may_continue(&guard));
+        assert!(matches!(work.complete(), Err(Error::Lost(LostReason::ClientClosed))));
+        // The guard is still alive.
+        drop(work);
+        stream.close().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_a_callback_leaves_behind_keeps_the_lock() {
+    for is_canceled in [false, true] {
+        let (_net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let (sender, work) = tokio::sync::oneshot::channel();
+        let block = client.lock("k").ttl(s(9.0)).with_lock(async move |guard| {
+            sender.send(guard.begin_work().unwrap()).unwrap();
+            if is_canceled {
+                pending::<()>().await;
+            }
+        });
+        let block = tokio::spawn(timeout(s(1.0), block));
+        stream.open(1).await;
+        stream.acquire().await;
+        stream.granted(1, 1, 5).await;
+        let work = work.await.unwrap();
+        assert!(stream.is_quiet_for(s(30.0)).await);
+        assert_eq!(block.await.unwrap().is_err(), is_canceled);
+        drop(work);
+        stream.release().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_closed_client_retries_a_done_mark_for_the_rest_of_the_lease() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let guard = stream.grant(&client, "k", s(60.0), 5).await;
+    server.set(State::Down);
+    drop(stream);
+    let finishing = tokio::spawn(guard.finish_within_lease(s(3_600.0)));
+    client.close().await;
+    tokio::time::sleep(s(20.0)).await;
+    assert!(!finishing.is_finished());
+}
