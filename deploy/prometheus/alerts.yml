@@ -76,6 +76,16 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "Slow disk on {{ $labels.instance }}: mean fsync latency is {{ $value | humanizeDuration }}"}
 
+      - alert: RaftLockDiskStalled
+        expr: raftlock_disk_wait_seconds > 10
+        labels: {severity: critical}
+        annotations: {summary: "The disk on {{ $labels.instance }} is stalled. Do not restart any other server"}
+
+      - alert: RaftLockDataCorrupt
+        expr: raftlock_data_corrupt == 1
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has corrupt data. Do not restart it: run `raftlock health` for the next step"}
+
       - alert: RaftLockDiskLow
         expr: raftlock_disk_low == 1
         labels: {severity: critical}

@@ -195,6 +195,10 @@ tests:
       - {series: 'raftlock_failed{job="a", instance="n2"}', values: "0x20"}
       - {series: 'raftlock_disk_low{job="a", instance="n1"}', values: "1x20"}
       - {series: 'raftlock_disk_low{job="a", instance="n2"}', values: "0x20"}
+      - {series: 'raftlock_disk_wait_seconds{job="a", instance="n1"}', values: "0+60x20"}
+      - {series: 'raftlock_disk_wait_seconds{job="a", instance="n2"}', values: "2x20"}
+      - {series: 'raftlock_data_corrupt{job="a", instance="n1"}', values: "1x20"}
+      - {series: 'raftlock_data_corrupt{job="a", instance="n2"}', values: "0x20"}
       # Fails all the time, and fails once.
       - {series: 'raftlock_history_write_failures_total{job="a", instance="n1"}', values: "0+60x20"}
       - {series: 'raftlock_history_write_failures_total{job="a", instance="n2"}', values: "0x7 1x12"}
@@ -231,6 +235,16 @@ tests:
         exp_alerts:
           - exp_labels: {job: a, instance: n1, severity: critical}
             exp_annotations: {summary: "The disk on n1 is nearly full"}
+      - eval_time: 10m
+        alertname: RaftLockDiskStalled
+        exp_alerts:
+          - exp_labels: {job: a, instance: n1, severity: critical}
+            exp_annotations: {summary: "The disk on n1 is stalled. Do not restart any other server"}
+      - eval_time: 10m
+        alertname: RaftLockDataCorrupt
+        exp_alerts:
+          - exp_labels: {job: a, instance: n1, severity: critical}
+            exp_annotations: {summary: "n1 has corrupt data. Do not restart it: run `raftlock health` for the next step"}
       - eval_time: 10m
         alertname: RaftLockHistoryNotWritten
         exp_alerts:

@@ -85,8 +85,8 @@ pub struct Config {
     /// How long to wait before bootstrapping a cluster, or before taking over from the other cluster after a split brain, so that
     /// the previous cluster's leases expire first. Zero disables takeover. Ignored on ordinary restarts.
     pub grant_after: Duration,
-    /// Take a snapshot after this many bytes of log. Larger values slow down restarts; smaller values cause more disk
-    /// writes.
+    /// Take a snapshot after this many bytes of log. Each entry counts as at least 1 KiB. Larger values slow down restarts;
+    /// smaller values cause more disk writes.
     pub snapshot_log_bytes: u64,
     /// The heartbeat interval. It may be shorter than the round-trip time between servers.
     pub heartbeat: Duration,

@@ -147,6 +147,12 @@ pub struct AppendReply {
     /// The follower cannot connect to the leader, so it cannot forward its clients' requests.
     #[prost(bool, tag = "13")]
     pub cannot_forward: bool,
+    /// The follower has corrupt data. It also sets `last_resort`, for older leaders.
+    #[prost(bool, tag = "14")]
+    pub corrupt: bool,
+    /// The follower's disk hangs, or it has recently failed to replicate as the leader. It also sets `last_resort`.
+    #[prost(bool, tag = "15")]
+    pub stalled: bool,
     #[prost(oneof = "append_reply::Result", tags = "2, 3, 4")]
     pub result: ::core::option::Option<append_reply::Result>,
 }
@@ -402,6 +408,43 @@ pub struct PingReply {
     /// The responding server's current addresses.
     #[prost(message, optional, tag = "5")]
     pub me: ::core::option::Option<Node>,
+    #[prost(enumeration = "DiskState", tag = "6")]
+    pub disk: i32,
+}
+/// The worst problem of a server's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DiskState {
+    Ok = 0,
+    /// Its fsyncs take too long for the election timeout.
+    Slow = 1,
+    Corrupt = 2,
+    /// A write has been pending for seconds.
+    Stalled = 3,
+}
+impl DiskState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Ok => "DISK_STATE_OK",
+            Self::Slow => "DISK_STATE_SLOW",
+            Self::Corrupt => "DISK_STATE_CORRUPT",
+            Self::Stalled => "DISK_STATE_STALLED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DISK_STATE_OK" => Some(Self::Ok),
+            "DISK_STATE_SLOW" => Some(Self::Slow),
+            "DISK_STATE_CORRUPT" => Some(Self::Corrupt),
+            "DISK_STATE_STALLED" => Some(Self::Stalled),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 pub mod peer_client {

@@ -1542,6 +1542,12 @@ pub struct StatusResponse {
     /// At 100, new jobs are rejected.
     #[prost(uint32, tag = "48")]
     pub done_marks_percent: u32,
+    /// Describes the corrupt data that this server has found in its log or snapshot. Empty if there is none.
+    #[prost(string, tag = "49")]
+    pub corruption: ::prost::alloc::string::String,
+    /// How long this server's periodic test write has been waiting for the disk, in milliseconds, or 0 if it has finished.
+    #[prost(uint64, tag = "50")]
+    pub disk_wait_ms: u64,
 }
 /// The request for `SetLogLevel`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1712,6 +1718,10 @@ pub struct MemberStatus {
     /// dead member, and before enough pings have returned.
     #[prost(uint64, optional, tag = "12")]
     pub round_trip_us: ::core::option::Option<u64>,
+    /// The worst problem that the member reports for its disk: `stalled` (a write has been pending for seconds), `corrupt`, or `slow` (fsyncs
+    /// take too long for the election timeout). Empty if there is none, or if the member runs version 0.1.2 or earlier.
+    #[prost(string, tag = "13")]
+    pub disk_problem: ::prost::alloc::string::String,
 }
 /// The request for `ChangeMembers`. Identify a member by its name or its decimal ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use lock_table::MidBatchView;
 use raftlock_proto::limits::NAME_BYTES_MAX;
+use raftlock_proto::peer::DiskState;
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::admin_server::Admin;
 use raftlock_proto::v1::change_members_request::Change;
@@ -61,6 +62,7 @@ impl AdminService {
     /// Returns the cluster status as this server sees it.
     pub fn status_now(&self) -> StatusResponse {
         let (id, member) = self.bootstrap.me();
+        let disk = self.ranks.disk().clone();
         let mut status = StatusResponse {
             cluster_name: self.bootstrap.cluster_name.clone(),
             cluster_id: self.bootstrap.cluster().map(|id| id.to_string()).unwrap_or_default(),
@@ -75,6 +77,8 @@ impl AdminService {
             tick_stalls: self.proposer.stalls(),
             disk_low: self.ranks.disk_is_low(),
             disk_free_bytes: self.ranks.free_bytes(),
+            corruption: disk.corruption.clone().unwrap_or_default(),
+            disk_wait_ms: disk.probe_began.map_or(0, |began| began.elapsed().as_millis() as u64),
             last_resort_leader: self.ranks.is_last_resort(),
             cluster_clock: self.pace.as_str().to_owned(),
             timing_warning: self.timing.warning().unwrap_or_default(),
@@ -132,7 +136,12 @@ impl AdminService {
         let members = positions.members.into_iter().map(|at| {
             // A member that joined since the last round of pings has no entry in `views` yet.
             let view = views.iter().find(|view| view.id == at.id);
-            let round_trip = self.roster.contact(at.id).and_then(|contact| contact.round_trip);
+            let contact = self.roster.contact(at.id);
+            let round_trip = contact.and_then(|contact| contact.round_trip);
+            let disk = contact.map_or_else(
+                || if at.id == *id { disk.state() } else { DiskState::Ok },
+                |contact| contact.disk,
+            );
             MemberStatus {
                 name: at.node.name,
                 id: at.id,
@@ -145,6 +154,13 @@ impl AdminService {
                 last_contact_ms: view.and_then(|view| view.last_contact).map(|ago| ago.as_millis() as u64),
                 lag: view.and_then(|view| view.lag),
                 rules: at.node.rules,
+                disk_problem: match disk {
+                    DiskState::Ok => "",
+                    DiskState::Slow => "slow",
+                    DiskState::Corrupt => "corrupt",
+                    DiskState::Stalled => "stalled",
+                }
+                .to_owned(),
                 round_trip_us: round_trip.map(|time| time.as_micros() as u64),
             }
         });

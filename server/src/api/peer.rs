@@ -394,6 +394,7 @@ impl Peer for PeerService {
         Ok(Response::new(peer::PingReply {
             envelope: member.envelope(request.envelope.as_ref()),
             last_log_index: member.raft.positions().last_log,
+            disk: member.raft.ranks().disk().state().into(),
             removed,
             leader: leader.map(|(id, node)| peer::Member { id, node: Some(node) }),
             me: Some(self.0.bootstrap.me().1.clone()),

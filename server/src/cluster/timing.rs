@@ -1,4 +1,4 @@
-//! Warns when the election timeouts are too short for this server's network and disk, and suggests longer ones. Advisory only.
+//! Warns when the election timeouts are too short for this server's network and disk, and suggests longer ones.
 //!
 //! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than `election_max` ago. A
 //! heartbeat is one round trip old when it is acknowledged. Only one is in flight per follower, so the next acknowledgement can
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::members::roster::Roster;
 use crate::config::Config;
+use crate::raft::rank::Ranks;
 use crate::store::Store;
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
@@ -33,8 +34,8 @@ impl TimingReport {
     }
 }
 
-/// Updates `report` after each round of pings. Never returns.
-pub async fn run(report: &TimingReport, roster: &Roster, store: &Store, config: &Config) {
+/// Updates `report`, and whether the disk counts as slow, after each round of pings. Never returns.
+pub async fn run(report: &TimingReport, roster: &Roster, ranks: &Ranks, store: &Store, config: &Config) {
     let (mut ping_rounds, log) = (roster.views(), LogThrottle::new(LOG_EVERY));
     let (fsync_times, mut fsyncs) = (store.fsync_times(), RecentDurations::default());
     let mut totals = (fsync_times.count(), fsync_times.sum());
@@ -44,11 +45,13 @@ pub async fn run(report: &TimingReport, roster: &Roster, store: &Store, config: 
         if totals.0 > count {
             fsyncs.record((totals.1 - sum).div_f64((totals.0 - count) as f64));
         }
+        let fsync = fsyncs.median().unwrap_or_default();
+        ranks.disk().is_slow = 2 * fsync + config.heartbeat > config.election_max;
         let voters: Vec<u64> =
             ping_rounds.borrow().iter().filter(|view| view.voter).map(|view| view.id).collect();
         let round_trips = voters.iter().filter_map(|id| roster.contact(*id)?.round_trip).collect();
         let warning = quorum_round_trip(round_trips, voters.len())
-            .and_then(|round_trip| warning(round_trip, fsyncs.median().unwrap_or_default(), config));
+            .and_then(|round_trip| warning(round_trip, fsync, config));
         if let Some(warning) = &warning
             && log.pass().is_some()
         {

@@ -3,6 +3,7 @@
 //! A server uses a [`Net`] instead of opening sockets directly, so that a simulation can replace the network. [`TcpNet`] is
 //! the production implementation.
 
+mod ca_expiry;
 mod client_certificates;
 pub(crate) mod dns_cache;
 mod handshake_queue;

@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::io;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,6 +24,7 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ClientConfig, Error, ServerConfig};
 
 use crate::config::{Config, ConfigError, peer_certificate_name};
+use crate::net::ca_expiry::ca_expiry;
 use crate::net::client_certificates::{self, NameRecorder, SeenCertificates, names, with_presented_names};
 use crate::net::handshake_queue::HandshakeQueue;
 use crate::net::{BoxFuture, Connection, Listen, Net, RemoteEnd};
@@ -69,7 +71,7 @@ struct NodeTlsConfigs {
     clients: Arc<dyn ClientCertVerifier>,
     /// This server's certificate.
     own: CertificateDer<'static>,
-    /// When this server's certificate expires, in Unix time.
+    /// When this server's certificate or its CA expires, in Unix time.
     certificate_end: Option<u64>,
 }
 
@@ -94,9 +96,10 @@ impl NodeTls {
             problem: "must contain only letters, digits and dashes, because it is used in certificates"
                 .to_owned(),
         })?;
-        let (expected, has_tokens) = (peer_name.clone(), config.auth.is_some());
-        let directory =
-            TlsDirectory::open(directory, move |files| NodeTlsConfigs::new(files, &expected, has_tokens));
+        let (path, expected, has_tokens) = (directory.clone(), peer_name.clone(), config.auth.is_some());
+        let directory = TlsDirectory::open(directory, move |files| {
+            NodeTlsConfigs::new(&path, files, &expected, has_tokens)
+        });
         let directory =
             directory.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
         let threads = |count| {
@@ -143,7 +146,7 @@ impl NodeTls {
         }
     }
 
-    /// When this server's certificate expires, in Unix time.
+    /// When this server's certificate or its CA expires, in Unix time.
     pub async fn certificate_end(&self) -> Option<u64> {
         self.directory.current().await.certificate_end
     }
@@ -275,6 +278,7 @@ impl NodeTlsConfigs {
     /// Fails if other servers would reject this server's certificate. If `has_tokens` is set, clients may present an auth token
     /// instead of a certificate.
     fn new(
+        directory: &Path,
         files: &TlsFiles,
         peer_name: &ServerName<'_>,
         has_tokens: bool,
@@ -290,6 +294,8 @@ impl NodeTlsConfigs {
         let certificate_end = client_certificates::expiry(|at| {
             servers.verify_server_cert(own, intermediates, peer_name, &[], at)
         });
+        let certificate_end =
+            certificate_end.into_iter().chain(ca_expiry(directory, &chain, &*servers, peer_name)).min();
         let as_client = clients.verify_client_cert(own, intermediates, now);
         as_client.map_err(|error| tls::wrong_certificate(&error))?;
 

@@ -149,7 +149,8 @@ impl HttpEndpoints {
             // Once the server is stopping, Raft may no longer respond, so report the server as live without asking. With
             // `--stay-when-failed`, a failed server stays in this state, and should not be restarted.
             () = self.stop.cancelled() => true,
-            is_live = raft.responds_within(LIVE_LIMIT) => is_live,
+            // Raft waits for the disk when it stores a vote.
+            is_live = raft.responds_within(LIVE_LIMIT) => is_live || self.admin.ranks.disk().is_stalled,
         }
     }
 

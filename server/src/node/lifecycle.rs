@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk::{REMOVED, STALE};
 use super::placement::Placement;
-use super::{Environment, NodeError, disk_space, first_some, route};
+use super::{Environment, NodeError, disk_health, disk_space, first_some, route};
 use crate::api::admin::AdminService;
 use crate::api::peer::{MemberContext, PeerService};
 use crate::api::relay::Relays;
@@ -52,7 +52,9 @@ impl NodeTask {
         };
         self.admin.edge.stop();
         // A disk failure also stops Raft, whose error may arrive first. Report the disk failure as the cause.
-        let Some(cause) = disk_failed.borrow().clone() else { return ended };
+        // The same goes for corrupt data that Raft needed.
+        let damage = self.store.damage().filter(|_| matches!(ended, Err(NodeError::Raft(_))));
+        let Some(cause) = disk_failed.borrow().clone().or(damage) else { return ended };
         tracing::error!(%cause, "disk failure: this server has stopped serving");
         Err(NodeError::Store(cause))
     }
@@ -172,9 +174,10 @@ impl NodeTask {
             tokio::join!(
                 admin.proposer.run(raft, &local.streams, &environment.clock, config),
                 route::run(&admin.edge, &local, &admin.roster, relays, config.election_max),
-                timing::run(&admin.timing, &admin.roster, store, config),
+                timing::run(&admin.timing, &admin.roster, &admin.ranks, store, config),
                 compaction::run(raft, config.snapshot_log_bytes),
                 disk_space::run(raft, placement, store, &*environment.space, config),
+                disk_health::run(&admin.ranks, store, &*environment.clock, config),
                 clock_drift::run(&admin.pace, raft, &*environment.clock),
                 report_leader(raft),
                 report_little_memory(raft),

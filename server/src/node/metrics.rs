@@ -99,8 +99,8 @@ pub fn page(observed: &Observed) -> String {
     );
 
     let voters = || status.members.iter().filter(|member| member.role == "voter");
-    let is_alive = |member: &&MemberStatus| member.state == "alive";
-    let (all, alive) = (voters().count(), voters().filter(is_alive).count());
+    let is_healthy = |member: &&MemberStatus| member.state == "alive" && member.disk_problem.is_empty();
+    let (all, healthy) = (voters().count(), voters().filter(is_healthy).count());
     let count = |role, state| {
         let members = status.members.iter().filter(|member| member.role == role && member.state == state);
         (vec![("role", role), ("state", state)], members.count() as f64)
@@ -114,11 +114,11 @@ pub fn page(observed: &Observed) -> String {
          `state` (`alive`, `suspect`, `dead`).",
         members,
     );
-    let tolerated = alive as f64 - (all / 2 + 1) as f64;
+    let tolerated = healthy as f64 - (all / 2 + 1) as f64;
     page.gauge(
         "raftlock_failures_tolerated",
-        "Number of additional voters that can fail without losing the quorum. Negative if the quorum is \
-         lost.",
+        "Number of additional voters that can fail without losing the quorum. A voter whose disk is stalled, corrupt or too slow \
+         counts as failed. Negative if the other voters are not a quorum.",
         tolerated,
     );
     // The labels include the id, because a member and its replacement can have the same name until the old one is removed.
@@ -302,6 +302,11 @@ pub fn page(observed: &Observed) -> String {
         "1 if this server has too little free disk space to accept new locks, otherwise 0.",
         status.disk_low.into(),
     );
+    let help =
+        "How long this server's periodic test write has been waiting for the disk, or 0 if it has finished.";
+    page.gauge("raftlock_disk_wait_seconds", help, status.disk_wait_ms as f64 / 1e3);
+    let help = "1 if this server has found corrupt data in its log or snapshot, until a full check passes. Otherwise 0.";
+    page.gauge("raftlock_data_corrupt", help, (!status.corruption.is_empty()).into());
 
     let codes = observed.calls.codes();
     let codes = codes.map(|(method, code, count)| (vec![("method", method), ("code", code)], count as f64));
@@ -361,7 +366,7 @@ pub fn page(observed: &Observed) -> String {
     page.family(
         "gauge",
         "raftlock_tls_not_after_timestamp_seconds",
-        "Expiry of this server's TLS certificate, in Unix time. Requires TLS.",
+        "Expiry of this server's TLS certificate, or of its CA if that is earlier, in Unix time. Requires TLS.",
         end,
     );
     let wrong = observed.files.iter().map(|(flag, wrong)| (vec![("file", *flag)], f64::from(*wrong)));

@@ -10,6 +10,7 @@
 pub(crate) mod builder;
 pub(crate) mod coordinator;
 mod disk;
+mod disk_health;
 mod disk_space;
 mod extra_config;
 mod http_port;

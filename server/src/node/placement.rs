@@ -1,5 +1,5 @@
 //! Leader placement: keeps leadership on a server of the best available [`LeaderRank`]. From best to worst, the ranks are normal,
-//! last resort (`--last-resort-leader`), and low on disk space.
+//! last resort (`--last-resort-leader`), corrupt, low on disk space, and stalled.
 //!
 //! A server of a worse rank delays standing for election, so that a better one can win first. If it becomes the leader anyway, it
 //! transfers leadership. It always votes, and stands eventually, because it may be the only live server with the newest log.
@@ -8,7 +8,8 @@
 //! distant tiebreaker) is merely slow, whereas a failed transfer is an outage. Such a leader therefore waits for a consistently
 //! healthy successor, and backs off if leadership keeps coming back.
 //!
-//! The same applies to an *unreachable* leader, to which the followers cannot connect, for example because of a firewall. Raft
+//! The same applies to a leader with corrupt data, to one that commits through its followers while its own disk hangs, and to an
+//! *unreachable* leader, to which the followers cannot connect, for example because of a firewall. Raft
 //! would never replace that leader, whose outbound connections still work.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,15 +27,15 @@ use crate::raft::{RaftHandle, ServingTerm};
 /// How often a server considers a leadership transfer. Each such pass is a round, see [`Placement::round`].
 const ROUND: Duration = Duration::from_secs(1);
 
-/// How often per round a last-resort server checks whether to stand for election. It checks often, because any delay can prolong
+/// How often per round a server of a worse rank checks whether to stand for election. It checks often, because any delay can prolong
 /// a failover.
-const LAST_RESORT_CHECKS: u32 = 10;
+const ELECTION_CHECKS: u32 = 10;
 
-/// A last-resort server stands for election after this many maximum election timeouts without a leader. The other servers stand
+/// A last-resort or corrupt server stands for election after this many maximum election timeouts without a leader. The other servers stand
 /// within two timeouts, and their vote requests may need time to reach a distant server.
 const LAST_RESORT_ELECTIONS: u32 = 3;
 
-/// The corresponding delay for a server that is low on disk space. It must stand eventually, because the cluster has to serve
+/// The corresponding delay for a server that is stalled or low on disk space. It must stand eventually, because the cluster has to serve
 /// renewals and releases even if all its disks are nearly full.
 const LOW_DISK_ELECTIONS: u32 = 4;
 
@@ -114,12 +115,12 @@ impl<'a> Placement<'a> {
         self.gate_elections();
         let previous = self.previous.take();
         match ranks.own() {
-            LeaderRank::LowDisk => self.leave_low_disk().await,
+            _ if ranks.disk_is_low() => self.leave_low_disk().await,
             _ if self.is_unreachable() => self.leave_unreachable(previous).await,
-            LeaderRank::LastResort => self.leave_last_resort(previous).await,
             LeaderRank::Normal => {}
+            rank => self.leave_worse_rank(rank, previous).await,
         }
-        let checks = if ranks.is_last_resort() { LAST_RESORT_CHECKS } else { 1 };
+        let checks = if ranks.own() > LeaderRank::Normal { ELECTION_CHECKS } else { 1 };
         for _ in 1..checks {
             sleep(ROUND / checks).await;
             self.gate_elections();
@@ -139,8 +140,10 @@ impl<'a> Placement<'a> {
         let is_only_voter = || self.raft.membership().voters == BTreeSet::from([self.raft.me()]);
         self.raft.stand_for_election(match ranks.own() {
             LeaderRank::Normal => true,
-            LeaderRank::LastResort => has_waited(LAST_RESORT_ELECTIONS) || is_only_voter(),
-            LeaderRank::LowDisk => has_waited(LOW_DISK_ELECTIONS),
+            LeaderRank::LastResort | LeaderRank::Corrupt => {
+                has_waited(LAST_RESORT_ELECTIONS) || is_only_voter()
+            }
+            LeaderRank::LowDisk | LeaderRank::Stalled => has_waited(LOW_DISK_ELECTIONS),
         });
     }
 
@@ -187,7 +190,7 @@ impl<'a> Placement<'a> {
     fn successor(
         &mut self,
         previous: Option<(ServingTerm, u64)>,
-        is_eligible: fn(RankReport) -> bool,
+        is_eligible: impl Fn(RankReport) -> bool,
     ) -> Option<u64> {
         let (raft, serving) = (self.raft, self.serving()?);
         self.previous = Some((serving, raft.positions().last_log));
@@ -203,13 +206,20 @@ impl<'a> Placement<'a> {
         self.successors.choose(&healthy)
     }
 
-    async fn leave_last_resort(&mut self, previous: Option<(ServingTerm, u64)>) {
-        let Some(target) = self.successor(previous, |report| report.rank == LeaderRank::Normal) else {
-            return;
-        };
+    async fn leave_worse_rank(&mut self, rank: LeaderRank, previous: Option<(ServingTerm, u64)>) {
+        let is_eligible = |report: RankReport| report.rank < rank.min(LeaderRank::Corrupt);
+        let Some(target) = self.successor(previous, is_eligible) else { return };
         let (raft, membership) = (self.raft, self.raft.membership());
         let to = membership.members.get(&target).map(|member| member.name.as_str());
-        tracing::info!(to, "this server leads only as a last resort: transferring leadership");
+        match rank {
+            LeaderRank::LastResort => {
+                tracing::info!(to, "this server leads only as a last resort: transferring leadership")
+            }
+            _ => tracing::warn!(
+                to,
+                "the leader's disk is stalled or has corrupt data: transferring leadership"
+            ),
+        }
         self.proposer.hand_over(raft, Some(target), self.election_max).await;
         let took_over =
             raft.leadership().borrow().leader.as_ref().is_some_and(|(leader, _)| *leader == target);
@@ -225,7 +235,7 @@ impl<'a> Placement<'a> {
 
     /// The eligible voters that could lead and have the log up to `last_log`. That index is from the previous round,
     /// because a distant follower never has the newest entry while writes keep arriving.
-    fn healthy(&self, last_log: u64, is_eligible: fn(RankReport) -> bool) -> Vec<u64> {
+    fn healthy(&self, last_log: u64, is_eligible: impl Fn(RankReport) -> bool) -> Vec<u64> {
         let could_lead =
             |id| self.raft.ranks().peer(id).is_some_and(|report| is_eligible(report) && !report.cannot_lead);
         let targets = self.raft.transfer_targets().into_iter();

@@ -19,6 +19,8 @@ use raftlock_proto::peer::peer_client::PeerClient;
 use raftlock_proto::peer::{Envelope, StaleStorage};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
+use tokio_util::io::InspectReader;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::net::Net;
@@ -63,6 +65,8 @@ pub struct Peer {
     pub channel: Channel,
     /// Identifies the connection, so that its failure does not remove a newer one.
     connection: u64,
+    /// Canceled when the socket closes. The channel would redial by itself, which would hide an unreachable peer for seconds.
+    closed: CancellationToken,
 }
 
 /// What a connection is for.
@@ -177,9 +181,10 @@ impl PeerLinks {
             .map_err(|Unreachable { source, .. }| PeerCallError::Dial { address: address.to_owned(), source })
     }
 
-    /// Whether there is a connection to `address` on which no call has failed. Does not dial.
+    /// Whether there is an open connection to `address` on which no call has failed. Does not dial.
     pub fn is_connected(&self, lane: Lane, address: &str) -> bool {
-        matches!(lock(&self.dials).get(&(lane, address.to_owned())).and_then(Shared::peek), Some(Ok(_)))
+        let dials = lock(&self.dials);
+        matches!(dials.get(&(lane, address.to_owned())).and_then(Shared::peek), Some(Ok(peer)) if !peer.closed.is_cancelled())
     }
 
     /// Starts a dial to `address` if there is no connection, and does not wait for it.
@@ -190,11 +195,11 @@ impl PeerLinks {
     fn newest_dial(&self, lane: Lane, address: &str) -> SharedDial {
         let mut dials = lock(&self.dials);
         let key = (lane, address.to_owned());
-        let is_over =
-            |dial: &SharedDial| matches!(dial.peek(), Some(Err(down)) if down.until <= Instant::now());
-        let was_down = match dials.get(&key) {
-            Some(dial) if !is_over(dial) => return dial.clone(),
-            known => known.is_some(),
+        let was_down = match dials.get(&key).map(|dial| (dial, dial.peek())) {
+            Some((_, Some(Err(down)))) if down.until <= Instant::now() => true,
+            Some((_, Some(Ok(peer)))) if peer.closed.is_cancelled() => false,
+            Some((dial, _)) => return dial.clone(),
+            None => false,
         };
         if dials.len() >= DIALS_MAX {
             dials.retain(|_, dial| !matches!(dial.peek(), Some(Err(_))));
@@ -254,7 +259,8 @@ impl PeerLinks {
         let (net, keepalive) = (self.net.clone(), self.keepalive);
         let connection = self.dial_count.fetch_add(1, Ordering::Relaxed);
         let dial = async move {
-            let dialed = connect(net, lane, keepalive, &address).await;
+            let closed = CancellationToken::new();
+            let dialed = connect(net, lane, keepalive, &address, closed.clone()).await;
             if lane == Lane::Control {
                 match (&dialed, was_down) {
                     (Ok(_), true) => tracing::info!(address, "peer is reachable again"),
@@ -267,7 +273,7 @@ impl PeerLinks {
                 }
             }
             match dialed {
-                Ok(channel) => Ok(Peer { client: sized(channel.clone()), channel, connection }),
+                Ok(channel) => Ok(Peer { client: sized(channel.clone()), channel, connection, closed }),
                 Err(source) => {
                     Err(Unreachable { until: Instant::now() + REDIAL_AFTER, source: Arc::new(source) })
                 }
@@ -292,13 +298,16 @@ async fn connect(
     lane: Lane,
     keepalive: Duration,
     address: &str,
+    closed: CancellationToken,
 ) -> Result<Channel, tonic::transport::Error> {
     let keepalive_limit = if lane == Lane::Snapshot { BULK_RESPONSE_LIMIT_MIN } else { RESPONSE_LIMIT_MIN };
     let stream_window = if lane == Lane::Forward { FORWARD_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
     let to = address.to_owned();
     let connector = tower::service_fn(move |_: Uri| {
-        let (net, to) = (net.clone(), to.clone());
-        async move { net.dial(&to).await.map(TokioIo::new) }
+        let (net, to, on_close) = (net.clone(), to.clone(), closed.clone().drop_guard());
+        // The wrapper only ties the guard's lifetime to the socket.
+        let guarded = |socket| InspectReader::new(socket, move |_: &[u8]| _ = &on_close);
+        async move { net.dial(&to).await.map(guarded).map(TokioIo::new) }
     });
     Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(DIAL_LIMIT)

@@ -6,6 +6,8 @@
 //!
 //! The log between the last two snapshots is kept for followers that were briefly unreachable. While a snapshot is being taken,
 //! sent or received, no new one is started and nothing is deleted.
+//!
+//! When the store finds corrupt data, the server takes one snapshot early and keeps no log before it, which may delete that data.
 
 use std::time::Duration;
 
@@ -16,23 +18,25 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Runs until Raft stops.
 pub async fn run(raft: &RaftHandle, log_bytes: u64) {
-    let mut covered = raft.positions().snapshot;
+    let (mut covered, mut has_replaced_damage) = (raft.positions().snapshot, false);
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let Some(none_under_way) = raft.machine().transfers().none() else { continue };
-        let now = raft.positions();
+        let (now, is_damaged) = (raft.positions(), raft.machine().store().damage().is_some());
         if now.snapshot > covered {
             let covered_before = std::mem::replace(&mut covered, now.snapshot);
-            if raft.machine().store().keep_snapshots(&[]).await.is_err() {
-                return; // the store failed, which also stops the server
-            }
-            if covered_before > now.purged && raft.raft.trigger().purge_log(covered_before).await.is_err() {
+            // The store reports its own errors, and the log can be purged regardless.
+            let _ = raft.machine().store().keep_snapshots(&[]).await;
+            let up_to = if is_damaged { covered } else { covered_before };
+            if up_to > now.purged && raft.raft.trigger().purge_log(up_to).await.is_err() {
                 return;
             }
         }
         drop(none_under_way);
         let due = with_jitter(log_bytes.max(raft.snapshot_bytes() / 2), raft.me());
-        let is_due = now.applied > now.snapshot && raft.machine().bytes_since_snapshot() >= due;
+        let is_early = is_damaged && !has_replaced_damage;
+        let is_due = now.applied > now.snapshot && (is_early || raft.machine().bytes_since_snapshot() >= due);
+        has_replaced_damage = is_damaged && (has_replaced_damage || is_due);
         if is_due && raft.raft.trigger().snapshot().await.is_err() {
             return;
         }

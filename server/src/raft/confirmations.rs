@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::types::LeaderId;
 
 /// The sequence number of a read, in starting order. A timestamp would be ambiguous, because two clock readings can be equal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReadNumber(u64);
 
 /// The reads for which each follower has confirmed this server's leadership.

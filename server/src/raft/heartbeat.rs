@@ -9,9 +9,10 @@
 //! **Pausing.** A follower that receives heartbeats rejects pre-votes. A leader without a quorum could thereby block an election.
 //! Suppose that one of five voters is dead, and the leader reaches only one follower. The other two need that follower's vote,
 //! and never get it. So a leader without a quorum pauses its heartbeats (CheckQuorum, Raft thesis 6.2), and resumes them
-//! periodically in case its quorum is back.
+//! periodically in case its quorum is back. A leader that yields (`quorum.rs`) pauses its appends too.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -35,6 +36,7 @@ pub struct Heartbeats {
     resend_after: Duration,
     election_max: Duration,
     quorum_lost_at: Mutex<Option<Instant>>,
+    is_yielding: AtomicBool,
 }
 
 impl Heartbeats {
@@ -43,6 +45,7 @@ impl Heartbeats {
             resend_after: config.election_min,
             election_max: config.election_max,
             quorum_lost_at: Mutex::default(),
+            is_yielding: AtomicBool::default(),
         }
     }
 
@@ -52,11 +55,21 @@ impl Heartbeats {
         *lost_at = is_lost.then(|| lost_at.unwrap_or_else(Instant::now));
     }
 
+    /// Records whether this server is a leader that lets the others elect a successor.
+    pub fn note_yielding(&self, is_yielding: bool) {
+        self.is_yielding.store(is_yielding, Ordering::Relaxed);
+    }
+
+    pub fn is_yielding(&self) -> bool {
+        self.is_yielding.load(Ordering::Relaxed)
+    }
+
     pub fn are_paused(&self) -> bool {
-        lock(&self.quorum_lost_at).is_some_and(|lost_at| {
-            let elections = lost_at.elapsed().as_millis() / self.election_max.as_millis();
-            elections % u128::from(PAUSE_ELECTIONS + 1) < u128::from(PAUSE_ELECTIONS)
-        })
+        self.is_yielding()
+            || lock(&self.quorum_lost_at).is_some_and(|lost_at| {
+                let elections = lost_at.elapsed().as_millis() / self.election_max.as_millis();
+                elections % u128::from(PAUSE_ELECTIONS + 1) < u128::from(PAUSE_ELECTIONS)
+            })
     }
 
     /// Calls `send` periodically until any call completes, and returns that result. The timeout of `send` bounds the number of

@@ -17,7 +17,7 @@ use super::history::Past;
 use super::log::LogStore;
 use super::machine::Machine;
 use crate::responses::convert;
-use crate::store::{self, Store, StoreOptions, WriterMode};
+use crate::store::{self, Store, StoreError, StoreOptions, WriterMode};
 use crate::system::clock::SystemClock;
 
 /// The lock table of a stopped server. It includes every entry of the log, because any of them may have been committed.
@@ -25,6 +25,8 @@ pub struct LastState {
     machine: Machine,
     /// When the server last wrote to its disk.
     pub written: SystemTime,
+    /// Set if the data is corrupt, so that recent changes may be missing.
+    pub corruption: Option<StoreError>,
 }
 
 impl LastState {
@@ -37,7 +39,11 @@ impl LastState {
         let written = store::copy(dir, copy)?;
         let options =
             StoreOptions { writer: WriterMode::Inline, allow_volatile: true, ..StoreOptions::new(copy) };
-        let store = Store::open(options)?;
+        let mut corruption = None;
+        let store = Store::open_with(options, &mut |error| {
+            corruption.get_or_insert(error);
+            Ok(())
+        })?;
         let past = Past::new(SystemClock::shared(), None);
         let mut machine = Machine::new(store.clone(), Default::default(), past.into(), None, RULES_NEWEST);
         let mut next = 0;
@@ -49,7 +55,7 @@ impl LastState {
         let mut log = LogStore(store);
         let entries = log.entries_stream(next..end).await;
         machine.apply(entries.map_ok(|entry| (entry, None))).await?;
-        Ok(LastState { machine, written })
+        Ok(LastState { machine, written, corruption })
     }
 
     fn table<T>(&self, read: impl FnOnce(&LockTable) -> T) -> T {

@@ -15,6 +15,7 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::time::Instant;
 
 use super::handle::{Leadership, RaftHandle};
+use super::rank::LeaderRank;
 use super::types::Vote;
 use crate::peers::links::PeerLinks;
 
@@ -85,8 +86,8 @@ impl RaftHandle {
         };
         let has_new_leader =
             |now: &Leadership| now.leader.as_ref().is_some_and(|(id, _)| (*id, now.term) != (leader, term));
-        // A server with `--last-resort-leader` takes its turn after all the others.
-        let skipped = if self.ranks.is_last_resort() { voters.len() - 1 } else { 0 };
+        // A server of a worse rank takes its turn after all the others, or not at all.
+        let skipped = if self.ranks.own() > LeaderRank::Normal { voters.len() - 1 } else { 0 };
         let turn_number = u32::try_from(position + skipped).unwrap_or(u32::MAX).saturating_add(1);
         let fsync = self.machine().store().fsync_times().mean();
         let turn = ELECTION_STAGGER + (round_trip + fsync) * STEPS_PER_ELECTION;
@@ -101,7 +102,9 @@ impl RaftHandle {
                 }
                 let Ok(again) = self.leader_check.try_lock() else { return };
                 checking = again;
-            } else if self.disk_is_low() || self.raft.trigger().elect(true).await.is_err() {
+            } else if self.ranks.own() >= LeaderRank::LowDisk
+                || self.raft.trigger().elect(true).await.is_err()
+            {
                 return;
             }
             wait = turn.saturating_mul(turn_number.saturating_add(1)).saturating_mul(1 << tried);

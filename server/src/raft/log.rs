@@ -64,7 +64,11 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let part = self.read(start..end).await?;
+        let part = match self.read(start..end).await {
+            // Only replication calls this, and an error would stop the server. `network.rs` fails the stream instead.
+            Err(_) if self.0.damage().is_some() => return Ok(Vec::new()),
+            part => part?,
+        };
         if start >= end || part.first().is_some_and(|entry| entry.log_id.index == start) {
             return Ok(part);
         }

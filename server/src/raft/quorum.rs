@@ -1,11 +1,13 @@
-//! Detects that a leader has lost contact with its quorum.
+//! Detects that a leader has lost contact with its quorum, or cannot commit although its quorum responds.
 //!
 //! In openraft, a leader that has lost its quorum stays leader until it learns of another one. It rejects new entries, and those
 //! that it has already appended stay uncommitted. Clients must not hang on those entries, so such a leader stops serving. If the
 //! quorum is restored, the leader begins a new [`ServingTerm`](super::ServingTerm): an uninterrupted period of serving.
 //!
-//! A leader counts toward the quorum for an entry only once its own disk has stored that entry. A leader whose stalled disk
-//! blocks commits is therefore treated as having lost its quorum too, even though its heartbeats are acknowledged.
+//! Heartbeats prove little: they are small, have their own connection, and do not touch the leader's disk. A leader whose entries
+//! make no [`CommitProgress`] is *stalled*. It stops serving too, and *yields*: it sends nothing for a while, so that the followers elect
+//! another leader. A transfer would not work, because no follower can catch up. If no other server takes over, the leader tries
+//! again, for twice as long.
 //!
 //! Safety does not depend on any of this: a write needs its commit, and a read needs its own confirmation (`read_index.rs`).
 
@@ -20,57 +22,129 @@ use super::types::LeaderId;
 /// which forces every client of this server to resume its sessions.
 const ELECTIONS_IN_SILENCE: u32 = 3;
 
-/// Tracks how much longer a leader may serve without hearing from its quorum.
+/// A leader is stalled after this long without progress, or after the limit on silence if that is longer. It exceeds the timeouts
+/// of a dial and an append, so that one broken connection causes no election.
+const STALL_LIMIT_MIN: Duration = Duration::from_secs(6);
+
+/// How often the limit doubles. After that, a stalled leader keeps yielding about once a minute.
+const STALL_DOUBLINGS_MAX: u32 = 3;
+
+/// How long a leader yields, in maximum election timeouts. Even a follower of the worst rank campaigns sooner (`node/placement.rs`).
+const ELECTIONS_IN_YIELD: u32 = 6;
+
+/// Counters that change when a leader gets closer to its next commit. Resends, learners, and voters that already have the entry
+/// do not change them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommitProgress {
+    pub committed: Option<u64>,
+    /// The sum of the voters' log positions, each capped at the entry that must be committed next.
+    pub entries: u64,
+    /// The snapshot chunks that voters have acknowledged.
+    pub chunks: u64,
+}
+
+/// What a leader may do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Standing {
+    /// No quorum has responded for too long.
+    pub is_silent: bool,
+    pub is_stalled: bool,
+    pub is_yielding: bool,
+    /// When this may change without further news. `None`: never.
+    pub changes_in: Option<Duration>,
+}
+
+impl Standing {
+    pub fn may_serve(&self) -> bool {
+        !self.is_silent && !self.is_stalled
+    }
+}
+
+/// Tracks whether a leader hears from its quorum, and makes progress.
 #[derive(Debug)]
 pub struct QuorumContact {
-    silence_max: Duration,
-    leads_since: Option<(LeaderId, Instant)>,
-    /// Set while this leader's own disk blocks commits: the commit index, and when it got stuck.
-    blocked_since: Option<(Option<u64>, Instant)>,
+    election_max: Duration,
+    leadership: Option<CurrentLeadership>,
     lost: bool,
     losses: u64,
+}
+
+#[derive(Debug)]
+struct CurrentLeadership {
+    leader: LeaderId,
+    began: Instant,
+    /// The first entry of this term. Nothing is committed before that entry is.
+    first_index: u64,
+    progress: Option<CommitProgress>,
+    /// When the wait for progress began. During a yield, this is the end of the yield.
+    waits_since: Instant,
+    /// The number of yields since the last progress.
+    yields: u32,
+    was_silent: bool,
 }
 
 impl QuorumContact {
     /// `election_max` is the maximum election timeout.
     pub fn new(election_max: Duration) -> Self {
-        QuorumContact {
-            silence_max: election_max * ELECTIONS_IN_SILENCE,
-            leads_since: None,
-            blocked_since: None,
-            lost: false,
-            losses: 0,
+        QuorumContact { election_max, leadership: None, lost: false, losses: 0 }
+    }
+
+    /// Updates the standing of `leader`, whose log ends at `last_index`. `silence` is the time since a quorum last responded, or
+    /// `None` if none has responded yet. `progress` gets the first index of the term, and returns `None` if nothing is pending.
+    pub fn update(
+        &mut self,
+        leader: LeaderId,
+        last_index: u64,
+        silence: Option<Duration>,
+        progress: impl FnOnce(u64) -> Option<CommitProgress>,
+    ) -> Standing {
+        let (now, silence_max) = (Instant::now(), self.election_max * ELECTIONS_IN_SILENCE);
+        self.leadership.take_if(|known| known.leader != leader);
+        let current = self.leadership.get_or_insert(CurrentLeadership {
+            leader,
+            began: now,
+            first_index: last_index,
+            progress: None,
+            waits_since: now,
+            yields: 0,
+            was_silent: false,
+        });
+        let silent_in = silence_max.saturating_sub(silence.unwrap_or(now - current.began));
+        let progress = progress(current.first_index);
+        if std::mem::replace(&mut current.progress, progress) != progress || progress.is_none() {
+            (current.waits_since, current.yields) = (now, 0);
         }
-    }
-
-    /// Records whether this leader's disk lags. `is_behind` means that another voter has stored the entry after `committed`, and
-    /// this leader has not.
-    pub fn note_own_disk(&mut self, committed: Option<u64>, is_behind: bool) {
-        let known = self.blocked_since.filter(|(index, _)| *index == committed);
-        self.blocked_since = is_behind.then(|| known.unwrap_or_else(|| (committed, Instant::now())));
-    }
-
-    /// How long `leader` may continue to serve if no more responses arrive. Zero means that it must stop now. `silence` is the
-    /// time since a quorum last responded, or `None` if none has responded yet.
-    pub fn left(&mut self, leader: LeaderId, silence: Option<Duration>) -> Duration {
-        let now = Instant::now();
-        let since = match self.leads_since {
-            Some((known, since)) if known == leader => since,
-            _ => now,
+        // Time without a quorum does not count. That is not this leader's fault, and `heartbeat.rs` already permits an election.
+        if std::mem::replace(&mut current.was_silent, silent_in.is_zero()) || current.was_silent {
+            current.waits_since = current.waits_since.max(now);
+        }
+        let limit = silence_max.max(STALL_LIMIT_MIN) * (1 << current.yields.min(STALL_DOUBLINGS_MAX));
+        if now >= current.waits_since + limit {
+            tracing::warn!(
+                "this leader has committed nothing for {limit:?}, although a quorum responds: letting another server take over. \
+                 Check this server's disk and certificate, and the MTU between the servers"
+            );
+            current.waits_since = now + self.election_max * ELECTIONS_IN_YIELD;
+            current.yields = current.yields.saturating_add(1);
+        }
+        let is_yielding = now < current.waits_since;
+        let changes_in = match is_yielding {
+            true => Some(current.waits_since - now),
+            false => Some(silent_in.min(current.waits_since + limit - now)).filter(|left| !left.is_zero()),
         };
-        self.leads_since = Some((leader, since));
-        // A stalled disk is tolerated twice as long as a silent quorum. The disk may only be slow, and an election would not help
-        // if all disks are slow.
-        let blocked_for = self.blocked_since.map_or(Duration::ZERO, |(_, since)| now - since);
-        let left = self.silence_max.saturating_sub(silence.unwrap_or(now - since));
-        let left = left.min((2 * self.silence_max).saturating_sub(blocked_for));
-        self.losses += u64::from(left.is_zero() && !self.lost);
-        self.lost = left.is_zero();
-        left
+        let standing = Standing {
+            is_silent: silent_in.is_zero(),
+            is_stalled: current.yields > 0,
+            is_yielding,
+            changes_in,
+        };
+        self.losses += u64::from(!standing.may_serve() && !self.lost);
+        self.lost = !standing.may_serve();
+        standing
     }
 
-    /// How many times the quorum was lost. The count is part of a `ServingTerm`, so a task can detect a loss even if the quorum
-    /// was restored before the task looked.
+    /// How many times the leader had to stop serving. The count is part of a `ServingTerm`, so a task can detect a loss even if the
+    /// quorum was restored before the task looked.
     pub fn losses(&self) -> u64 {
         self.losses
     }
@@ -86,44 +160,67 @@ mod tests {
         LeaderId { term, node_id: 1 }
     }
 
+    /// How much longer an idle leader may serve.
+    fn left(quorum: &mut QuorumContact, term: u64, silence: Option<Duration>) -> Duration {
+        let standing = quorum.update(leader(term), 0, silence, |_| None);
+        assert_eq!(standing.may_serve(), standing.changes_in.is_some());
+        standing.changes_in.unwrap_or_default()
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_leader_serves_only_while_a_quorum_responds() {
         let mut quorum = QuorumContact::new(ELECTION);
-        assert_eq!(quorum.left(leader(1), Some(Duration::ZERO)), 3 * ELECTION);
-        assert_eq!(quorum.left(leader(1), Some(ELECTION)), 2 * ELECTION);
+        assert_eq!(left(&mut quorum, 1, Some(Duration::ZERO)), 3 * ELECTION);
+        assert_eq!(left(&mut quorum, 1, Some(ELECTION)), 2 * ELECTION);
         assert_eq!(quorum.losses(), 0);
         for _ in 0..2 {
-            assert_eq!(quorum.left(leader(1), Some(4 * ELECTION)), Duration::ZERO);
+            assert_eq!(left(&mut quorum, 1, Some(4 * ELECTION)), Duration::ZERO);
             assert_eq!(quorum.losses(), 1, "one outage counts as one loss");
         }
-        assert_eq!(quorum.left(leader(1), Some(Duration::ZERO)), 3 * ELECTION);
-        assert_eq!(quorum.left(leader(1), Some(3 * ELECTION)), Duration::ZERO);
+        assert_eq!(left(&mut quorum, 1, Some(Duration::ZERO)), 3 * ELECTION);
+        assert_eq!(left(&mut quorum, 1, Some(3 * ELECTION)), Duration::ZERO);
         assert_eq!(quorum.losses(), 2);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_that_never_got_a_response_has_the_same_timeout() {
         let mut quorum = QuorumContact::new(ELECTION);
-        assert_eq!(quorum.left(leader(1), None), 3 * ELECTION);
+        assert_eq!(left(&mut quorum, 1, None), 3 * ELECTION);
         tokio::time::advance(ELECTION).await;
-        assert_eq!(quorum.left(leader(1), None), 2 * ELECTION);
+        assert_eq!(left(&mut quorum, 1, None), 2 * ELECTION);
         tokio::time::advance(2 * ELECTION).await;
-        assert_eq!(quorum.left(leader(1), None), Duration::ZERO);
-        assert_eq!(quorum.left(leader(2), None), 3 * ELECTION, "a new term resets the timeout");
+        assert_eq!(left(&mut quorum, 1, None), Duration::ZERO);
+        assert_eq!(left(&mut quorum, 2, None), 3 * ELECTION, "a new term resets the timeout");
+    }
+
+    fn waiting(quorum: &mut QuorumContact, entries: u64, silence: Duration) -> Standing {
+        quorum.update(leader(1), 9, Some(silence), |_| {
+            Some(CommitProgress { committed: Some(7), entries, chunks: 0 })
+        })
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_with_a_stalled_disk_stops_serving_despite_acknowledged_heartbeats() {
+    async fn a_stalled_leader_yields_less_and_less_often_and_serves_again_after_progress() {
+        let (mut quorum, mut lengths, mut was_yielding) = (QuorumContact::new(ELECTION), vec![0], false);
+        while lengths.len() <= 10 {
+            let standing = waiting(&mut quorum, 0, Duration::ZERO);
+            if std::mem::replace(&mut was_yielding, standing.is_yielding) != standing.is_yielding {
+                lengths.push(0);
+            }
+            assert_eq!(standing.may_serve(), lengths.len() == 1);
+            *lengths.last_mut().unwrap() += 1;
+            tokio::time::advance(ELECTION).await;
+        }
+        assert_eq!(lengths[..10], [10, 6, 20, 6, 40, 6, 80, 6, 80, 6]);
+        assert!(waiting(&mut quorum, 1, Duration::ZERO).may_serve());
+        assert_eq!(quorum.losses(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_is_not_stalled_by_an_outage_of_its_quorum() {
         let mut quorum = QuorumContact::new(ELECTION);
-        let mut after_five_elections = async |committed, is_behind| {
-            tokio::time::advance(5 * ELECTION).await;
-            quorum.note_own_disk(Some(committed), is_behind);
-            quorum.left(leader(1), Some(Duration::ZERO))
-        };
-        assert_eq!(after_five_elections(7, true).await, 3 * ELECTION);
-        assert_eq!(after_five_elections(8, true).await, 3 * ELECTION, "a slow disk that commits");
-        assert_eq!(after_five_elections(8, true).await, ELECTION);
-        assert_eq!(after_five_elections(8, true).await, Duration::ZERO);
-        assert_eq!(after_five_elections(8, false).await, 3 * ELECTION);
+        waiting(&mut quorum, 0, 3 * ELECTION);
+        tokio::time::advance(100 * ELECTION).await;
+        assert!(waiting(&mut quorum, 0, Duration::ZERO).may_serve());
     }
 }

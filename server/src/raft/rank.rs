@@ -1,13 +1,14 @@
 //! Leader ranks: how suitable each server is as the leader. Followers report their rank in responses to appends and heartbeats.
 //!
-//! This module only stores the ranks. `node/disk_space.rs` measures the free space, and `node/placement.rs` acts on the ranks.
+//! This module only stores the ranks. `node/disk_space.rs` and `node/disk_health.rs` watch the disk, and `node/placement.rs` acts
+//! on the ranks.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use raftlock_proto::peer::AppendReply;
+use raftlock_proto::peer::{AppendReply, DiskState};
 use tokio::time::Instant;
 
 use crate::store::Space;
@@ -16,22 +17,56 @@ use crate::system::mutex::lock;
 /// How long a peer's report is valid: a new one comes with each response to a heartbeat.
 const PEER_REPORT_VALID: Duration = Duration::from_secs(2);
 
+/// How long a server that failed to replicate as the leader keeps the worst rank. Only another term as the leader could show that
+/// the cause is gone.
+const STALLED_FOR: Duration = Duration::from_secs(60);
+
 /// How suitable a server is as the leader, best first. Ranks affect only who is elected, never safety.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaderRank {
     Normal,
     /// Started with `--last-resort-leader`.
     LastResort,
-    /// Low on disk space, which takes precedence over `LastResort`. As the leader, such a server grants no new locks.
+    /// Has corrupt data, so it may be unable to bring a follower up to date.
+    Corrupt,
+    /// Low on disk space. As the leader, such a server grants no new locks.
     LowDisk,
+    /// Its disk hangs, or it has recently failed to replicate as the leader.
+    Stalled,
 }
 
 impl LeaderRank {
-    fn of(last_resort: bool, disk_low: bool) -> LeaderRank {
-        match (last_resort, disk_low) {
-            (_, true) => LeaderRank::LowDisk,
-            (true, false) => LeaderRank::LastResort,
-            (false, false) => LeaderRank::Normal,
+    fn of(report: &AppendReply) -> LeaderRank {
+        match report {
+            AppendReply { stalled: true, .. } => LeaderRank::Stalled,
+            AppendReply { disk_low: true, .. } => LeaderRank::LowDisk,
+            AppendReply { corrupt: true, .. } => LeaderRank::Corrupt,
+            AppendReply { last_resort: true, .. } => LeaderRank::LastResort,
+            _ => LeaderRank::Normal,
+        }
+    }
+}
+
+/// The health of this server's disk.
+#[derive(Clone, Debug, Default)]
+pub struct DiskHealth {
+    /// Describes the corrupt data that the store has found.
+    pub corruption: Option<String>,
+    /// When the probe that is still waiting for the disk began.
+    pub probe_began: Option<Instant>,
+    pub is_stalled: bool,
+    /// The disk is too slow for this server to keep up a leader's quorum.
+    pub is_slow: bool,
+}
+
+impl DiskHealth {
+    /// The worst of the disk's problems.
+    pub fn state(&self) -> DiskState {
+        match self {
+            DiskHealth { is_stalled: true, .. } => DiskState::Stalled,
+            DiskHealth { corruption: Some(_), .. } => DiskState::Corrupt,
+            DiskHealth { is_slow: true, .. } => DiskState::Slow,
+            _ => DiskState::Ok,
         }
     }
 }
@@ -52,6 +87,9 @@ pub struct Ranks {
     last_resort: bool,
     disk_low: AtomicBool,
     free_bytes: AtomicU64,
+    disk: Mutex<DiskHealth>,
+    /// When this server was last a leader that could not replicate.
+    stalled_at: Mutex<Option<Instant>>,
     stopping: AtomicBool,
     lacks_quorum: AtomicBool,
     cannot_forward: AtomicBool,
@@ -68,7 +106,17 @@ impl Ranks {
 
     /// This server's rank.
     pub fn own(&self) -> LeaderRank {
-        LeaderRank::of(self.last_resort, self.disk_is_low())
+        LeaderRank::of(&self.report())
+    }
+
+    /// The health of this server's disk, to read or update.
+    pub fn disk(&self) -> MutexGuard<'_, DiskHealth> {
+        lock(&self.disk)
+    }
+
+    /// Records whether this server, which is the leader, has failed to replicate.
+    pub fn note_replication(&self, is_stalled: bool) {
+        *lock(&self.stalled_at) = is_stalled.then(Instant::now);
     }
 
     /// Whether this server was started with `--last-resort-leader`.
@@ -124,9 +172,16 @@ impl Ranks {
 
     /// Returns this server's [`RankReport`] in its wire format: an append response whose other fields are unset.
     pub fn report(&self) -> AppendReply {
+        let disk = self.disk().state();
+        let stalled =
+            disk == DiskState::Stalled || lock(&self.stalled_at).is_some_and(|at| at.elapsed() < STALLED_FOR);
+        let corrupt = disk == DiskState::Corrupt;
         AppendReply {
             disk_low: self.disk_is_low(),
-            last_resort: self.last_resort,
+            corrupt,
+            stalled,
+            // Older releases know no worse rank for a server that has enough disk space.
+            last_resort: self.last_resort || corrupt || stalled,
             cannot_lead: self.stopping.load(Ordering::Relaxed) || self.lacks_quorum.load(Ordering::Relaxed),
             cannot_forward: self.cannot_forward(),
             ..AppendReply::default()
@@ -135,7 +190,7 @@ impl Ranks {
 
     /// Records the report in a peer's response.
     pub fn note_peer(&self, peer: u64, reply: &AppendReply) {
-        let rank = LeaderRank::of(reply.last_resort, reply.disk_low);
+        let rank = LeaderRank::of(reply);
         let report =
             RankReport { rank, cannot_lead: reply.cannot_lead, cannot_forward: reply.cannot_forward };
         lock(&self.peers).insert(peer, (report, Instant::now()));
@@ -147,12 +202,12 @@ impl Ranks {
         (at.elapsed() < PEER_REPORT_VALID).then_some(report)
     }
 
-    /// Whether a peer's current report says that its disk is low. Such a peer rejects a leadership transfer.
-    pub fn reports_low_disk(&self, peer: u64) -> bool {
-        self.peer(peer).is_some_and(|report| report.rank == LeaderRank::LowDisk)
+    /// Whether a peer's current report rules out a leadership transfer to that peer.
+    pub fn is_unfit(&self, peer: u64) -> bool {
+        self.peer(peer).is_some_and(|report| report.rank >= LeaderRank::LowDisk)
     }
 
-    /// A peer's rank. A peer without a current report gets the worst rank, `LowDisk`.
+    /// A peer's rank. A peer without a current report ranks as `LowDisk`.
     pub fn of_peer(&self, peer: u64) -> LeaderRank {
         self.peer(peer).map_or(LeaderRank::LowDisk, |report| report.rank)
     }
@@ -180,6 +235,17 @@ mod tests {
         );
         tokio::time::advance(PEER_REPORT_VALID).await;
         assert_eq!((leader.peer(2), leader.of_peer(2)), (None, LeaderRank::LowDisk));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn older_releases_see_a_corrupt_or_stalled_server_as_a_last_resort() {
+        let ranks = Ranks::default();
+        ranks.note_replication(true);
+        assert_eq!((ranks.own(), ranks.report().last_resort), (LeaderRank::Stalled, true));
+        tokio::time::advance(STALLED_FOR).await;
+        assert_eq!(ranks.own(), LeaderRank::Normal);
+        ranks.disk().corruption = Some(String::new());
+        assert_eq!((ranks.own(), ranks.report().last_resort), (LeaderRank::Corrupt, true));
     }
 
     #[test]

@@ -83,13 +83,14 @@ impl Transfers {
 }
 
 /// Sends `snapshot` to `target`, and waits until it is installed there. Returns the receiver's vote, which tells openraft whether
-/// the receiver has seen a newer term.
+/// the receiver has seen a newer term. Calls `stored` with the number of chunks that the receiver has.
 pub async fn send(
     links: &ClusterLinks,
     target: u64,
     address: &str,
     vote: Vote,
     snapshot: SnapshotRef,
+    stored: impl Fn(u64),
 ) -> Result<Vote, PeerCallError> {
     let SnapshotRef { store, info } = snapshot;
     let envelope = links.identity().envelope(target);
@@ -117,6 +118,7 @@ pub async fn send(
             let theirs = checked_vote(reply.vote, vote.leader_id.term);
             return theirs.map_err(|why| failed(Status::data_loss(why.to_string())));
         }
+        stored(reply.next_chunk);
         let next = next_to_send.get_or_insert(reply.next_chunk);
         while *next < info.chunks && *next < reply.next_chunk + CHUNKS_IN_FLIGHT {
             let data = store.read_chunk(&info.id, *next).await;

@@ -2,7 +2,7 @@
 //!
 //! Once a transfer is triggered, the leader proposes nothing more in its term. If the target does not take over, the cluster is
 //! unavailable until the next election, in which the old leader may campaign too. Before the trigger, the target must therefore be
-//! connected and caught up, and have enough disk space.
+//! connected and caught up, and have a working disk with enough space.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ impl RaftHandle {
         }
         let Ok(Some(target)) = timeout(limit, self.target(to, Instant::now() + limit / 2)).await else {
             tracing::warn!(
-                "cannot transfer leadership: every other voter is unreachable, lagging or low on disk space"
+                "cannot transfer leadership: every other voter is unreachable, lagging, stalled or low on disk space"
             );
             return;
         };
@@ -72,9 +72,8 @@ impl RaftHandle {
         loop {
             let last_log = metrics.borrow_watched().last_log_index.unwrap_or(0);
             let mut candidates = self.membership().voters;
-            candidates.retain(|id| {
-                *id != self.me() && to.is_none_or(|to| to == *id) && !self.ranks.reports_low_disk(*id)
-            });
+            candidates
+                .retain(|id| *id != self.me() && to.is_none_or(|to| to == *id) && !self.ranks.is_unfit(*id));
             let mut targets = self.transfer_targets();
             targets.retain(|target| candidates.contains(&target.id));
             match transfer_readiness(&targets, candidates.len(), last_log) {
@@ -125,7 +124,8 @@ fn transfer_readiness(targets: &[TransferTarget], candidates: usize, last_log: u
     let Some(ready) = ready.min_by_key(|target| (target.rank, target.silence)) else {
         return if targets.is_empty() { TransferReadiness::Nobody } else { TransferReadiness::Behind };
     };
-    let has_last_resort = targets.iter().any(|target| target.rank == LeaderRank::LastResort);
+    let has_last_resort =
+        targets.iter().any(|target| matches!(target.rank, LeaderRank::LastResort | LeaderRank::Corrupt));
     // A voter with a better rank may be missing from `targets`: right after an election, it may not have responded yet.
     let may_be_unheard = targets.len() < candidates && ready.rank > LeaderRank::Normal;
     match has_last_resort && (may_be_unheard || targets.iter().any(|target| target.rank < ready.rank)) {

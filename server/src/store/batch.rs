@@ -1,11 +1,15 @@
 //! Group commit for one SQLite file: runs all pending jobs in one transaction, sends their replies, and then checkpoints if the
 //! WAL is large enough. `writer.rs` calls this code, on a dedicated thread or inline.
 //!
-//! No caller gets a reply before COMMIT has returned, and replies are sent in the order of the jobs. After an error, the state of
-//! the disk is unknown, so the writer does nothing more with the file: no second COMMIT, no rollback, no checkpoint. It does not
-//! even drop the connection.
+//! No write gets a reply before COMMIT has returned, and those replies are sent in the order of the jobs. After an I/O error, the
+//! state of the disk is unknown, so the writer does nothing more with the file: no second COMMIT, no rollback, no checkpoint. It
+//! does not even drop the connection.
+//!
+//! A failed read, and corruption that a cleanup or an optional write runs into, only count as damage (`damage.rs`). Reads run outside
+//! the transaction and the cleanup runs at its start, so neither can undo a caller's write.
 
 use super::connect::{checkpoint, restart_wal};
+use super::damage::Damage;
 use super::error::Poison;
 use super::{FileStats, StoreError};
 use crate::system::histogram::Histogram;
@@ -46,12 +50,19 @@ pub(super) trait FileOps: Send + 'static {
     /// The file's name, for messages.
     const FILE: &'static str;
 
-    /// Whether the work changes the file, and so needs a transaction.
+    /// Whether the server can continue without writing to this file.
+    const WRITES_ARE_OPTIONAL: bool;
+
+    /// Whether the work changes the file, and so needs a transaction. Other work must not depend on writes that are still queued.
     fn writes(work: &Self::Work) -> bool;
 
-    /// Executes one request. A rejection (see `StoreError::is_rejection`) changes nothing and is returned only to that caller. Any
-    /// other error stops the store.
+    /// Executes one request. A rejection (see `StoreError::is_rejection`) changes nothing and is returned only to that caller.
     fn perform(&mut self, db: &Connection, work: Self::Work) -> Result<Self::Reply, StoreError>;
+
+    /// Deletes a bounded number of obsolete rows, at the start of a transaction.
+    fn clean_up(&mut self, _: &Connection) -> Result<(), StoreError> {
+        Ok(())
+    }
 
     /// Writes the piggyback data, at the end of a transaction.
     fn write_piggyback(&mut self, _: &Connection, _: Self::Piggyback) -> Result<(), StoreError> {
@@ -86,11 +97,18 @@ pub(super) struct Job<F: FileOps> {
     pub(super) done: Box<dyn FnOnce(Result<F::Reply, StoreError>) + Send>,
 }
 
+type WriteReplies<F> = Vec<Result<<F as FileOps>::Reply, StoreError>>;
+
 /// Owns the only connection to a file.
 pub(super) struct Core<F: FileOps> {
     db: ManuallyDrop<Connection>,
     file: F,
     poison: Arc<Poison>,
+    damage: Arc<Damage>,
+    /// Cleared once the cleanup or the background work has run into corruption.
+    may_clean_up: bool,
+    /// The corruption that an optional write has run into. All later writes fail with it, because `file` may no longer match the disk.
+    unwritable: Option<StoreError>,
     stats: Arc<Mutex<FileStats>>,
     commit_times: Arc<Histogram>,
     /// The simulated fsync time of each transaction (see `valve.rs`), which counts as part of the commit time.
@@ -106,6 +124,7 @@ impl<F: FileOps> Core<F> {
         mut db: Connection,
         file: F,
         poison: Arc<Poison>,
+        damage: Arc<Damage>,
         stats: Arc<Mutex<FileStats>>,
         commit_times: Arc<Histogram>,
     ) -> Result<Self, StoreError> {
@@ -120,6 +139,9 @@ impl<F: FileOps> Core<F> {
             db: ManuallyDrop::new(db),
             file,
             poison,
+            damage,
+            may_clean_up: true,
+            unwritable: None,
             stats,
             commit_times,
             simulated_fsync: Duration::ZERO,
@@ -128,44 +150,82 @@ impl<F: FileOps> Core<F> {
         })
     }
 
-    /// Runs all jobs and sends the replies. `piggyback` is `Some` if any job writes, and all jobs then share one transaction.
-    pub(super) fn batch(&mut self, jobs: Vec<Job<F>>, piggyback: Option<F::Piggyback>) {
-        let wrote = piggyback.is_some();
+    /// Runs all jobs and sends the replies. `piggyback` is `Some` if any job writes, and those jobs then share one transaction.
+    pub(super) fn batch(&mut self, mut jobs: Vec<Job<F>>, piggyback: Option<F::Piggyback>) {
+        for Job { work, done } in jobs.extract_if(.., |job| !F::writes(&job.work)) {
+            done(self.read(work));
+        }
+        let Some(piggyback) = piggyback else { return };
         let (works, callbacks): (Vec<_>, Vec<_>) = jobs.into_iter().map(|job| (job.work, job.done)).unzip();
-        match self.transact(works, piggyback) {
+        match self.write(works, piggyback) {
             Ok(replies) => {
                 lock(&self.stats).jobs += replies.len() as u64;
                 for (done, reply) in callbacks.into_iter().zip(replies) {
                     done(reply);
                 }
-                if wrote && let Err(cause) = self.checkpoint_if_due() {
+                if let Err(cause) = self.checkpoint_if_due() {
                     self.fail(cause);
                 }
             }
-            Err(cause) => {
-                let error = self.fail(cause);
-                for done in callbacks {
-                    done(Err(error.clone()));
-                }
-            }
+            Err(error) => callbacks.into_iter().for_each(|done| done(Err(error.clone()))),
         }
     }
 
+    fn read(&mut self, work: F::Work) -> Result<F::Reply, StoreError> {
+        if let Some(error) = self.poison.error() {
+            return Err(error);
+        }
+        lock(&self.stats).jobs += 1;
+        match self.file.perform(&self.db, work) {
+            Err(cause @ (StoreError::Corrupt { .. } | StoreError::Io { .. })) => {
+                self.damage.note(&cause);
+                Err(cause)
+            }
+            Err(cause) if !cause.is_rejection() => Err(self.fail(cause)),
+            reply => reply,
+        }
+    }
+
+    fn write(&mut self, works: Vec<F::Work>, piggyback: F::Piggyback) -> Result<WriteReplies<F>, StoreError> {
+        if let Some(cause) = &self.unwritable {
+            return Err(cause.clone());
+        }
+        self.transact(works, piggyback).map_err(|cause| {
+            let contained =
+                if F::WRITES_ARE_OPTIONAL { self.contain(cause.clone()) } else { Err(cause.clone()) };
+            match contained {
+                Ok(()) => self.unwritable.insert(cause).clone(),
+                Err(cause) => self.fail(cause),
+            }
+        })
+    }
+
+    /// Rolls back a transaction that has run into corruption, and suspends the cleanup. Returns any other error.
+    fn contain(&mut self, cause: StoreError) -> Result<(), StoreError> {
+        if !matches!(cause, StoreError::Corrupt { .. }) {
+            return Err(cause);
+        }
+        self.damage.note_permanent(&cause);
+        self.may_clean_up = false;
+        if self.db.is_autocommit() { Ok(()) } else { self.run("ROLLBACK") }
+    }
+
     pub(super) fn has_idle_work(&self) -> bool {
-        self.file.has_idle_work() && self.poison.error().is_none()
+        self.may_clean_up && self.file.has_idle_work() && self.poison.error().is_none()
     }
 
     /// Does a bounded part of the background work, in a transaction of its own.
     pub(super) fn idle(&mut self) {
         let done = self.begin().and_then(|()| self.file.idle(&self.db)).and_then(|()| self.commit());
-        if let Err(cause) = done.and_then(|()| self.checkpoint_if_due()) {
+        if let Err(cause) = done.or_else(|cause| self.contain(cause)).and_then(|()| self.checkpoint_if_due())
+        {
             self.fail(cause);
         }
     }
 
     /// Closes the file cleanly: writes the piggyback data, copies the WAL into the main file, and leaves the WAL empty.
     pub(super) fn close(mut self, piggyback: F::Piggyback) -> Result<(), StoreError> {
-        self.transact(Vec::new(), Some(piggyback))
+        self.transact(Vec::new(), piggyback)
             .and_then(|_| checkpoint(&self.db, F::FILE, "TRUNCATE").map(drop))
             .map_err(|cause| self.fail(cause))
     }
@@ -173,12 +233,16 @@ impl<F: FileOps> Core<F> {
     fn transact(
         &mut self,
         works: Vec<F::Work>,
-        piggyback: Option<F::Piggyback>,
-    ) -> Result<Vec<Result<F::Reply, StoreError>>, StoreError> {
+        piggyback: F::Piggyback,
+    ) -> Result<WriteReplies<F>, StoreError> {
         if let Some(error) = self.poison.error() {
             return Err(error);
         }
-        if piggyback.is_some() {
+        self.begin()?;
+        if self.may_clean_up
+            && let Err(cause) = self.file.clean_up(&self.db)
+        {
+            self.contain(cause)?;
             self.begin()?;
         }
         let mut replies = Vec::with_capacity(works.len());
@@ -188,10 +252,8 @@ impl<F: FileOps> Core<F> {
                 reply => replies.push(reply),
             }
         }
-        if let Some(piggyback) = piggyback {
-            self.file.write_piggyback(&self.db, piggyback)?;
-            self.commit()?;
-        }
+        self.file.write_piggyback(&self.db, piggyback)?;
+        self.commit()?;
         Ok(replies)
     }
 

@@ -6,7 +6,7 @@
 //! also confirmed with a checkpoint, whose result shows whether a WAL exists.
 
 use super::schema::{self, DatabaseFile, pragma};
-use super::{StoreError, StoreOptions};
+use super::{StoreError, StoreOptions, wal};
 use rusqlite::config::DbConfig;
 use rusqlite::types::Value;
 use rusqlite::{Connection, OpenFlags};
@@ -18,8 +18,15 @@ const SQLITE_VERSION_MIN: i32 = 3_051_003;
 /// The capacity of the statement cache. It exceeds the store's number of statements, so that each is prepared only once.
 const STATEMENTS_MAX: usize = 64;
 
+/// Decides whether a file is opened although some of its data may be lost.
+pub(super) type OnLoss<'a> = &'a mut dyn FnMut(StoreError) -> Result<(), StoreError>;
+
 /// Opens `file` or creates it, and checks everything that the store relies on. Also returns whether the file is new.
-pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Connection, bool), StoreError> {
+pub(super) fn connect(
+    file: &DatabaseFile,
+    options: &StoreOptions,
+    on_loss: OnLoss<'_>,
+) -> Result<(Connection, bool), StoreError> {
     version_is_fit(file.name, rusqlite::version_number())?;
     let failed = |doing| move |e| StoreError::from_sqlite(file.name, doing, e);
 
@@ -41,6 +48,13 @@ pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Co
     set(&db, file.name, "locking_mode", "EXCLUSIVE", &text("exclusive"))?;
     // Reject a foreign file or a newer format before changing anything.
     let is_new = schema::is_new(&db, file)?;
+    if !is_new {
+        // Commits that `snapshots.db` has lost are noticed later, if they matter: the current snapshot is then missing.
+        let wal = if file.name == schema::RAFT.name { wal::check(&db) } else { Ok(()) };
+        wal.and_then(|()| schema::check(&db, file)).or_else(on_loss)?;
+    }
+    // On macOS, a plain fsync does not flush the disk's cache. Other systems ignore this setting.
+    set(&db, file.name, "fullfsync", "ON", &Value::Integer(1))?;
     switch_to_wal(&db, file.name)?;
     // One sync of the WAL per commit. NORMAL syncs only at checkpoints, and a power failure then loses commits.
     set(&db, file.name, "synchronous", "FULL", &Value::Integer(2))?;
@@ -59,10 +73,7 @@ pub(super) fn connect(file: &DatabaseFile, options: &StoreOptions) -> Result<(Co
         checkpoint(&db, file.name, "TRUNCATE")?;
     }
     // SQLite has checksums for WAL frames, but not for the pages of the main file, so check their structure.
-    let health = pragma(&db, file.name, "PRAGMA quick_check(1)")?;
-    if health != [[text("ok")]] {
-        return Err(StoreError::bad_row(file.name, "-", "-", format!("quick_check returned {health:?}")));
-    }
+    schema::quick_check(&db, file.name, "1")?;
     if !is_new {
         restart_wal(&db, file.name)?;
     }
@@ -142,10 +153,12 @@ mod tests {
     #[test]
     fn every_setting_takes_effect() {
         simdisk::mount("connect-1", Disk::new());
-        let db = connect(&schema::RAFT, &StoreOptions::simulated(simdisk::VFS, "connect-1")).unwrap().0;
+        let db =
+            connect(&schema::RAFT, &StoreOptions::simulated(simdisk::VFS, "connect-1"), &mut Err).unwrap().0;
         let settings = [
             ("journal_mode", text("wal")),
             ("synchronous", Value::Integer(2)),
+            ("fullfsync", Value::Integer(1)),
             ("locking_mode", text("exclusive")),
             ("wal_autocheckpoint", Value::Integer(0)),
             ("temp_store", Value::Integer(2)),
@@ -211,7 +224,7 @@ mod tests {
     fn a_first_connection_leaves_the_tables_in_the_main_file() {
         let disk = simdisk::mount("connect-3", Disk::new());
         let (_db, is_new) =
-            connect(&schema::RAFT, &StoreOptions::simulated(simdisk::VFS, "connect-3")).unwrap();
+            connect(&schema::RAFT, &StoreOptions::simulated(simdisk::VFS, "connect-3"), &mut Err).unwrap();
         assert!(is_new);
         let mut left = disk.lock().unwrap().crash(0, 0);
         assert_eq!(&left.file_mut("raft.db").unwrap()[68..72], b"RLCK");

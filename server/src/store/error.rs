@@ -1,8 +1,9 @@
 //! Storage errors, grouped by what the operator can do about them.
 //!
-//! There are three kinds:
+//! There are four kinds:
 //! - The store fails to *open*. The message says why, and what to do.
 //! - The store rejects a *call*. This indicates a bug in the caller, and changes nothing.
+//! - A *read* fails. The store records that as damage (`damage.rs`), and keeps working.
 //! - The *disk* has failed. This is permanent (see [`Poison`]), and the server stops serving (`node/lifecycle.rs`).
 
 use std::io::{self, ErrorKind};
@@ -14,11 +15,11 @@ use tokio::sync::watch;
 #[derive(Debug, Clone, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum StoreError {
-    /// A row or page is corrupt or was modified externally. If SQLite itself detected the corruption, `table` and `row` are
+    /// A row or page is corrupt or was modified externally. If the corruption is not in a known row, `table` and `row` are
     /// `-`.
     #[error(
-        "{file}: table {table}, row {row}: {what}. This server's disk cannot be trusted: replace the \
-         server, and do not repair or copy the file"
+        "{file}: {}{what}. This server's disk cannot be trusted: replace the server, and do not repair or copy the file",
+        if *table == "-" { String::new() } else { format!("table {table}, row {row}: ") }
     )]
     Corrupt {
         file: &'static str,
@@ -52,8 +53,8 @@ pub enum StoreError {
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
 
-    /// The data directory or a file in it is inaccessible.
-    #[error("{what}: {doing} failed. Check the path, its permissions and its mount")]
+    /// The data directory or a file in it is inaccessible, or SQLite has run out of memory. The data is intact.
+    #[error("{what}: {doing} failed. {}", access_advice(&**source))]
     Access {
         what: String,
         doing: &'static str,
@@ -111,7 +112,7 @@ impl StoreError {
     /// Converts a SQLite error to the variant that says what to do about it.
     pub(super) fn from_sqlite(file: &'static str, doing: &'static str, error: rusqlite::Error) -> Self {
         use rusqlite::ErrorCode::{
-            CannotOpen, DatabaseBusy, DatabaseCorrupt, DatabaseLocked, DiskFull, NotADatabase,
+            CannotOpen, DatabaseBusy, DatabaseCorrupt, DatabaseLocked, DiskFull, NotADatabase, OutOfMemory,
             PermissionDenied, ReadOnly,
         };
         let code = error.sqlite_error_code();
@@ -126,7 +127,7 @@ impl StoreError {
                 source: Some(source),
             },
             Some(DatabaseBusy | DatabaseLocked) => Self::InUse { file },
-            Some(CannotOpen | PermissionDenied | ReadOnly) => {
+            Some(CannotOpen | OutOfMemory | PermissionDenied | ReadOnly) => {
                 Self::Access { what: file.to_owned(), doing, source }
             }
             _ => Self::Io { file, doing, source },
@@ -162,9 +163,21 @@ impl StoreError {
         Self::Corrupt { file, table, row: row.to_string(), what: what.into(), source: None }
     }
 
+    /// The error for corruption outside the rows.
+    pub(super) fn bad_file(file: &'static str, what: impl Into<String>) -> Self {
+        Self::bad_row(file, "-", "-", what)
+    }
+
     /// Whether the call was rejected before anything was changed, so that the store continues to work.
     pub(super) fn is_rejection(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Misuse(_))
+    }
+}
+
+fn access_advice(source: &(dyn std::error::Error + 'static)) -> &'static str {
+    match source.downcast_ref().and_then(rusqlite::Error::sqlite_error_code) {
+        Some(rusqlite::ErrorCode::OutOfMemory) => "Give the server more memory, and restart it",
+        _ => "Check the path, its permissions and its mount",
     }
 }
 
@@ -197,5 +210,23 @@ impl Poison {
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<StoreError>> {
         self.0.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::ffi;
+
+    use super::*;
+
+    #[test]
+    fn running_out_of_memory_is_not_a_disk_failure() {
+        let error = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_NOMEM), None);
+        let error = StoreError::from_sqlite("raft.db", "appending", error);
+        assert!(matches!(error, StoreError::Access { .. }), "{error:?}");
+        assert_eq!(
+            error.to_string(),
+            "raft.db: appending failed. Give the server more memory, and restart it"
+        );
     }
 }

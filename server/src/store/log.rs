@@ -103,9 +103,10 @@ impl Store {
     /// Reads the entries in `range`, stopping once `bytes_max` is reached; call again for the rest. Returns at least one
     /// entry unless the log has none in that range.
     ///
-    /// Recent entries come from memory. Older entries are read from disk after the writer's pending jobs, and their
+    /// Recent entries come from memory. Older entries are read from disk after the writer's current transaction, and their
     /// checksums are verified.
     pub async fn read_range(&self, range: Range<u64>, bytes_max: usize) -> Result<Entries, StoreError> {
+        let start = range.start;
         let reply = {
             let memory = lock(&self.inner.memory);
             self.inner.log.is_open()?;
@@ -118,7 +119,7 @@ impl Store {
                 }
             }
         };
-        self.inner.log.start_and_wait(reply).await
+        self.inner.log.start_and_wait(reply).await.inspect_err(|_| self.inner.damage.note_unreadable(start))
     }
 
     /// Returns the bounds of the log, including entries that are not on disk yet.

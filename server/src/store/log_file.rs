@@ -6,9 +6,11 @@
 
 use super::batch::FileOps;
 use super::schema::{checksum, checksum_at, encode_floor, encode_pointer, from_sql, to_sql};
+use super::slices::verify_slice;
 use super::{Entries, Floor, SnapshotPointer, StoreError, schema};
 use bytes::Bytes;
-use rusqlite::{Connection, params};
+use rusqlite::{Connection, Row, params};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Names of the store's own values. Callers' names get the prefix `NODE`, so the two cannot collide.
@@ -19,7 +21,7 @@ pub(super) const BEGIN: &str = "raft/begin";
 pub(super) const POINTER: &str = "raft/snapshot";
 pub(super) const NODE: &str = "node/";
 
-/// A transaction deletes at most this many purged rows and bytes, or twice what it appended if that is more. That keeps
+/// A transaction deletes at most this many purged rows and bytes, or twice what the previous one appended. That keeps
 /// transactions short without letting purged rows accumulate. Bytes are limited too, because deleting a row reads all its pages.
 const PURGE_ROWS: u64 = 256;
 const PURGE_BYTES: u64 = 4 << 20;
@@ -32,6 +34,8 @@ pub(super) enum LogWork {
     Switch(SnapshotPointer, Option<Floor>),
     /// Reads a range of entries, up to a byte limit. The entries were in the log when the read was queued.
     Read(Range<u64>, usize),
+    /// See [`verify_slice`].
+    Verify(Option<u64>),
 }
 
 /// Values that are written along with the next transaction, but never trigger one. Newer values replace older ones.
@@ -47,7 +51,7 @@ pub(super) struct LogFile {
     begin: Option<u64>,
     /// There may be purged rows to delete.
     has_purged: bool,
-    /// The number of rows that this transaction appended. `fresh_bytes` is their size.
+    /// The number of rows appended since the last cleanup. `fresh_bytes` is their size.
     fresh_rows: u64,
     fresh_bytes: u64,
 }
@@ -111,18 +115,31 @@ impl LogFile {
         }
         Ok(())
     }
+
+    fn verify(&self, db: &Connection, before: Option<u64>) -> Result<Entries, StoreError> {
+        let rows = verify_slice(db, &schema::RAFT, before)?;
+        if before.is_none() {
+            values(db)?;
+        }
+        let has_gap = |pair: &&[(u64, Bytes)]| Some(pair[0].0) > self.begin && pair[0].0 != pair[1].0 + 1;
+        match rows.windows(2).find(has_gap) {
+            Some(pair) => Err(StoreError::bad_row(Self::FILE, "log", pair[0].0 - 1, "is missing")),
+            None => Ok(rows),
+        }
+    }
 }
 
 impl FileOps for LogFile {
     type Work = LogWork;
-    /// The entries that a [`LogWork::Read`] found; empty for other work.
+    /// The entries that a read found; empty for a write.
     type Reply = Entries;
     type Piggyback = LogPiggyback;
 
     const FILE: &'static str = schema::RAFT.name;
+    const WRITES_ARE_OPTIONAL: bool = false;
 
     fn writes(work: &LogWork) -> bool {
-        !matches!(work, LogWork::Read(..))
+        !matches!(work, LogWork::Read(..) | LogWork::Verify(_))
     }
 
     fn perform(&mut self, db: &Connection, work: LogWork) -> Result<Entries, StoreError> {
@@ -137,23 +154,25 @@ impl FileOps for LogFile {
                 }
             }
             LogWork::Read(range, bytes_max) => return read(db, range, bytes_max),
+            LogWork::Verify(before) => return self.verify(db, before),
         }
         Ok(Entries::new())
+    }
+
+    fn clean_up(&mut self, db: &Connection) -> Result<(), StoreError> {
+        self.delete_purged_rows(db)
     }
 
     fn write_piggyback(&mut self, db: &Connection, piggyback: LogPiggyback) -> Result<(), StoreError> {
         if let Some(committed) = piggyback.committed {
             put(db, COMMITTED, &committed)?;
         }
-        if let Some(floor) = piggyback.floor {
-            self.move_floor(db, &floor)?;
-        }
-        self.delete_purged_rows(db)
+        piggyback.floor.map_or(Ok(()), |floor| self.move_floor(db, &floor))
     }
 }
 
 /// Checks that a row is entry `wanted` of the log, and returns the entry.
-pub(super) fn checked_row(row: &rusqlite::Row<'_>, wanted: u64) -> Result<Bytes, StoreError> {
+pub(super) fn checked_row(row: &Row<'_>, wanted: u64) -> Result<Bytes, StoreError> {
     let bad = |what: String| StoreError::bad_row(LogFile::FILE, "log", wanted, what);
     let columns = || -> rusqlite::Result<(i64, i64, &[u8])> {
         Ok((row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?))
@@ -167,6 +186,31 @@ pub(super) fn checked_row(row: &rusqlite::Row<'_>, wanted: u64) -> Result<Bytes,
         return Err(bad("checksum mismatch".to_owned()));
     }
     Ok(Bytes::copy_from_slice(data))
+}
+
+/// Reads and verifies all named values.
+pub(super) fn values(db: &Connection) -> Result<BTreeMap<String, Bytes>, StoreError> {
+    let failed = |e| StoreError::from_sqlite(LogFile::FILE, "reading the values", e);
+    let mut select = db.prepare("SELECT name, crc, data FROM value ORDER BY name").map_err(failed)?;
+    let mut rows = select.query([]).map_err(failed)?;
+    let mut values = BTreeMap::new();
+    while let Some(row) = rows.next().map_err(failed)? {
+        let (name, data) = checked_value(row)?;
+        values.insert(name, data);
+    }
+    Ok(values)
+}
+
+fn checked_value(row: &Row<'_>) -> Result<(String, Bytes), StoreError> {
+    let columns = || -> rusqlite::Result<(&str, i64, &[u8])> {
+        Ok((row.get_ref(0)?.as_str()?, row.get(1)?, row.get_ref(2)?.as_blob()?))
+    };
+    let (name, crc, data) = columns()
+        .map_err(|e| StoreError::bad_row(LogFile::FILE, "value", "?", format!("unreadable ({e})")))?;
+    if crc != checksum(name.as_bytes(), data) {
+        return Err(StoreError::bad_row(LogFile::FILE, "value", name, "checksum mismatch"));
+    }
+    Ok((name.to_owned(), Bytes::copy_from_slice(data)))
 }
 
 /// Reads up to `bytes_max` from the start of `range`. The range is known to be in the log, so a missing row means corruption.

@@ -18,8 +18,9 @@
 //! - Votes, appends, truncations, purges and snapshot pointer updates share one queue, so the disk always reflects a prefix of
 //!   the calls.
 //! - The log on disk has no gaps, even after a crash. At startup, every unpurged row is read and verified (`scan.rs`). A
-//!   store with a corrupt row fails to open and is never repaired.
-//! - After the first disk error (`error.rs`), the store returns that error from every call and writes nothing more. It
+//!   store with a corrupt row, schema or WAL (`wal.rs`) fails to open and is never repaired.
+//! - Corruption that is found later, by a read or a purge, does not stop the store (`damage.rs`).
+//! - After the first failed write (`error.rs`), the store returns that error from every call and writes nothing more. It
 //!   neither retries nor exits the process: [`Store::poisoned`] notifies the server.
 //! - Only [`Store::close`] writes at shutdown. A store that is dropped or [abandoned](Store::abandon) leaves its files as a
 //!   crash would.
@@ -31,6 +32,7 @@
 
 mod batch;
 mod connect;
+mod damage;
 mod data_dir;
 mod error;
 mod history;
@@ -41,11 +43,14 @@ mod options;
 mod past_holds;
 mod scan;
 mod schema;
+mod slices;
 mod snapshot_file;
 mod snapshot_rows;
 mod snapshots;
 mod space;
 mod valve;
+mod verify;
+mod wal;
 mod writer;
 
 pub use error::StoreError;
@@ -57,7 +62,8 @@ pub use valve::Valve;
 
 use crate::system::histogram::Histogram;
 use bytes::Bytes;
-use connect::connect;
+use connect::{OnLoss, connect};
+use damage::Damage;
 use data_dir::FileLocation;
 use error::Poison;
 use log_file::LogFile;
@@ -173,6 +179,7 @@ struct StoreShared {
     /// Permits for appends that wait for the disk, in bytes.
     room: Arc<Semaphore>,
     poison: Arc<Poison>,
+    damage: Arc<Damage>,
     location: FileLocation,
 }
 
@@ -208,21 +215,27 @@ impl Store {
     /// This blocks while it reads the whole log, so call it before starting the runtime or on a blocking thread. After an
     /// error, the files are either unchanged or in the state that a crash during this call would leave.
     pub fn open(options: StoreOptions) -> Result<Self, StoreError> {
+        Self::open_with(options, &mut Err)
+    }
+
+    /// Like [`open`](Self::open), but `on_loss` may accept a corrupt WAL or schema. A server must never do that.
+    pub(crate) fn open_with(options: StoreOptions, on_loss: OnLoss<'_>) -> Result<Self, StoreError> {
         let location = FileLocation::prepare(&options)?;
-        let log_db = open_file(&schema::RAFT, &options, &location)?;
+        let log_db = open_file(&schema::RAFT, &options, &location, on_loss)?;
         let (memory, log) = scan::scan(&log_db, options.cache_bytes)?;
-        let snapshot_db = open_file(&schema::SNAPSHOTS, &options, &location)?;
+        let snapshot_db = open_file(&schema::SNAPSHOTS, &options, &location, on_loss)?;
         let snapshots = SnapshotFile::open(&snapshot_db, memory.pointer.as_ref().map(|p| p.id.as_str()))?;
 
         location.sync_names()?;
         location.make_ballast(options.ballast_bytes);
-        let poison = Arc::default();
+        let (poison, damage) = Default::default();
         let inner = StoreShared {
             memory: Arc::new(Mutex::new(memory)),
-            log: FileWriter::start(log_db, log, &poison, options.writer.clone())?,
-            snapshots: FileWriter::start(snapshot_db, snapshots, &poison, options.writer)?,
+            log: FileWriter::start(log_db, log, &poison, &damage, options.writer.clone())?,
+            snapshots: FileWriter::start(snapshot_db, snapshots, &poison, &damage, options.writer)?,
             room: Arc::new(Semaphore::new(log::WAITING_BYTES_MAX)),
             poison,
+            damage,
             location,
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -231,6 +244,13 @@ impl Store {
     /// Watches for a disk error. The value changes once, to the first error, and the server then stops.
     pub fn poisoned(&self) -> watch::Receiver<Option<StoreError>> {
         self.inner.poison.subscribe()
+    }
+
+    /// Makes a small synced write, and waits for all earlier jobs of both files. `number` must differ from the last one, because
+    /// SQLite does not write an unchanged row.
+    pub(crate) async fn probe(&self, number: u64) -> Result<(), StoreError> {
+        self.put_value("probe", Bytes::copy_from_slice(&number.to_le_bytes())).await?;
+        self.snapshot("").await.map(drop)
     }
 
     /// Measures the data directory's file system, for a [`SpaceGauge`].
@@ -291,14 +311,15 @@ fn open_file(
     file: &schema::DatabaseFile,
     options: &StoreOptions,
     location: &FileLocation,
+    on_loss: OnLoss<'_>,
 ) -> Result<Connection, StoreError> {
-    let (db, is_new) = connect(file, options)?;
+    let (db, is_new) = connect(file, options, on_loss)?;
     if !is_new {
         return Ok(db);
     }
     drop(db);
     location.sync_new_file(file.name)?;
-    connect(file, options).map(|(db, _)| db)
+    connect(file, options, on_loss).map(|(db, _)| db)
 }
 
 #[cfg(test)]

@@ -5,11 +5,12 @@
 
 use super::batch::FileOps as _;
 use super::log::Tail;
-use super::log_file::{BEGIN, COMMITTED, FLOOR, LogFile, NODE, POINTER, VOTE, checked_row};
-use super::schema::{checksum, decode_floor, decode_pointer, to_sql};
-use super::{SnapshotPointer, StoreError};
+use super::log_file::{BEGIN, COMMITTED, FLOOR, LogFile, NODE, POINTER, VOTE, checked_row, values};
+use super::schema::{decode_floor, decode_pointer, to_sql};
+use super::slices::verify_slice;
+use super::{SnapshotPointer, StoreError, schema};
 use bytes::Bytes;
-use rusqlite::{Connection, Row, params};
+use rusqlite::{Connection, params};
 use std::collections::BTreeMap;
 use tokio_util::sync::CancellationToken;
 
@@ -46,6 +47,10 @@ pub(super) fn scan(db: &Connection, cache_bytes: usize) -> Result<(Memory, LogFi
     let file = LogFile::new(floor.as_ref().map(|f| f.index), begin);
     let mut tail = Tail::new(floor, cache_bytes);
     load_log(db, begin, &mut tail)?;
+    if tail.last().is_none() {
+        // A flipped bit in the index of the only entry could make that entry look purged.
+        verify_slice(db, &schema::RAFT, None)?;
+    }
     let (vote, committed) = (values.remove(VOTE), values.remove(COMMITTED));
     let values =
         values.into_iter().filter_map(|(k, v)| Some((k.strip_prefix(NODE)?.to_owned(), v))).collect();
@@ -75,30 +80,6 @@ fn load_log(db: &Connection, begin: Option<u64>, tail: &mut Tail) -> Result<(), 
         return Err(StoreError::bad_row(LogFile::FILE, "log", begin, what));
     }
     Ok(())
-}
-
-fn values(db: &Connection) -> Result<BTreeMap<String, Bytes>, StoreError> {
-    let failed = |e| StoreError::from_sqlite(LogFile::FILE, "reading the values", e);
-    let mut select = db.prepare("SELECT name, crc, data FROM value ORDER BY name").map_err(failed)?;
-    let mut rows = select.query([]).map_err(failed)?;
-    let mut values = BTreeMap::new();
-    while let Some(row) = rows.next().map_err(failed)? {
-        let (name, data) = checked_value(row)?;
-        values.insert(name, data);
-    }
-    Ok(values)
-}
-
-fn checked_value(row: &Row<'_>) -> Result<(String, Bytes), StoreError> {
-    let columns = || -> rusqlite::Result<(&str, i64, &[u8])> {
-        Ok((row.get_ref(0)?.as_str()?, row.get(1)?, row.get_ref(2)?.as_blob()?))
-    };
-    let (name, crc, data) = columns()
-        .map_err(|e| StoreError::bad_row(LogFile::FILE, "value", "?", format!("unreadable ({e})")))?;
-    if crc != checksum(name.as_bytes(), data) {
-        return Err(StoreError::bad_row(LogFile::FILE, "value", name, "checksum mismatch"));
-    }
-    Ok((name.to_owned(), Bytes::copy_from_slice(data)))
 }
 
 fn take<T>(
@@ -170,6 +151,7 @@ mod tests {
             ("scan-6", true, "DELETE FROM value WHERE name = 'raft/snapshot'", "no current snapshot covers"),
             ("scan-7", false, "UPDATE log SET idx = 10 WHERE idx = 9", "row 9: is missing"),
             ("scan-8", false, "UPDATE log SET data = 'text' WHERE idx = 9", "row 9: unreadable"),
+            ("scan-10", true, "DELETE FROM log WHERE idx != 3; UPDATE log SET idx = 2", "checksum mismatch"),
             ("scan-9", false, "UPDATE log SET data = x'00' WHERE idx = 9", "checksum mismatch"),
         ];
         for (disk, purged, sql, words) in cases {

@@ -12,7 +12,11 @@ use rusqlite::types::Value;
 /// One of the two SQLite files.
 pub(super) struct DatabaseFile {
     pub(super) name: &'static str,
+    /// Every release must use exactly this text, see [`check`].
     tables: &'static str,
+    pub(super) small_table: &'static str,
+    /// The name of the table that holds the bulk of the data, and of its key.
+    pub(super) large_table: (&'static str, &'static str),
 }
 
 /// The Raft log, and small named values: the vote, the floor (the last purged entry), the snapshot pointer and the server's
@@ -23,6 +27,8 @@ pub(super) const RAFT: DatabaseFile = DatabaseFile {
     name: "raft.db",
     tables: "CREATE TABLE log(idx INTEGER PRIMARY KEY, crc INTEGER NOT NULL, data BLOB NOT NULL);
              CREATE TABLE value(name TEXT PRIMARY KEY, crc INTEGER NOT NULL, data BLOB NOT NULL) WITHOUT ROWID;",
+    small_table: "value",
+    large_table: ("log", "idx"),
 };
 
 /// Snapshots, in a file of their own so that writing one does not block commits of the log.
@@ -34,6 +40,8 @@ pub(super) const SNAPSHOTS: DatabaseFile = DatabaseFile {
     tables: "CREATE TABLE snapshot(number INTEGER PRIMARY KEY, id TEXT NOT NULL UNIQUE, chunks INTEGER,
                                    crc INTEGER NOT NULL, meta BLOB NOT NULL);
              CREATE TABLE chunk(at INTEGER PRIMARY KEY, crc INTEGER NOT NULL, data BLOB NOT NULL);",
+    small_table: "snapshot",
+    large_table: ("chunk", "at"),
 };
 
 /// The newest format that this server reads, and the one it writes.
@@ -73,6 +81,28 @@ pub(super) fn create(db: &Connection, file: &DatabaseFile) -> Result<(), StoreEr
         return Err(StoreError::Unfit { file: file.name, what });
     }
     Ok(())
+}
+
+/// Compares the stored schema with the expected one. SQLite has no checksum for its text, and one flipped bit in `PRIMARY KEY` hides
+/// every row.
+pub(super) fn check(db: &Connection, file: &DatabaseFile) -> Result<(), StoreError> {
+    let rows = "SELECT hex(type), hex(name), hex(tbl_name), hex(sql) FROM sqlite_schema";
+    let fresh = Connection::open_in_memory()
+        .map_err(|e| StoreError::from_sqlite(file.name, "checking the schema", e))?;
+    create(&fresh, file)?;
+    if pragma(db, file.name, rows)? != pragma(&fresh, file.name, rows)? {
+        return Err(StoreError::bad_file(file.name, "the schema is corrupt or was modified"));
+    }
+    Ok(())
+}
+
+/// Checks the structure of a table's pages. If `scope` is a number, checks the whole file, and reports that many errors.
+pub(super) fn quick_check(db: &Connection, file: &'static str, scope: &str) -> Result<(), StoreError> {
+    let health = pragma(db, file, &format!("PRAGMA quick_check({scope})"))?;
+    match health == [[Value::Text("ok".to_owned())]] {
+        true => Ok(()),
+        false => Err(StoreError::bad_file(file, format!("quick_check returned {:?}", health.first()))),
+    }
 }
 
 /// Steps a statement to completion, because some errors appear only at the last step, and returns its rows.

@@ -7,8 +7,9 @@
 
 use super::batch::FileOps;
 use super::schema::{checksum_at, to_sql};
+use super::slices::verify_slice;
 use super::snapshot_rows::{CHUNKS_MAX, SnapshotHead, chunk, find_garbage, load, row_checksum};
-use super::{CHUNK_BYTES_MAX, SnapshotInfo, StoreError, schema};
+use super::{CHUNK_BYTES_MAX, Entries, SnapshotInfo, StoreError, schema};
 use bytes::Bytes;
 use rusqlite::{Connection, params};
 use std::collections::{BTreeMap, VecDeque};
@@ -24,12 +25,15 @@ pub(super) enum SnapshotWork {
     Look(String),
     /// Deletes all snapshots but these.
     Keep(Vec<String>),
+    /// See [`verify_slice`].
+    Verify(Option<u64>),
 }
 
 pub(super) enum SnapshotReply {
     Done,
     Snapshot(Option<SnapshotInfo>),
     Chunk(Bytes),
+    Rows(Entries),
 }
 
 pub(super) struct SnapshotFile {
@@ -125,13 +129,14 @@ impl FileOps for SnapshotFile {
     type Piggyback = ();
 
     const FILE: &'static str = schema::SNAPSHOTS.name;
+    const WRITES_ARE_OPTIONAL: bool = true;
 
     fn writes(work: &SnapshotWork) -> bool {
-        !matches!(work, SnapshotWork::Read(..) | SnapshotWork::Look(_))
+        !matches!(work, SnapshotWork::Read(..) | SnapshotWork::Look(_) | SnapshotWork::Verify(_))
     }
 
     fn perform(&mut self, db: &Connection, work: SnapshotWork) -> Result<SnapshotReply, StoreError> {
-        use SnapshotReply::{Chunk, Done, Snapshot};
+        use SnapshotReply::{Chunk, Done, Rows, Snapshot};
         match work {
             SnapshotWork::Begin(id, meta) => self.begin(db, id, meta).map(|info| Snapshot(Some(info))),
             SnapshotWork::Append(id, seq, data) => self.append(db, &id, seq, &data).map(|()| Done),
@@ -141,6 +146,13 @@ impl FileOps for SnapshotFile {
                 let head = self.snapshots.get(&id).filter(|head| seq < head.info.chunks);
                 let head = head.ok_or_else(|| missing(&format!("{id}, chunk {seq}")))?;
                 chunk(db, head.number, seq).map(Chunk)
+            }
+            SnapshotWork::Verify(before) => {
+                let rows = verify_slice(db, &schema::SNAPSHOTS, before)?;
+                if before.is_none() {
+                    load(db)?;
+                }
+                Ok(Rows(rows))
             }
             SnapshotWork::Keep(ids) => {
                 let forgotten: Vec<String> =

@@ -41,8 +41,9 @@ pub(super) fn find_garbage(
 /// Loads the finished snapshots; each must have all its chunks. The chunks' checksums are verified when they are read.
 pub(super) fn load(db: &Connection) -> Result<BTreeMap<String, SnapshotHead>, StoreError> {
     let failed = |e| StoreError::from_sqlite(SNAPSHOTS.name, "reading the snapshots", e);
-    let mut select =
-        db.prepare("SELECT number, id, chunks, crc, meta FROM snapshot ORDER BY number").map_err(failed)?;
+    let mut select = db
+        .prepare("SELECT number, id, chunks, crc, meta FROM snapshot WHERE chunks IS NOT NULL")
+        .map_err(failed)?;
     let mut count = db
         .prepare("SELECT count(*), coalesce(sum(length(data)), 0) FROM chunk WHERE at >= ?1 AND at < ?2")
         .map_err(failed)?;

@@ -1,6 +1,6 @@
 //! The writer of one SQLite file: a job queue, served by a dedicated thread or, in inline mode, by the calling thread.
 //!
-//! - Jobs run in queue order. All jobs that are pending when a transaction ends go into the next one.
+//! - Writes run in queue order. All that are pending when a transaction ends go into the next one, and pending reads run before it.
 //! - *Piggyback* data, such as the commit index, never triggers a transaction. It is kept outside the queue, and written with the
 //!   next job's transaction.
 //! - The queue needs no limit of its own. Appends are limited before they are queued (`log.rs`). Every other caller waits for its
@@ -10,6 +10,7 @@
 //! - A simulation can stall an inline writer by shutting its [`Valve`]. Queued jobs then wait until the valve lets them through.
 
 use super::batch::{Core, FileOps, Job};
+use super::damage::Damage;
 use super::error::Poison;
 use super::options::WriterMode;
 use super::valve::{HeldWriter, Valve};
@@ -90,12 +91,19 @@ impl<F: FileOps> Writer<F> {
         db: Connection,
         file: F,
         poison: &Arc<Poison>,
+        damage: &Arc<Damage>,
         mode: WriterMode,
     ) -> Result<Self, StoreError> {
         let stats = Arc::default();
         let commit_times = Arc::new(Histogram::new(FSYNC_MIN));
-        let mut core =
-            Core::new(db, file, Arc::clone(poison), Arc::clone(&stats), Arc::clone(&commit_times))?;
+        let mut core = Core::new(
+            db,
+            file,
+            Arc::clone(poison),
+            Arc::clone(damage),
+            Arc::clone(&stats),
+            Arc::clone(&commit_times),
+        )?;
         let (threaded, inline, valve) = match mode {
             WriterMode::Thread => (Some(core), None, None),
             WriterMode::Inline => (None, Some(core), None),

@@ -78,11 +78,13 @@ impl FreeSpace for AmpleSpace {
 
 /// Raft's main loop waits for each vote to be stored, so it hangs if the disk hangs during an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
-async fn the_liveness_probe_fails_while_raft_hangs() {
+async fn the_liveness_probe_fails_while_raft_hangs_unless_the_disk_is_known_to_be_stalled() {
     let disk_of = |name: &str| format!("http-hangs-{name}");
     let disks = ["n1", "n2", "n3"].map(|name| simdisk::mount(&disk_of(name), Disk::new()));
     let change = move |config: &mut Config| {
         config.data_dir = disk_of(&config.node_name).into();
+        // The disk then counts as stalled only after 16 s, whereas the probe fails after 10 s.
+        config.election_max = Duration::from_secs(8);
         with_port(config);
     };
     let simulated = |_, environment| Environment {
@@ -111,8 +113,9 @@ async fn the_liveness_probe_fails_while_raft_hangs() {
     });
     cluster.kill(leader).await;
     wait_for_status("it must vote, and cannot store the vote", &port, "/livez", 503).await;
+    wait_for_status("a restart would not help", &port, "/livez", 200).await;
     drop(release);
     hanging.join().expect("no panic");
-    wait_for_status("it has stored the vote", &port, "/livez", 200).await;
+    wait_for_status("it has stored the vote", &port, "/readyz", 200).await;
     cluster.end().await;
 }

@@ -127,7 +127,7 @@ fn a_failed_fsync_is_not_retried() {
 }
 
 #[test]
-fn a_read_error_poisons_the_store() {
+fn a_read_error_does_not_poison_the_store() {
     let rig = Rig::new();
     let options = StoreOptions { cache_bytes: 0, ..rig.options() };
     let store = Store::open(options.clone()).unwrap();
@@ -139,8 +139,8 @@ fn a_read_error_poisons_the_store() {
     let reads = rig.disk.lock().unwrap().reads();
     rig.disk.lock().unwrap().fail_read_at(reads + 1);
     let result = now(store.read_range(0..600, usize::MAX));
-    assert!(matches!(result, Err(StoreError::Poisoned(_))), "{result:?}");
-    assert!(store.poisoned().borrow().is_some());
+    assert!(matches!(result, Err(StoreError::Io { .. })), "{result:?}");
+    append(&store, rows(600..601, 10));
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Tests opening a store: which data directories are rejected and with what error, and what the first start writes.
 //!
-//! A *poisoned* store has hit a disk error or corruption, and rejects all writes. The *ballast* is a file that reserves disk
+//! A *poisoned* store has failed a write, and rejects all writes. The *ballast* is a file that reserves disk
 //! space, and can be deleted when the disk is full.
 
 use raftlock_server::store::{Space, SpaceGauge, Store, StoreError, StoreOptions, Watermarks};
@@ -72,17 +72,17 @@ fn a_corrupt_value_is_reported_with_its_name() {
 }
 
 #[test]
-fn a_corrupt_snapshot_poisons_the_store_when_it_is_read() {
+fn a_corrupt_snapshot_fails_the_read_but_not_the_store() {
     let (mut rig, mut media) = closed();
     flip(&mut media, "snapshots.db", b"state");
     rig.boot(media);
     let store = rig.open().unwrap();
-    assert!(matches!(now(store.read_chunk("snap-1", 0)), Err(StoreError::Poisoned(_))));
-    let cause = store.poisoned().borrow().clone();
+    let read = now(store.read_chunk("snap-1", 0));
     assert!(
-        matches!(cause, Some(StoreError::Corrupt { file: "snapshots.db", table: "chunk", .. })),
-        "{cause:?}"
+        matches!(read, Err(StoreError::Corrupt { file: "snapshots.db", table: "chunk", .. })),
+        "{read:?}"
     );
+    append(&store, rows(20..21, 10));
 
     let (mut rig, mut media) = closed();
     flip(&mut media, "snapshots.db", b"snap-1");
@@ -192,16 +192,13 @@ fn a_store_locks_its_directory_exclusively_and_creates_no_shm_file() {
 fn a_store_that_failed_keeps_its_files_locked() {
     let dir = temp_dir();
     let store = Store::open(inline(dir.path())).unwrap();
-    snapshot_up_to(&store, "s", 3);
+    // More than SQLite caches.
+    append(&store, rows(0..2_000, 2_000));
     now(store.close()).unwrap();
-    let path = dir.path().join("snapshots.db");
-    let mut file = std::fs::read(&path).unwrap();
-    let at = file.windows(5).position(|w| w == b"state").unwrap();
-    file[at] ^= 1;
-    std::fs::write(&path, file).unwrap();
-
     let store = Store::open(inline(dir.path())).unwrap();
-    assert!(now(store.read_chunk("s", 0)).is_err());
+    let path = dir.path().join("raft.db");
+    std::fs::write(&path, vec![0; path.metadata().unwrap().len() as usize]).unwrap();
+    assert!(matches!(now(store.truncate_from(1)), Err(StoreError::Poisoned(_))));
     store.abandon();
     drop(store);
     // This process must not reopen a failed store: after an I/O error, the OS page cache may hold data that is not on the disk.

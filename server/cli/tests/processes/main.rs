@@ -48,5 +48,6 @@ mod performance;
 mod quotas;
 mod redis_faults;
 mod released;
+mod silent_failures;
 mod threads;
 mod tls;

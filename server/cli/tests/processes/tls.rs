@@ -54,7 +54,12 @@ struct TestCa {
 
 impl TestCa {
     fn new(name: &str) -> TestCa {
+        TestCa::expiring(name, 4096)
+    }
+
+    fn expiring(name: &str, year: i32) -> TestCa {
         let mut params = CertificateParams::default();
+        params.not_after = date_time_ymd(year, 1, 1);
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -355,6 +360,23 @@ async fn the_expiry_time_of_a_client_certificate_is_reported() {
     let metric = "raftlock_principal_tls_not_after_timestamp_seconds{principal=";
     let page = cluster.get(0, "/metrics").await.1;
     assert_eq!(page.lines().filter(|line| line.starts_with(metric)).count(), 1, "{page}");
+}
+
+#[tokio::test]
+async fn the_expiry_metric_includes_the_ca_in_use_but_no_other() {
+    let [retired, current, next] = [2021, 2090, 2095].map(|year| TestCa::expiring("the same name", year));
+    let bundle = format!("\u{feff}{}{}{}", current.pem, retired.pem, next.pem);
+    let mut cluster = Processes::of(1, &[]);
+    let own = current.certify(|params| params.not_after = date_time_ymd(2099, 1, 1));
+    for name in ["n1", "client"] {
+        cert_dir(&cluster.tls(""), name, &bundle, &own);
+    }
+    cluster.use_tls(0, &[]);
+    cluster.spawn(0);
+    cluster.ready().await;
+    let page = cluster.get(0, "/metrics").await.1;
+    let end = page.lines().find_map(|line| line.strip_prefix("raftlock_tls_not_after_timestamp_seconds "));
+    assert_eq!(end, Some(&*date_time_ymd(2090, 1, 1).unix_timestamp().to_string()));
 }
 
 /// Performs TLS handshakes with a client's certificate directory.

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftlock_proto::peer::DiskState;
+
 use super::Liveness;
 use crate::system::recent::RecentDurations;
 
@@ -36,6 +38,7 @@ struct Contact {
     at: Duration,
     /// The last log index in the member's latest response.
     last_log: Option<u64>,
+    disk: DiskState,
     round_trips: RecentDurations,
 }
 
@@ -47,6 +50,8 @@ pub struct Contacted {
     pub silent_for: Duration,
     /// The last log index in the member's latest response, or `None` if it has never responded.
     pub last_log: Option<u64>,
+    /// The state of the member's disk in its latest response.
+    pub disk: DiskState,
     /// The median round-trip time of recent pings. `None` until there are enough samples, and while the member is dead.
     pub round_trip: Option<Duration>,
 }
@@ -62,9 +67,9 @@ impl Contacts {
     }
 
     /// Records that a member has just responded.
-    pub fn responded(&mut self, id: u64, last_log: u64, round_trip: Duration) {
+    pub fn responded(&mut self, id: u64, last_log: u64, disk: DiskState, round_trip: Duration) {
         if let Some(contact) = self.members.get_mut(&id) {
-            (contact.at, contact.last_log) = (self.now, Some(last_log));
+            (contact.at, contact.last_log, contact.disk) = (self.now, Some(last_log), disk);
             contact.round_trips.record(round_trip);
         }
     }
@@ -81,6 +86,7 @@ impl Contacts {
             },
             silent_for,
             last_log: contact.last_log,
+            disk: contact.disk,
             round_trip: contact.round_trips.median().filter(|_| silent_for < DEAD_AFTER),
         })
     }
@@ -103,11 +109,11 @@ mod tests {
     fn a_silent_member_is_suspect_then_dead_and_alive_again_after_a_response() {
         let mut contacts = Contacts::default();
         assert_eq!(watched(&mut contacts, 0, 0), Liveness::Alive);
-        contacts.responded(PEER, 7, Duration::ZERO);
+        contacts.responded(PEER, 7, DiskState::Ok, Duration::ZERO);
         assert_eq!(watched(&mut contacts, 250, 500), Liveness::Alive);
         assert_eq!(watched(&mut contacts, 750, 1_250), Liveness::Suspect);
         assert_eq!(watched(&mut contacts, 1_500, 1_500), Liveness::Dead);
-        contacts.responded(PEER, 9, Duration::ZERO);
+        contacts.responded(PEER, 9, DiskState::Ok, Duration::ZERO);
         let back = contacts.of(PEER).expect("it is tracked");
         assert_eq!((back.liveness, back.last_log), (Liveness::Alive, Some(9)));
     }
@@ -116,7 +122,7 @@ mod tests {
     fn a_frozen_observer_does_not_report_members_as_dead() {
         let mut contacts = Contacts::default();
         watched(&mut contacts, 0, 0);
-        contacts.responded(PEER, 7, Duration::ZERO);
+        contacts.responded(PEER, 7, DiskState::Ok, Duration::ZERO);
         contacts.look(Duration::from_secs(3_600), [PEER]);
         assert_eq!(contacts.of(PEER).expect("it is tracked").liveness, Liveness::Alive);
     }

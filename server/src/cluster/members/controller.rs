@@ -415,18 +415,19 @@ impl Controller {
             return Ok(ChangeProgress::Blocked(ChangeObstacle::Dead(name)));
         }
         let ranks = self.0.raft.ranks();
-        if ranks.reports_low_disk(id) {
-            return Err(ChangeRejected::Not(format!(
-                "{name} is low on disk space and cannot take over as leader: free up space, or choose another voter"
-            )));
-        }
-        if ranks.own() == LeaderRank::Normal && ranks.of_peer(id) == LeaderRank::LastResort {
-            return Err(ChangeRejected::Not(format!(
-                "{name} runs with --last-resort-leader and would transfer leadership back: choose another \
-                 voter, or restart {name} without that flag"
-            )));
-        }
-        self.hand_over(Some(id)).await.map(ChangeProgress::Done)
+        let objection = match ranks.peer(id).map(|report| report.rank) {
+            Some(LeaderRank::LowDisk) => "is low on disk space and cannot take over as leader: free up space, or choose another voter".to_owned(),
+            Some(LeaderRank::Stalled) => "has a stalled disk, or failed to replicate as the leader within the last minute: choose another voter".to_owned(),
+            Some(LeaderRank::Corrupt) if ranks.own() < LeaderRank::Corrupt => {
+                "has corrupt data and would transfer leadership back: choose another voter".to_owned()
+            }
+            Some(LeaderRank::LastResort) if ranks.own() == LeaderRank::Normal => format!(
+                "runs with --last-resort-leader and would transfer leadership back: choose another voter, or restart {name} \
+                 without that flag"
+            ),
+            _ => return self.hand_over(Some(id)).await.map(ChangeProgress::Done),
+        };
+        Err(ChangeRejected::Not(format!("{name} {objection}")))
     }
 
     async fn hand_over(&self, to: Option<u64>) -> Result<String, ChangeRejected> {

@@ -95,7 +95,8 @@ impl Roster {
                 Some((was_member, (at, response))) = responses.next() => {
                     asked.remove(&at);
                     let Some((reply, round_trip)) = response else { continue };
-                    let peer::PingReply { envelope, last_log_index, removed, leader, me } = reply;
+                    let disk = peer::PingReply::disk(&reply);
+                    let peer::PingReply { envelope, last_log_index, removed, leader, me, .. } = reply;
                     if removed && was_member {
                         return;
                     }
@@ -104,7 +105,7 @@ impl Roster {
                         elsewhere => self.ask_at(elsewhere),
                     }
                     self.ask_at(leader.and_then(named));
-                    lock(&self.0.contacts).responded(at.0, last_log_index, round_trip);
+                    lock(&self.0.contacts).responded(at.0, last_log_index, disk, round_trip);
                 }
                 Some(found) = searches.next() => self.ask_at(found),
                 _ = tick.tick() => {

@@ -41,6 +41,20 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotRef;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let store = self.machine.store().clone();
+        match self.build().await {
+            // An error would stop the server. openraft ignores a snapshot that is not newer than the one that it knows.
+            Err(_) if store.damage().is_some() => {
+                let snapshot = SnapshotRef { store, info: Default::default() };
+                Ok(Snapshot { meta: SnapshotMeta::default(), snapshot })
+            }
+            built => built,
+        }
+    }
+}
+
+impl SnapshotBuilder {
+    async fn build(&mut self) -> io::Result<Snapshot> {
         let _under_way = self.machine.transfers().begin().await;
         let store = self.machine.store().clone();
         let index = self.meta.last_log_id.map_or(0, |id: LogId| id.index);

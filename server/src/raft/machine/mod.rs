@@ -56,6 +56,10 @@ const YIELD_LIMIT: Duration = Duration::from_millis(1);
 /// The number of snapshot records to encode each time the table is locked. This takes about half a millisecond.
 const SNAPSHOT_STEP_RECORDS: usize = 4_096;
 
+/// Each entry counts as at least this large toward the next snapshot. A quiet cluster writes five tiny entries per second, and each
+/// costs memory, and time at a restart.
+const ENTRY_BYTES_MIN: usize = 1 << 10;
+
 /// The lock table on this server. Clones share it.
 #[derive(Clone)]
 pub struct Machine(Arc<MachineShared>);
@@ -321,7 +325,7 @@ impl Machine {
         let mut outputs: Vec<Output> = Vec::with_capacity(batch.commands.len());
         let token_before = {
             let mut state = self.lock();
-            state.bytes_since_snapshot += bytes.len() as u64;
+            state.bytes_since_snapshot += bytes.len().max(ENTRY_BYTES_MIN) as u64;
             let token_before = state.table.last_token().get();
             let begun = state.table.begin(batch);
             begun.map_err(|error| io::Error::other(format!("log entry {id}: {error}")))?;

@@ -97,6 +97,15 @@ impl Disk {
         self.names.get(name).and_then(|i| self.seen.get(i)).map(Vec::as_slice)
     }
 
+    /// Silently changes a file's contents, both in the page cache and on the media.
+    pub fn corrupt(&mut self, name: &str, change: impl Fn(&mut [u8])) {
+        let Some(inode) = self.names.get(name) else { return };
+        [&mut self.seen, &mut self.media.data]
+            .into_iter()
+            .filter_map(|files| files.get_mut(inode))
+            .for_each(|file| change(file));
+    }
+
     pub(super) fn lookup(&self, name: &str) -> Option<Inode> {
         self.names.get(name).copied()
     }

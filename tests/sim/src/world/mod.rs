@@ -42,6 +42,7 @@ pub mod failover;
 mod faults;
 mod freeze;
 pub(crate) mod hosts;
+mod link_faults;
 mod liveness;
 mod log_checker;
 mod managed_work;

@@ -18,6 +18,7 @@ use turmoil::net::{TcpListener, TcpStream};
 
 use super::conditions::Conditions;
 use super::hosts::{ClosedHosts, Moved, PEER_PORT};
+use super::link_faults::LinkFaults;
 use super::lock;
 
 /// Linux's initial retransmission timeout.
@@ -37,6 +38,7 @@ pub(crate) struct Network {
     pub(crate) closed_hosts: ClosedHosts,
     /// The hosts whose firewalls silently drop new connections.
     pub(crate) firewalled_hosts: Arc<Mutex<BTreeSet<&'static str>>>,
+    pub(crate) link_faults: Arc<LinkFaults>,
     pub(crate) moved: Moved,
     pub(crate) resolver_is_slow: Arc<AtomicBool>,
 }
@@ -122,7 +124,11 @@ impl HostNet {
 
 impl Net for HostNet {
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>> {
-        Box::pin(async move { self.connect_tls(self.look_up(address).await?, PEER_TLS_ROUND_TRIPS).await })
+        Box::pin(async move {
+            let to = self.look_up(address).await?;
+            let stream = self.connect_tls(to, PEER_TLS_ROUND_TRIPS).await?;
+            self.network.link_faults.apply([self.host.to_owned(), host_at(to)], stream)
+        })
     }
 
     fn is_refused<'a>(&'a self, address: &'a str) -> BoxFuture<'a, bool> {

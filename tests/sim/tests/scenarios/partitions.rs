@@ -91,6 +91,20 @@ fn an_unreachable_leader_transfers_leadership() {
 }
 
 #[test]
+fn an_unreachable_leader_transfers_leadership_if_established_connections_are_dropped_too() {
+    scenario(async |cluster| {
+        let [leader, one, other] = cluster.bootstrap().await;
+        sleep(Duration::from_secs(1)).await;
+        cluster.block_connections(leader);
+        let inbound = cluster.connections(leader).into_iter().filter(|link| link.ends[1] == leader);
+        inbound.for_each(|link| link.silence());
+        // The followers' keepalives time out first.
+        cluster.until("the followers notice", || !cluster.status(one).ready).await;
+        assert_followers_take_over(cluster, one, other).await;
+    });
+}
+
+#[test]
 fn an_unreachable_leader_transfers_leadership_over_its_last_link() {
     scenario(async |cluster| {
         let [leader, one, other] = with_unreachable_leader(cluster).await;

@@ -3,9 +3,9 @@
 use raftlock_proto::v1::StatusResponse;
 use serde_json::{Value, json};
 
-use super::readiness::{in_words, is_healthy};
-use super::restart_check;
+use super::readiness::{in_words, is_healthy, own_member};
 use super::status::{self, ServerStatus};
+use super::{disks, restart_check};
 use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::output::print;
@@ -26,6 +26,8 @@ Examples:
 ///
 /// Exits with 0 if every server in --endpoints is ready, can reach a leader and belongs to the same cluster, and with 69 otherwise.
 ///
+/// A disk that is stalled, corrupt or too slow causes only a warning, as long as its server can serve requests.
+///
 /// For a readiness probe, set --endpoints to the server's own address only. Do not use this command as a liveness probe.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -38,11 +40,11 @@ pub struct Args {
     new_locks: bool,
     /// Check that the servers can restart one at a time without losing the quorum.
     ///
-    /// Exits with 69 unless the cluster has at least three voters, and every voter is listed in --endpoints, is ready and can reach
-    /// every other voter. Endpoints that are not voters may be down.
+    /// Exits with 69 unless the cluster has at least three voters, and every voter is listed in --endpoints, is ready, has a healthy disk and
+    /// can reach every other voter. Endpoints that are not voters may be down.
     #[arg(long)]
     before_restart: bool,
-    /// With --before-restart: the name of the server that restarts first, which may be down.
+    /// With --before-restart: the name of the server that restarts first, which may be down or have a disk problem.
     ///
     /// Use this to roll back an upgrade that failed on its first server. Restart no other server until this one is ready.
     #[arg(long, value_name = "NAME", requires = "before_restart")]
@@ -66,12 +68,18 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             print::line(in_words(healthy))?;
         }
     }
-    let members =
-        statuses.iter().find(|server| is_healthy(server)).and_then(|(_, response)| response.as_ref().ok());
-    for member in members.iter().flat_map(|status| &status.members) {
+    let view = restart_check::newest_view(&statuses);
+    for member in view.iter().flat_map(|status| &status.members) {
         if member.role == "voter" && member.state == "dead" {
             print::aside(format_args!("warning: voter {} is down; restart or replace it", member.name));
         }
+    }
+    // Without a leader, a stalled disk may be the reason.
+    let any_view = || {
+        statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).max_by_key(|status| status.term)
+    };
+    for warning in view.or_else(any_view).map(disks::warnings).unwrap_or_default() {
+        print::aside(format_args!("warning: {warning}"));
     }
     for (address, warning) in statuses.iter().filter_map(|server| Some((&server.0, timing_warning(server)?)))
     {
@@ -130,5 +138,5 @@ fn timing_warning((_, response): &ServerStatus) -> Option<&str> {
 fn as_json(server: &ServerStatus) -> Value {
     let (address, response) = server;
     let leader = response.as_ref().map(|status| status.leader_name.clone()).unwrap_or_default();
-    json!({ "endpoint": address, "healthy": is_healthy(server), "leader_name": leader, "no_new_locks": response.as_ref().ok().and_then(no_new_locks), "timing_warning": timing_warning(server), "done_marks_percent": done_marks_percent(server), "error": response.as_ref().err().map(Failure::to_string) })
+    json!({ "endpoint": address, "healthy": is_healthy(server), "leader_name": leader, "no_new_locks": response.as_ref().ok().and_then(no_new_locks), "timing_warning": timing_warning(server), "done_marks_percent": done_marks_percent(server), "disk_problem": own_member(server).map(|member| &member.disk_problem).filter(|problem| !problem.is_empty()), "error": response.as_ref().err().map(Failure::to_string) })
 }

@@ -1,5 +1,6 @@
 //! Commands that inspect and administer a cluster.
 
+mod disks;
 pub mod health;
 pub mod limits;
 pub mod log_level;

@@ -1,11 +1,12 @@
 //! `raftlock health --before-restart`: decides whether the given servers can restart one at a time without losing the quorum.
 //!
 //! Plain `health` requires every endpoint to be ready. This check requires every voter to be ready, and allows other endpoints to
-//! be down. It runs before upgrades, so it uses only status fields that servers of every release report.
+//! be down. It runs before upgrades, so it must work with the status of every release.
 
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 use raftlock_server::LAG_MAX;
 
+use super::disks;
 use super::readiness::{in_words, is_healthy};
 use super::status::{self, ServerStatus};
 
@@ -30,6 +31,15 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
         .filter(|voter| !is_excused(voter))
         .filter_map(|voter| objection(voter, statuses).or_else(|| broken_links(voter, &voters, statuses)))
         .collect();
+    // A slow voter matters only if a restart would make the quorum depend on it. If the quorum already does, the restart may be the
+    // one that sets longer timeouts.
+    let needs_slow =
+        voters.iter().filter(|voter| voter.disk_problem != "slow").count() == voters.len() / 2 + 1;
+    let others = voters
+        .iter()
+        .filter(|voter| first != Some(&voter.name) && (needs_slow || voter.disk_problem != "slow"));
+    objections
+        .extend(others.filter_map(|voter| Some(format!("voter {} {}", voter.name, disks::problem(voter)?))));
     if voters.len() < VOTERS_MIN {
         let count = voters.len();
         objections.push(format!(
@@ -41,7 +51,7 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
 }
 
 /// The status of the ready server with the most up-to-date view of the membership.
-fn newest_view(statuses: &[ServerStatus]) -> Option<&StatusResponse> {
+pub fn newest_view(statuses: &[ServerStatus]) -> Option<&StatusResponse> {
     let ready = statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).filter(|view| view.ready);
     ready.max_by_key(|view| (view.term, is_from(view, view.leader_id), view.last_log_index))
 }
@@ -101,7 +111,7 @@ mod tests {
     use crate::output::failure::Failure;
 
     /// Returns the objections for a cluster in which member 1 leads. In `members`, `v1` is a voter and `l2` a learner; the suffix
-    /// `!` means dead, and `-` lagging. In `endpoints`, `3!` is unreachable, `3?` is not ready, and `3x2` sees member 2 as dead.
+    /// `!` means dead, `-` lagging, `#` a stalled disk, and `~` a slow one. In `endpoints`, `3!` is unreachable, `3?` is not ready, and `3x2` sees member 2 as dead.
     fn check(members: &str, endpoints: &str) -> String {
         check_with_first(members, endpoints, None)
     }
@@ -113,6 +123,12 @@ mod tests {
             address: format!("n{}:1", &word[1..2]),
             role: if word.starts_with('v') { "voter" } else { "learner" }.to_owned(),
             state: if word.ends_with('!') { "dead" } else { "alive" }.to_owned(),
+            disk_problem: match &word[2..] {
+                "#" => "stalled",
+                "~" => "slow",
+                _ => "",
+            }
+            .to_owned(),
             lag: Some(if word.ends_with('-') { LAG_MAX + 1 } else { 0 }),
             ..Default::default()
         };
@@ -178,6 +194,21 @@ mod tests {
         assert!(check("v1 v2 v3! v4 v5", "1 2x4 3! 4 5").starts_with("voter n4 is unreachable"));
         assert!(check("v1 v2 v3", "1 2x3 3").starts_with("voter n3 is unreachable"));
         assert!(check("v1 v2 v3!", "1 2").starts_with("voter n3 is not ready"));
+    }
+
+    #[test]
+    fn a_disk_problem_blocks_the_restart_of_the_other_voters() {
+        assert_eq!(check("v1 v2 v3#", "1 2 3"), "voter n3 has a stalled disk");
+        assert_eq!(check_with_first("v1 v2 v3#", "1 2 3", Some("n3")), "");
+        assert!(check("v1 v2 v3~", "1 2 3").starts_with("voter n3 has a disk that is too slow"));
+        assert_eq!(check("v1 v2 v3~ v4 v5", "1 2 3 4 5"), "");
+        assert_eq!(check("v1~ v2~ v3~", "1 2 3"), "");
+    }
+
+    #[test]
+    fn the_view_of_a_deposed_leader_is_ignored() {
+        let status = |term| (String::new(), Ok(StatusResponse { ready: true, term, ..Default::default() }));
+        assert_eq!(newest_view(&[status(1), status(2)]).map(|view| view.term), Some(2));
     }
 
     #[test]

@@ -27,6 +27,9 @@ impl StoppedServer {
         let state = read.map_err(|error| {
             Failure::Other(format!("cannot read data directory {}: {error}", dir.display()))
         })?;
+        if let Some(corruption) = &state.corruption {
+            print::aside(format_args!("warning: recent changes may be missing from this list: {corruption}"));
+        }
         Ok(StoppedServer(state))
     }
 

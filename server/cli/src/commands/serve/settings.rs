@@ -105,8 +105,8 @@ pub struct ServeSettings {
     #[arg(long, value_name = "N")]
     #[serde(deserialize_with = "values::number")]
     threads: Option<usize>,
-    /// Take a snapshot each time the Raft log grows by this many bytes. Larger values slow down restarts; smaller values cause more
-    /// disk writes. Default: 64MiB.
+    /// Take a snapshot each time the Raft log grows by this many bytes. Each entry counts as at least 1KiB. Larger values slow down
+    /// restarts; smaller values cause more disk writes. Default: 64MiB.
     #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
     #[serde(deserialize_with = "values::size")]
     snapshot_log_bytes: Option<u64>,

@@ -12,5 +12,6 @@ mod clients;
 mod cluster;
 mod connections;
 mod costs;
+mod quiet_log;
 mod shared_cluster;
 mod storm;

@@ -32,6 +32,7 @@ use crate::world::hosts::{
     self, CLIENT_PORT, ExitErrors, LowDisks, Managers, PEER_PORT, RunningServers, ServiceManager, SimSpace,
     Valves,
 };
+use crate::world::link_faults::DialedLink;
 use crate::world::lock;
 use crate::world::log_checker::LogChecker;
 use crate::world::network::Network;
@@ -55,6 +56,8 @@ pub struct ServerSettings {
     pub extra: ExtraConfig,
     /// The newest state machine version that the server supports.
     pub max_version: u32,
+    /// How long each commit takes. Initially zero.
+    pub fsync_time: Duration,
 }
 
 /// A crash or restart of a host, which turmoil allows only between simulation steps.
@@ -182,7 +185,7 @@ impl Cluster {
     /// Makes a server's disk report no free space, and waits until the server notices. Writes still succeed.
     pub async fn fill_disk(&self, server: Server) {
         lock(&self.low_disks).insert(server);
-        self.until("the disk is low", || self.status(server).disk_low).await;
+        self.until("the disk is low", || self.has_exited(server) || self.status(server).disk_low).await;
     }
 
     /// Undoes [`fill_disk`](Self::fill_disk).
@@ -190,9 +193,18 @@ impl Cluster {
         lock(&self.low_disks).remove(server);
     }
 
-    /// Makes a running server's disk hang: no write completes until the server is killed.
-    pub fn stall_disk(&self, server: Server) {
-        lock(&self.valves)[server].shut();
+    /// Makes a running server's disk hang. The returned valve lets writes through.
+    pub fn stall_disk(&self, server: Server) -> Valve {
+        let valve = lock(&self.valves)[server].clone();
+        valve.shut();
+        valve
+    }
+
+    /// Silently changes a SQLite file of a running or stopped server, and its WAL.
+    pub fn corrupt(&self, server: Server, file: &str, change: impl Fn(&mut [u8])) {
+        let disk = simdisk::mounted(server).expect("every server has a disk");
+        lock(&disk).corrupt(file, &change);
+        lock(&disk).corrupt(&format!("{file}-wal"), &change);
     }
 
     /// Silently drops all traffic between two servers. Clients still reach both.
@@ -208,6 +220,22 @@ impl Cluster {
     /// Silently drops new connections to a server, as a firewall does. Established and outbound connections keep working.
     pub fn block_connections(&self, server: Server) {
         lock(&self.network.firewalled_hosts).insert(server);
+    }
+
+    /// Fails new connections between a server and its peers, as an expired certificate does. Established ones keep working.
+    pub fn fail_dials(&self, server: Server) {
+        lock(&self.network.link_faults.undialable).insert(server.to_owned());
+    }
+
+    /// Drops large packets between a server and its peers, as a wrong MTU does.
+    pub fn drop_large_packets(&self, server: Server) {
+        lock(&self.network.link_faults.small_mtu).insert(server.to_owned());
+    }
+
+    /// The open connections between a server and its peers.
+    pub fn connections(&self, server: Server) -> Vec<Arc<DialedLink>> {
+        let all = self.network.link_faults.connections().into_iter();
+        all.filter(|link| link.ends.iter().any(|end| end == server)).collect()
     }
 
     /// Makes each DNS lookup of a server take over 5 s.
@@ -344,7 +372,8 @@ impl Cluster {
         let settings = SERVERS.map(|server| {
             let config =
                 Config { bootstrap_expect: None, ..hosts::config(server, server.to_owned(), &[], 0) };
-            (server, ServerSettings { config, extra: ExtraConfig::default(), max_version: RULES_NEWEST })
+            let (extra, fsync_time) = Default::default();
+            (server, ServerSettings { config, extra, max_version: RULES_NEWEST, fsync_time })
         });
         let mut conditions = Conditions::uniform(Duration::from_millis(2), Duration::ZERO);
         conditions.lookup = SLOW_LOOKUP;
@@ -373,11 +402,14 @@ impl Cluster {
 
     /// Runs one server. This is the main task of its simulated host.
     async fn serve(self, server: Server) -> turmoil::Result {
-        let ServerSettings { config, extra, max_version } = self.settings.borrow()[server].clone();
+        let ServerSettings { config, extra, max_version, fsync_time } =
+            self.settings.borrow()[server].clone();
         let Network { closed_hosts, moved, .. } = self.network.clone();
         let usual = hosts::environment(1.0, Some(self.checker.of(server)), closed_hosts, moved);
-        let valve = Valve::default();
+        let valve = Valve::with_fsync_time(fsync_time);
         lock(&self.valves).insert(server, valve.clone());
+        let tended = valve.clone();
+        tokio::spawn(async move { tended.tend().await });
         let environment = Environment {
             writer: WriterMode::Behind(valve),
             net: Arc::new(self.network.of(server).expect("the network has conditions")),

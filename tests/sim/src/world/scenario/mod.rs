@@ -14,6 +14,7 @@ use std::fmt::Debug;
 use std::ops::RangeBounds;
 use std::time::Duration;
 
+pub use super::link_faults::DialedLink;
 pub use cluster::{Cluster, Server, ServerSettings};
 pub use load::Load;
 use process::in_own_process;

@@ -1,0 +1,72 @@
+//! What operators see of a disk that rots or hangs. The simulation's `corruption` and `stalls` scenarios test how the cluster reacts.
+
+#![cfg(target_os = "linux")]
+
+use std::fs;
+use std::process::Command;
+
+use raftlock_harness::cluster::eventually;
+use raftlock_harness::http::get;
+
+use crate::cli_support::{finish, raftlock};
+use crate::support::Processes;
+
+#[tokio::test]
+async fn a_server_with_a_corrupt_wal_exits_with_74_and_can_still_be_listed() {
+    let mut cluster = Processes::start(1, &[]).await;
+    for name in ["kept", "rotten", "a", "b", "c", "d"] {
+        finish(raftlock(["lock", name, "--ttl=1h", "--endpoints", &cluster.endpoints()])).exits(0);
+    }
+    cluster.kill(0);
+    let data = cluster.servers[0].data.clone();
+    let mut wal = fs::read(data.join("raft.db-wal")).expect("a crash leaves the WAL");
+    let at = wal.windows(6).position(|bytes| bytes == b"rotten").expect("the lock is in the WAL");
+    wal[at] ^= 1;
+    fs::write(data.join("raft.db-wal"), wal).expect("written");
+    let files = || ["raft.db", "raft.db-wal"].map(|file| fs::read(data.join(file)).expect("the file exists"));
+    let before = files();
+
+    cluster.spawn(0);
+    let code = eventually("the server exits", async || cluster.ended(0)).await;
+    let log = cluster.log(0);
+    assert_eq!(code, Some(74), "{log}");
+    assert!(log.contains("raft.db-wal: the frame at byte") && log.contains("replace the server"), "{log}");
+    assert!(files() == before, "the files were changed");
+
+    let listed = finish(raftlock(["list", "--stopped", data.to_str().expect("ASCII")])).exits(0);
+    assert!(listed.stdout.contains("kept"), "{listed:?}");
+    assert!(listed.stderr.contains("warning: recent changes may be missing"), "{listed:?}");
+}
+
+#[tokio::test]
+async fn health_names_a_hung_disk_in_an_idle_cluster() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [source, library, marker] =
+        ["hung_fsync.c", "hung_fsync.so", "marker"].map(|name| dir.path().join(name));
+    fs::write(&source, include_str!("hung_fsync.c")).expect("written");
+    let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+    assert!(compiled.expect("cc starts").success());
+    let mut cluster = Processes::start(3, &[]).await;
+    cluster.terminate(2).await;
+    cluster.spawn_with(2, |command| _ = command.env("LD_PRELOAD", &library).env("HUNG_FSYNC", &marker));
+    cluster.ready().await;
+    let endpoints = cluster.endpoints();
+    let health = |flags: &[&str]| finish(raftlock([&["health", "--endpoints", &endpoints], flags].concat()));
+    let may_restart = async || health(&["--before-restart"]).code.filter(|code| *code == 0);
+    eventually("the restart check passes", may_restart).await;
+
+    fs::write(&marker, "").expect("written");
+    eventually("health names the server", async || health(&[]).stderr.find("warning: n3 has a stalled disk"))
+        .await;
+    health(&["--before-restart"]).exits(69).complains(&["voter n3"]);
+    health(&["--before-restart", "--restart-first=n3"]).exits(0);
+    assert!(get(&cluster.http(0), "/metrics").await.1.contains("\nraftlock_failures_tolerated 0\n"));
+    let page = get(&cluster.http(2), "/metrics").await.1;
+    let waited =
+        page.lines().find_map(|line| line.strip_prefix("raftlock_disk_wait_seconds ")?.parse::<f64>().ok());
+    assert!(waited >= Some(5.0), "{waited:?}");
+    assert_eq!(get(&cluster.http(2), "/livez").await.0, 200);
+
+    fs::remove_file(&marker).expect("removed");
+    eventually("the restart check passes again", may_restart).await;
+}

@@ -1,0 +1,70 @@
+//! Applies the rules of `quorum.rs` to openraft's metrics, and passes the result on to the heartbeats and the leader ranks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::Instant as _;
+use openraft::{RaftMetrics, ServerState};
+
+use super::Types;
+use super::heartbeat::Heartbeats;
+use super::network::Acknowledged;
+use super::quorum::{CommitProgress, QuorumContact, Standing};
+use super::rank::Ranks;
+
+pub(super) struct StandingCheck {
+    pub quorum: QuorumContact,
+    pub acknowledged: Acknowledged,
+    pub heartbeats: Arc<Heartbeats>,
+    pub ranks: Arc<Ranks>,
+}
+
+impl StandingCheck {
+    /// This server's standing as the leader. A follower gets the default, which objects to nothing.
+    pub(super) fn update(&mut self, me: u64, now: &RaftMetrics<Types>) -> Standing {
+        let mut standing = Standing::default();
+        if leads(me, now) {
+            let (last, silence) = (now.last_log_index.unwrap_or(0), quorum_silence(me, now));
+            let progress = |first_index| progress(now, first_index, &self.acknowledged);
+            standing = self.quorum.update(now.vote.leader_id, last, silence, progress);
+            self.ranks.note_replication(standing.is_stalled);
+        }
+        self.heartbeats.note_quorum_lost(standing.is_silent && !standing.is_yielding);
+        self.heartbeats.note_yielding(standing.is_yielding);
+        standing
+    }
+}
+
+/// `None` if every entry is committed, or if no other voter could take over.
+fn progress(
+    now: &RaftMetrics<Types>,
+    first_index: u64,
+    acknowledged: &Acknowledged,
+) -> Option<CommitProgress> {
+    let committed = now.cluster_committed.map(|id| id.index);
+    let voters = || now.membership_config.membership().voter_ids();
+    if committed >= now.last_log_index || voters().count() < 2 {
+        return None;
+    }
+    let needed = committed.map_or(0, |index| index + 1).max(first_index);
+    let matched = |id| Some(now.replication.as_ref()?.get(&id)?.as_ref()?.index.min(needed));
+    Some(CommitProgress {
+        committed,
+        entries: voters().filter_map(matched).sum(),
+        chunks: acknowledged.chunks(voters()),
+    })
+}
+
+/// The time since a quorum last responded to this leader. Heartbeats count too, so this also works in an idle cluster.
+///
+/// Only availability depends on this. Reads have their own check, see `read_index.rs`.
+pub(super) fn quorum_silence(me: u64, now: &RaftMetrics<Types>) -> Option<Duration> {
+    match now.membership_config.membership().voter_ids().all(|voter| voter == me) {
+        true => Some(Duration::ZERO),
+        false => now.last_quorum_acked.map(|acked| acked.elapsed()),
+    }
+}
+
+pub(super) fn leads(me: u64, now: &RaftMetrics<Types>) -> bool {
+    now.state == ServerState::Leader && now.current_leader == Some(me)
+}
