@@ -192,7 +192,8 @@ async fn assert_replaced_if_cut_from(cluster: &Cluster, leader: Server, follower
     followers.into_iter().for_each(|follower| cluster.cut(leader, follower));
     let granted = cluster.eventually("a grant", async || client.lock(lock("k", "a")).await.ok()).await;
     assert!(granted.into_inner().success);
-    assert_elapsed(began, ..=10_000);
+    // This is sooner than the leader would yield for lack of progress.
+    assert_elapsed(began, ..=6_000);
 }
 
 #[test]

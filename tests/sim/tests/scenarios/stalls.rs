@@ -248,6 +248,7 @@ fn a_long_snapshot_transfer_causes_no_election() {
         let began = now();
         while cluster.status(behind).applied_index < filled {
             assert!(now() - began < 90 * SECOND, "the transfer has stalled");
+            assert_eq!(cluster.status(leader).leader_name, leader, "the leader has stopped serving");
             disk.let_through();
             sleep(2 * SECOND).await;
         }

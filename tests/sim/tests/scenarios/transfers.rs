@@ -98,6 +98,26 @@ fn a_transfer_to_a_restarted_server_of_an_idle_cluster_succeeds() {
     });
 }
 
+/// A ping reopens the connection to the target long before the next heartbeat is due.
+#[test]
+fn a_transfer_to_a_restarted_server_of_an_idle_cluster_needs_no_heartbeat() {
+    scenario(async |cluster| {
+        cluster.configure_all(|settings| {
+            settings.config.heartbeat = Duration::from_secs(2);
+            settings.config.election_min = Duration::from_secs(10);
+            settings.config.election_max = Duration::from_secs(20);
+        });
+        let [leader, target, _] = cluster.bootstrap().await;
+        replicate(cluster, &[target]).await;
+        sleep(Duration::from_secs(1)).await;
+        cluster.restart(target).await;
+        sleep(Duration::from_millis(400)).await;
+        let began = now();
+        cluster.change(leader, transfer_to(target)).await.expect("the server takes over");
+        assert_elapsed(began, ..=500);
+    });
+}
+
 #[test]
 fn a_stopping_follower_does_not_wait_for_an_idle_leader() {
     scenario(async |cluster| {
