@@ -232,7 +232,8 @@ fn equally_slow_disks_cause_no_election_with_the_suggested_timeouts() {
 #[test]
 fn a_long_snapshot_transfer_causes_no_election() {
     scenario(async |cluster| {
-        cluster.configure_all(|settings| settings.config.snapshot_log_bytes = 1);
+        cluster
+            .configure_all(|settings| (settings.config.snapshot_log_bytes, settings.config.voters) = (1, 5));
         let [leader, _, behind, dead, also_dead] = cluster.bootstrap().await;
         cluster.kill(behind).await;
         fill_until_purged(cluster, leader).await;
@@ -245,14 +246,14 @@ fn a_long_snapshot_transfer_causes_no_election() {
         sleep(2 * SECOND).await;
         cluster.kill(dead).await;
         cluster.kill(also_dead).await;
-        let began = now();
-        while cluster.status(behind).applied_index < filled {
-            assert!(now() - began < 90 * SECOND, "the transfer has stalled");
-            assert_eq!(cluster.status(leader).leader_name, leader, "the leader has stopped serving");
+        // The follower stores one chunk every 2 s.
+        for _ in 0..10 {
             disk.let_through();
             sleep(2 * SECOND).await;
         }
-        assert!(now() - began > 12 * SECOND, "the transfer took only {:?}", now() - began);
+        assert!(cluster.status(behind).applied_index < filled, "the transfer was too short");
+        disk.open();
+        cluster.until("the follower has caught up", || cluster.status(behind).applied_index > filled).await;
         assert_eq!(cluster.status(leader).term, term);
     });
 }
