@@ -121,7 +121,7 @@ impl QuorumContact {
         let limit = silence_max.max(STALL_LIMIT_MIN) * (1 << current.yields.min(STALL_DOUBLINGS_MAX));
         if now >= current.waits_since + limit {
             tracing::warn!(
-                "this leader has committed nothing for {limit:?}, although a quorum responds: letting another server take over. \
+                "this leader has committed nothing for {limit:?}, although a quorum is responding: letting another server take over. \
                  Check this server's disk and certificate, and the MTU between the servers"
             );
             current.waits_since = now + self.election_max * ELECTIONS_IN_YIELD;

@@ -46,7 +46,7 @@ impl Damage {
     pub(super) fn clear(&self, count: u64) {
         let mut known = lock(&self.0);
         if known.count == count && !known.is_permanent && known.first.take().is_some() {
-            tracing::info!("the corrupt data has been replaced, and a full check has passed");
+            tracing::info!("the corrupt data has been deleted, and a full check has passed");
         }
     }
 

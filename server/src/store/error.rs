@@ -111,15 +111,25 @@ pub enum StoreError {
 impl StoreError {
     /// Converts a SQLite error to the variant that says what to do about it.
     pub(super) fn from_sqlite(file: &'static str, doing: &'static str, error: rusqlite::Error) -> Self {
-        use rusqlite::ErrorCode::{
-            CannotOpen, DatabaseBusy, DatabaseCorrupt, DatabaseLocked, DiskFull, NotADatabase, OutOfMemory,
-            PermissionDenied, ReadOnly,
+        use rusqlite::Error::{
+            FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
         };
-        let code = error.sqlite_error_code();
+        use rusqlite::ErrorCode::{
+            CannotOpen, ConstraintViolation, DatabaseBusy, DatabaseCorrupt, DatabaseLocked, DiskFull,
+            NotADatabase, OutOfMemory, PermissionDenied, ReadOnly,
+        };
+        let code = match &error {
+            // The store writes no row that it cannot read, and none that violates a constraint.
+            FromSqlConversionFailure(..)
+            | IntegralValueOutOfRange(..)
+            | InvalidColumnType(..)
+            | Utf8Error(..) => Some(DatabaseCorrupt),
+            other => other.sqlite_error_code(),
+        };
         let source = Arc::new(error);
         match code {
             Some(DiskFull) => Self::DiskFull { file, source },
-            Some(DatabaseCorrupt | NotADatabase) => Self::Corrupt {
+            Some(ConstraintViolation | DatabaseCorrupt | NotADatabase) => Self::Corrupt {
                 file,
                 table: "-",
                 row: "-".to_owned(),

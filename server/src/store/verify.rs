@@ -41,3 +41,59 @@ where
         pause(rows.iter().map(|(_, data)| data.len().max(ROW_BYTES_MIN)).sum()).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use raftlock_sim::crash_points::rig::{now, rows};
+    use raftlock_sim::simdisk::{self, Disk, SplitMix};
+
+    use super::*;
+    use crate::store::{Floor, SnapshotPointer, StoreOptions};
+
+    /// Takes a snapshot, and deletes everything that it replaces.
+    async fn compact(store: &Store, id: &str, floor: u64) -> Result<(), StoreError> {
+        store.begin_snapshot(id, Bytes::new()).await?;
+        store.append_chunk(id, 0, vec![7; 6_000].into()).await?;
+        store.finish_snapshot(id).await?;
+        let pointer = SnapshotPointer { id: id.to_owned(), covers: Some(floor), meta: Bytes::new() };
+        store.switch_snapshot(pointer, Some(Floor { index: floor, data: Bytes::new() })).await?;
+        store.keep_snapshots(&[]).await?;
+        store.probe(floor).await
+    }
+
+    #[test]
+    fn damage_to_the_log_or_the_snapshots_does_not_stop_the_store_in_a_compaction() {
+        const DISK: &str = "verify-damage";
+        let (disk, options) =
+            (simdisk::mount(DISK, Disk::new()), StoreOptions::simulated(simdisk::VFS, DISK));
+        let store = Store::open(options.clone()).unwrap();
+        now(store.append(rows(0..240, 60), Box::new(Result::unwrap))).unwrap();
+        now(compact(&store, "old", 0)).unwrap();
+        now(store.close()).unwrap();
+        let (healthy, mut found) = (disk.lock().unwrap().crash(0, 100), 0);
+        for seed in 0..1_500 {
+            let (disk, mut random) = (simdisk::mount(DISK, Disk::boot(healthy.clone())), SplitMix(seed));
+            let store = Store::open(options.clone()).unwrap();
+            // In `raft.db`, the first page and the third, which holds the vote, are needed for every write.
+            let (file, pages) = [("raft.db", &[1, 3, 4, 5, 6][..]), ("snapshots.db", &[0, 1, 2, 3, 4])]
+                [random.below(2) as usize];
+            let page = 4096 * pages[random.below(pages.len() as u64) as usize];
+            // A page's structure is at its two ends.
+            let at = page + [random.below(64), 4095 - random.below(512)][random.below(2) as usize] as usize;
+            let (is_zeroed, bit) = (random.below(4) == 0, random.below(8));
+            disk.lock().unwrap().corrupt(file, |bytes| match is_zeroed {
+                true => bytes[at / 512 * 512..][..512].fill(0),
+                false => bytes[at] ^= 1 << bit,
+            });
+            now(store.verify(|_| async {}));
+            found += u32::from(store.damage().is_some());
+            let compacted = now(compact(&store, "new", 238));
+            let stopped = store.poisoned().borrow().clone();
+            assert!(stopped.is_none(), "seed {seed}, byte {at} of {file}: {stopped:?}");
+            assert!(compacted.is_ok() || store.damage().is_some(), "seed {seed}: {compacted:?}");
+        }
+        assert!(found > 500, "{found}");
+        simdisk::unmount(DISK);
+    }
+}

@@ -3,6 +3,8 @@
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 use raftlock_server::LAG_MAX;
 
+use super::status::ServerStatus;
+
 /// Describes a member's disk problem, as the rest of a sentence about that member.
 pub fn problem(member: &MemberStatus) -> Option<&'static str> {
     match &*member.disk_problem {
@@ -12,6 +14,23 @@ pub fn problem(member: &MemberStatus) -> Option<&'static str> {
         "slow" => Some("has a disk that is too slow for the election timeout"),
         _ => Some("has a disk problem"),
     }
+}
+
+/// Returns `view` with each member's own report of its disk. A leader of an older release does not pass those reports on.
+pub fn with_own_reports(view: &StatusResponse, statuses: &[ServerStatus]) -> StatusResponse {
+    let mut view = view.clone();
+    for own in statuses.iter().filter_map(own_member) {
+        if let Some(member) = view.members.iter_mut().find(|member| member.id == own.id) {
+            member.disk_problem.clone_from(&own.disk_problem);
+        }
+    }
+    view
+}
+
+/// The server's own entry in its list of members.
+pub fn own_member((_, response): &ServerStatus) -> Option<&MemberStatus> {
+    let status = response.as_ref().ok()?;
+    status.members.iter().find(|member| Some(member.id) == status.node.as_ref().map(|node| node.id))
 }
 
 /// One warning for each live member with a disk problem, including the next step. At most one member is to be replaced at a time.
@@ -25,22 +44,27 @@ pub fn warnings(view: &StatusResponse) -> Vec<String> {
         member.state == "alive" && member.disk_problem != "stalled" && member.lag <= Some(LAG_MAX)
     };
     let has_copy = voters().any(|voter| is_up(voter) && voter.disk_problem != "corrupt");
-    let has_spare = voters().all(is_up) && voters().count() >= 3;
-    let next = affected.iter().find(|member| member.disk_problem == "corrupt").map(|member| member.id);
+    let is_spare = |member: &MemberStatus| {
+        let others = || voters().filter(|voter| voter.id != member.id);
+        others().all(is_up)
+            && 2 * others().filter(|voter| voter.disk_problem != "slow").count() > voters().count()
+    };
+    let next = affected
+        .iter()
+        .find(|member| member.disk_problem == "corrupt" && is_spare(member))
+        .map(|member| member.id);
     let advice = |member: &MemberStatus| match &*member.disk_problem {
         "corrupt" if !has_copy => {
             "do not restart or wipe it, because no healthy voter is up to date. Add a server first"
         }
-        "corrupt" if has_spare && next == Some(member.id) => {
-            "replace it next, with an empty data directory; do not restart it"
-        }
+        "corrupt" if next == Some(member.id) => "replace it next; do not restart it with its current data",
         "corrupt" => {
             "do not restart it. Replace it once the other voters are up to date and form a quorum without it"
         }
         "stalled" => {
-            "its writes do not finish. Fix the disk or replace the server, and restart no other server until then"
+            "writes are hanging. Fix the disk or replace the server, and do not restart any other server until then"
         }
-        _ => "it does not count toward fault tolerance. Use a faster disk, or longer timeouts",
+        _ => "it does not count toward fault tolerance. Use a faster disk, or raise --election-max",
     };
     affected
         .iter()
@@ -52,7 +76,7 @@ pub fn warnings(view: &StatusResponse) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// The warnings for voters n1, n2 and so on, of which n1 leads. Each word is a disk problem, `ok` or `dead`.
+    /// The warnings for voters n1, n2 and so on, of which n1 leads. Each word is a disk problem, `ok` or `dead`. The prefix `-` means lagging.
     fn warnings_for(voters: &str) -> Vec<String> {
         let member = |(word, id): (&str, u64)| MemberStatus {
             id,
@@ -60,8 +84,9 @@ mod tests {
             role: "voter".to_owned(),
             leader: id == 1,
             state: if word == "dead" { "dead" } else { "alive" }.to_owned(),
-            disk_problem: if matches!(word, "ok" | "dead") { "" } else { word }.to_owned(),
-            lag: Some(0),
+            disk_problem: if matches!(word, "ok" | "dead") { "" } else { word.trim_start_matches('-') }
+                .to_owned(),
+            lag: Some(if word.starts_with('-') { LAG_MAX + 1 } else { 0 }),
             ..Default::default()
         };
         warnings(&StatusResponse {
@@ -78,6 +103,7 @@ mod tests {
             ("ok ok ok", &[][..]),
             ("corrupt ok ok", &[("n1", next)]),
             ("corrupt ok corrupt", &[("n3", next), ("n1", later)]),
+            ("ok corrupt -corrupt", &[("n2", later), ("n3", next)]),
             ("corrupt ok dead", &[("n1", later)]),
             ("corrupt corrupt dead", &[("n2", never), ("n1", never)]),
             ("corrupt", &[("n1", never)]),
@@ -91,6 +117,11 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_slow_voter_does_not_stand_in_for_a_corrupt_one() {
+        assert!(warnings_for("ok corrupt slow")[0].contains("Replace it once"));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use raftlock_proto::v1::StatusResponse;
 use serde_json::{Value, json};
 
-use super::readiness::{in_words, is_healthy, own_member};
+use super::readiness::{in_words, is_healthy};
 use super::status::{self, ServerStatus};
 use super::{disks, restart_check};
 use crate::args::target::Target;
@@ -78,7 +78,11 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let any_view = || {
         statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).max_by_key(|status| status.term)
     };
-    for warning in view.or_else(any_view).map(disks::warnings).unwrap_or_default() {
+    for warning in view
+        .or_else(any_view)
+        .iter()
+        .flat_map(|view| disks::warnings(&disks::with_own_reports(view, &statuses)))
+    {
         print::aside(format_args!("warning: {warning}"));
     }
     for (address, warning) in statuses.iter().filter_map(|server| Some((&server.0, timing_warning(server)?)))
@@ -138,5 +142,5 @@ fn timing_warning((_, response): &ServerStatus) -> Option<&str> {
 fn as_json(server: &ServerStatus) -> Value {
     let (address, response) = server;
     let leader = response.as_ref().map(|status| status.leader_name.clone()).unwrap_or_default();
-    json!({ "endpoint": address, "healthy": is_healthy(server), "leader_name": leader, "no_new_locks": response.as_ref().ok().and_then(no_new_locks), "timing_warning": timing_warning(server), "done_marks_percent": done_marks_percent(server), "disk_problem": own_member(server).map(|member| &member.disk_problem).filter(|problem| !problem.is_empty()), "error": response.as_ref().err().map(Failure::to_string) })
+    json!({ "endpoint": address, "healthy": is_healthy(server), "leader_name": leader, "no_new_locks": response.as_ref().ok().and_then(no_new_locks), "timing_warning": timing_warning(server), "done_marks_percent": done_marks_percent(server), "disk_problem": disks::own_member(server).map(|member| &member.disk_problem).filter(|problem| !problem.is_empty()), "error": response.as_ref().err().map(Failure::to_string) })
 }

@@ -1,6 +1,6 @@
 //! Decides from a server's status whether it is ready, and describes the result for `raftlock health`.
 
-use raftlock_proto::v1::{MemberStatus, StatusResponse};
+use raftlock_proto::v1::StatusResponse;
 use raftlock_server::lacks_voters;
 
 use super::disks;
@@ -10,17 +10,11 @@ pub fn is_healthy((_, response): &ServerStatus) -> bool {
     matches!(response, Ok(StatusResponse { ready: true, .. }))
 }
 
-/// The server's own entry in its list of members.
-pub fn own_member((_, response): &ServerStatus) -> Option<&MemberStatus> {
-    let status = response.as_ref().ok()?;
-    status.members.iter().find(|member| Some(member.id) == status.node.as_ref().map(|node| node.id))
-}
-
 pub fn in_words(server: &ServerStatus) -> String {
     let (address, response) = server;
     match response {
         Ok(StatusResponse { ready: true, leader_name, other_cluster, .. }) => match &**other_cluster {
-            "" => match own_member(server).and_then(disks::problem) {
+            "" => match disks::own_member(server).and_then(disks::problem) {
                 None => format!("{address} is healthy; the leader is {leader_name}"),
                 Some(problem) => format!("{address} is serving, but {problem}; the leader is {leader_name}"),
             },
