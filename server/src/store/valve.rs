@@ -26,8 +26,8 @@ struct ValveState {
 pub(super) trait HeldWriter: Send + Sync {
     /// Runs all queued jobs.
     fn do_jobs(&self);
-    /// How many queued jobs the next transaction takes. `None` if no queued job writes.
-    fn next_transaction(&self) -> Option<usize>;
+    /// Fixes the contents of the next transaction, and returns how many queued jobs it takes. `None` if no queued job writes.
+    fn begin_transaction(&self) -> Option<usize>;
     /// Runs the first `count` queued jobs in one transaction. `count` must be at least 1.
     fn do_first_jobs(&self, count: usize);
 }
@@ -64,7 +64,7 @@ impl Valve {
             let fsync_time = self.fsync_time();
             let mut syncing = Vec::new();
             for writer in writers.iter().filter_map(Weak::upgrade) {
-                match writer.next_transaction().filter(|_| !fsync_time.is_zero()) {
+                match (!fsync_time.is_zero()).then(|| writer.begin_transaction()).flatten() {
                     Some(jobs) => syncing.push((writer, jobs)),
                     None => writer.do_jobs(),
                 }

@@ -49,6 +49,8 @@ struct WriterShared<F: FileOps> {
 struct JobQueue<F: FileOps> {
     jobs: Vec<Job<F>>,
     piggyback: F::Piggyback,
+    /// The piggyback data of the transaction that a [`Valve`] is delaying.
+    delayed: Option<F::Piggyback>,
     end: Option<End>,
     /// The queue accepts no more jobs.
     shut: bool,
@@ -115,6 +117,7 @@ impl<F: FileOps> Writer<F> {
         let queue = JobQueue {
             jobs: Vec::new(),
             piggyback: F::Piggyback::default(),
+            delayed: None,
             end: None,
             shut: false,
             busy: false,
@@ -331,9 +334,11 @@ impl<F: FileOps> HeldWriter for WriterShared<F> {
         self.serve_inline();
     }
 
-    fn next_transaction(&self) -> Option<usize> {
-        let queue = lock(&self.queue);
-        queue.jobs.iter().any(|job| F::writes(&job.work)).then_some(queue.jobs.len())
+    fn begin_transaction(&self) -> Option<usize> {
+        let mut queue = lock(&self.queue);
+        queue.jobs.iter().find(|job| F::writes(&job.work))?;
+        queue.delayed = Some(std::mem::take(&mut queue.piggyback));
+        Some(queue.jobs.len())
     }
 
     fn do_first_jobs(&self, count: usize) {
@@ -343,11 +348,9 @@ impl<F: FileOps> HeldWriter for WriterShared<F> {
         if queue.jobs.len() < count {
             return;
         }
-        let later = queue.jobs.split_off(count);
-        let turn = queue.turn(false);
-        queue.jobs = later;
+        let turn = Turn::Batch(queue.jobs.drain(..count).collect(), queue.delayed.take());
         drop(queue);
-        turn.into_iter().for_each(|turn| Self::take_turn(turn, &mut lock(inline)));
+        Self::take_turn(turn, &mut lock(inline));
     }
 }
 

@@ -201,3 +201,22 @@ fn the_simulated_disk_loses_unsynced_writes() {
     assert_eq!(whole_log(&rig.open().unwrap()), rows(0..1, 10));
     assert!(Disk::new().file("raft.db").is_none());
 }
+
+/// The commit index must never reach the disk before its entry. The simulation's slow disks have to keep that order too.
+#[tokio::test(start_paused = true)]
+async fn a_slow_transaction_omits_a_commit_index_that_was_set_after_it_began() {
+    let (rig, fsync) = (Rig::new(), std::time::Duration::from_millis(100));
+    let valve = raftlock_server::store::Valve::with_fsync_time(fsync);
+    let store =
+        Store::open(StoreOptions { writer: WriterMode::Behind(valve.clone()), ..rig.options() }).unwrap();
+    tokio::spawn(async move { valve.tend().await });
+    let meanwhile = async {
+        tokio::time::sleep(fsync / 2).await;
+        store.append(rows(0..1, 10), Box::new(drop)).await.unwrap();
+        store.set_committed(bytes("entry 0")).unwrap();
+    };
+    tokio::join!(store.save_vote(bytes("vote")), meanwhile).0.unwrap();
+    store.abandon();
+    let store = rig.open().unwrap();
+    assert_eq!((store.vote(), store.log_state().last, store.committed()), (Some(bytes("vote")), None, None));
+}
