@@ -23,6 +23,10 @@ pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
 /// Overhead per row, so that many small rows reach the limit too.
 const ROW_BYTES: usize = 64;
 
+/// The cache is limited by entries too, because a tiny entry takes several times its size in memory. This covers a few seconds even
+/// at the highest rate of entries.
+const CACHED_ENTRIES_MAX: usize = 30_000;
+
 impl Store {
     /// Appends rows, which must directly follow the last entry. An empty log that was never purged may start at any index.
     ///
@@ -302,7 +306,7 @@ impl Tail {
         }
         let mut rows = Vec::new();
         let mut bytes = 0;
-        for (index, entry) in (self.first..end).zip(&self.entries).skip((start - self.first) as usize) {
+        for (index, entry) in (start..end).zip(self.entries.range((start - self.first) as usize..)) {
             bytes += entry.len();
             if bytes > max_bytes && !rows.is_empty() {
                 break;
@@ -336,7 +340,10 @@ impl Tail {
     }
 
     fn evict(&mut self) {
-        while self.bytes > self.cache_bytes && self.first < self.on_disk && self.pop() {}
+        while (self.bytes > self.cache_bytes || self.entries.len() > CACHED_ENTRIES_MAX)
+            && self.first < self.on_disk
+            && self.pop()
+        {}
     }
 }
 

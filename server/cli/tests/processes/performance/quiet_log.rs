@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prost::Message;
 use raftlock_harness::cluster::eventually;
-use raftlock_proto::peer::Entry;
+use raftlock_proto::peer::{Entry, LogId};
 use raftlock_testing::wait::at_most;
 use rusqlite::Connection;
 
@@ -36,6 +36,10 @@ async fn the_longest_quiet_log_starts_within_a_second_and_40_mib() {
         let crc = crc32c::crc32c_append(crc32c::crc32c(&index.to_le_bytes()), &data);
         db.execute("INSERT INTO log VALUES(?1, ?2, ?3)", (index, crc, data)).expect("inserted");
     }
+    // A server saves its commit index every 64 entries.
+    let committed = tick.id.map(|id| LogId { index: id.index - 64, ..id }).expect("an ID").encode_to_vec();
+    let crc = crc32c::crc32c_append(crc32c::crc32c(b"raft/committed"), &committed);
+    db.execute("REPLACE INTO value VALUES('raft/committed', ?1, ?2)", (crc, committed)).expect("replaced");
     db.execute_batch("COMMIT").expect("committed");
     drop(db);
 
