@@ -146,7 +146,7 @@ gateway:
   insecure: false
   # Additional flags for `raftlock redis`, such as [--ttl-if-missing=24h].
   extraArgs: []
-  # The same keys as `service` above.
+  # The same keys as `service` above, and `sessionAffinity`. Its default is ClientIP, or None for a LoadBalancer.
   service: {}
   resources:
     requests: {cpu: 100m, memory: 128Mi}

@@ -27,6 +27,15 @@ const PARALLEL_TURN: Duration = Duration::from_millis(1);
 /// If [`TURNS`] turns take less than this, the event loop has no backlog.
 const CAUGHT_UP: Duration = Duration::from_millis(10);
 
+/// When a request arrived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Arrival {
+    /// The request's last byte arrived no earlier than this.
+    pub earliest: Instant,
+    /// Every command that started after the gateway had read the request has at least this sequence number.
+    pub sequence: u64,
+}
+
 /// The time up to which the event loop has read all input, so any further input arrived later. Does not advance during a stall.
 #[derive(Clone)]
 pub struct Watermark(Arc<Mutex<Instant>>);

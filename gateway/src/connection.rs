@@ -48,11 +48,11 @@ enum NextRequest {
 /// Serves one client until it disconnects or `stop` is canceled. A command that has started always runs to completion.
 ///
 /// A client may send a release and disconnect without waiting for the reply. That release must still run. So after a write to the
-/// client fails, buffered commands keep starting for up to [`PATIENCE`]. Only acquires are canceled.
+/// client fails, buffered commands keep starting for up to [`PATIENCE`]. Only unsent acquires are canceled.
 pub async fn serve(stream: Connection, clock: ArrivalClock, session: Session, stop: &CancellationToken) {
     let (input, output) = tokio::io::split(stream);
     let mut client = ClientLoop {
-        inbox: Inbox::new(input, clock),
+        inbox: Inbox::new(input, clock, session.order()),
         waiting: None,
         window: session.window(),
         outbox: Outbox::new(output),

@@ -61,6 +61,18 @@ pub enum Changes {
     Update(Vec<(String, Hold, HoldUpdate)>),
 }
 
+impl Changes {
+    pub fn is_release(&self) -> bool {
+        matches!(self, Changes::Update(holds) if holds.iter().all(|(_, _, update)| *update == HoldUpdate::Release))
+    }
+
+    /// Whether a lease could be shortened.
+    pub fn is_shortening(&self) -> bool {
+        let shortens = |(_, hold, update): &(String, Hold, HoldUpdate)| matches!(update, HoldUpdate::SetTtl(ttl) if hold.outlasts(*ttl));
+        matches!(self, Changes::Update(holds) if holds.iter().any(shortens))
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum HoldUpdate {
     Release,

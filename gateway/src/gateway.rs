@@ -22,6 +22,7 @@ use crate::arrival::{ArrivalClock, Watermark};
 use crate::cluster::{Dialer, Health, PATIENCE, Releaser, Servers};
 use crate::connection::{self, HANDSHAKE_LIMIT};
 use crate::listener::{Accepted, Listener, ca_only_config, server_config};
+use crate::order::Order;
 use crate::recent::RecentGrants;
 use crate::rejection::{Rejection, RejectionLog};
 use crate::script::Scripts;
@@ -84,7 +85,8 @@ impl Gateway {
             scripts: Arc::new(Scripts::new()),
             pipelined: Arc::new(Semaphore::new(PIPELINED_KEYS_MAX)),
             admission: Admission::new(),
-            releaser: Releaser::new(),
+            order: Arc::new(Order::new()),
+            releaser: Releaser::default(),
             grants: RecentGrants::default(),
             log: RejectionLog::default(),
             ttl_if_missing: settings.ttl_if_missing,
@@ -105,6 +107,7 @@ impl Gateway {
         let (mut shutdown, stop, mut connections) =
             (pin!(shutdown), CancellationToken::new(), JoinSet::new());
         let _advancing = AbortOnDropHandle::new(tokio::spawn(self.watermark.clone().advance()));
+        let _resending = self.shared.releaser.stop_on_drop();
         let mut backlog = ArrivalClock::new(self.watermark.clone());
         for id in 1.. {
             let accepted = tokio::select! {

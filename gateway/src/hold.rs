@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE, Engine};
+use raftlock_proto::REDIS_VALUE_KEY;
 use raftlock_proto::v1::{GetLockResponse, LockHolder, Mode};
 use tokio::time::Instant;
 
@@ -15,7 +16,7 @@ pub const VALUE_BYTES_MAX: usize = 3_000;
 pub const CLOCK_LAG: Duration = Duration::from_millis(400);
 
 // Gateways of different versions serve the same locks, so these metadata keys never change.
-const TEXT_VALUE: &str = "redis-value";
+const TEXT_VALUE: &str = REDIS_VALUE_KEY;
 const BINARY_VALUE: &str = "redis-value-base64";
 /// The TTL in milliseconds that `--ttl-if-missing` gave the lock.
 const DEFAULT_TTL: &str = "redis-default-ttl";
@@ -24,13 +25,19 @@ const DEFAULT_TTL: &str = "redis-default-ttl";
 /// it means to renew under this key. A holder with a different token is such an accidental grant.
 const RENEWED_TOKEN: &str = "redis-token";
 
+/// The size of each number in a [`Stamp`]. A client ID has room for 24 characters of base64.
+pub const STAMP_BITS: u32 = 48;
+const STAMP_BYTES: usize = STAMP_BITS as usize / 8;
+
 /// One grant of a lock, seen as a Redis key. The value never changes while the fencing token stays the same.
 #[derive(Clone, Debug)]
 pub struct Hold {
     pub value: Vec<u8>,
     pub token: u64,
-    /// The lock was granted no later than this.
+    /// The acquire was sent no later than this.
     pub granted_by: Instant,
+    /// The lease version at the time of the read, if the leader reports it.
+    pub version: Option<IssuedVersion>,
     /// A lower bound on the remaining lease at the time of the read.
     pub remaining: Duration,
     /// The lease does not expire before this.
@@ -46,19 +53,56 @@ pub struct Claim {
     pub metadata: BTreeMap<String, String>,
 }
 
+/// Identifies one attempt to acquire a lock. It is stored in the client ID, so a read shows where a hold comes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stamp {
+    pub gateway: u64,
+    pub connection: u64,
+    pub sequence: u64,
+}
+
+/// Identifies the last acquire or renewal of a lease. A `Renew` that passes an outdated version cannot shorten the lease.
+#[derive(Clone, Copy, Debug)]
+pub struct IssuedVersion {
+    pub number: u64,
+    /// All renewals of the lease up to this version were sent before this time.
+    pub issued_by: Instant,
+    /// Whether the version came with the grant itself, so that no renewal precedes it.
+    pub is_initial: bool,
+}
+
+impl IssuedVersion {
+    /// Returns `None` before state machine version 3, which has no lease versions.
+    pub fn new(number: u64, issued_by: Instant, is_initial: bool) -> Option<IssuedVersion> {
+        (number != 0).then_some(IssuedVersion { number, issued_by, is_initial })
+    }
+}
+
 impl Claim {
-    /// Every claim gets a new `client_id`. With the current holder's ID, a `Lock` call would count as a retry and succeed.
-    pub fn new(client: &str, value: &[u8], default_ttl: Option<Duration>) -> Claim {
-        let mut random = [0; 12];
-        aws_lc_rs::rand::fill(&mut random).expect("AWS-LC aborts rather than fail");
+    /// Every claim on a lock needs a new stamp. With the current holder's `client_id`, a `Lock` call would count as a retry and
+    /// succeed.
+    pub fn new(client: &str, stamp: Stamp, value: &[u8], default_ttl: Option<Duration>) -> Claim {
+        let numbers = [stamp.gateway, stamp.connection, stamp.sequence].map(u64::to_le_bytes);
         // The servers report an owner as `PRINCIPAL/CLIENT_ID`, so the client ID must not contain a slash.
-        let client_id = format!("{}#{}", client.replace('/', "_"), hex(&random));
+        let mut client_id = client.replace('/', "_") + "#";
+        numbers
+            .iter()
+            .for_each(|number| BASE64_URL_SAFE.encode_string(&number[..STAMP_BYTES], &mut client_id));
         let value = match str::from_utf8(value) {
             Ok(text) if !text.contains(char::is_control) => (TEXT_VALUE.to_owned(), text.to_owned()),
             _ => (BINARY_VALUE.to_owned(), BASE64_STANDARD.encode(value)),
         };
         let default_ttl = default_ttl.map(|ttl| (DEFAULT_TTL.to_owned(), ttl.as_millis().to_string()));
         Claim { client_id, metadata: std::iter::once(value).chain(default_ttl).collect() }
+    }
+
+    /// The claim of an older gateway ends in random characters, which give an arbitrary stamp.
+    pub fn stamp(&self) -> Option<Stamp> {
+        let bytes = BASE64_URL_SAFE.decode(self.client_id.rsplit('#').next()?).ok()?;
+        let (&[gateway, connection, sequence], []) = bytes.as_chunks::<STAMP_BYTES>() else { return None };
+        let number =
+            |bytes: [u8; STAMP_BYTES]| bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte));
+        Some(Stamp { gateway: number(gateway), connection: number(connection), sequence: number(sequence) })
     }
 
     /// The same claim, for a `Lock` call that is only meant to renew the hold with this token.
@@ -77,10 +121,11 @@ impl Hold {
         };
         let remaining = Duration::from_millis(holder.remaining_ms.max(0).cast_unsigned());
         let remaining = remaining.saturating_sub(CLOCK_LAG);
-        // The cluster's clock never runs faster than real time, so `held_ms` is a lower bound, apart from 1 ms of rounding.
-        let (now, held) =
-            (Instant::now(), Duration::from_millis((holder.held_ms.max(1) - 1).cast_unsigned()));
-        let granted_by = now.checked_sub(held).unwrap_or(now);
+        let (now, ages) = (Instant::now(), holder.ages.unwrap_or_default());
+        let ago = |ms: i64| now.checked_sub(Duration::from_millis(ms.max(0).cast_unsigned())).unwrap_or(now);
+        // The cluster's clock never runs faster than real time, so `held_ms` is a lower bound too, apart from 1 ms of rounding.
+        let granted_by = ago(ages.grant_ms.max(holder.held_ms.saturating_sub(1)));
+        let version = IssuedVersion::new(ages.lease_version, ago(ages.lease_version_ms), false);
         let Some(value) = redis_value(&holder) else {
             return Some(Hold { granted_by, remaining, ..Hold::opaque(&holder.owner, holder.fencing_token) });
         };
@@ -92,6 +137,7 @@ impl Hold {
             value,
             token: holder.fencing_token,
             granted_by,
+            version,
             remaining,
             lasts_until: sent + remaining,
             claim,
@@ -103,7 +149,20 @@ impl Hold {
     pub fn opaque(owner: &str, token: u64) -> Hold {
         let value = format!("raftlock:{owner}:{token}").into_bytes();
         let now = Instant::now();
-        Hold { value, token, granted_by: now, remaining: Duration::ZERO, lasts_until: now, claim: None }
+        Hold {
+            value,
+            token,
+            granted_by: now,
+            version: None,
+            remaining: Duration::ZERO,
+            lasts_until: now,
+            claim: None,
+        }
+    }
+
+    /// Whether a renewal for `ttl` could shorten the lease.
+    pub fn outlasts(&self, ttl: Duration) -> bool {
+        self.remaining + CLOCK_LAG > ttl
     }
 
     /// Whether the client set no TTL, and so expects the key to have none.
@@ -124,11 +183,6 @@ fn redis_value(holder: &LockHolder) -> Option<Vec<u8>> {
     }
 }
 
-pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,16 +196,19 @@ mod tests {
     #[test]
     fn the_largest_value_and_its_client_id_round_trip_through_the_metadata() {
         let value = vec![0xff; VALUE_BYTES_MAX];
-        let claim = Claim::new("a/b", &value, Some(raftlock_proto::limits::TTL_MAX)).renewing(u64::MAX);
+        let stamp = Stamp { gateway: (1 << STAMP_BITS) - 1, connection: 0x0102_0304_0506, sequence: 7 };
+        let claim =
+            Claim::new("a/b#c", stamp, &value, Some(raftlock_proto::limits::TTL_MAX)).renewing(u64::MAX);
         let bytes: usize = claim.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
         assert!(bytes <= raftlock_proto::limits::METADATA_BYTES_MAX, "{bytes}");
         let hold = read(claim.clone(), u64::MAX);
+        assert_eq!(claim.stamp(), Some(stamp));
         assert_eq!((hold.value, hold.claim.unwrap().client_id), (value, claim.client_id));
     }
 
     #[test]
     fn a_lock_reacquired_by_a_late_renewal_does_not_show_the_clients_value() {
-        let hold = read(Claim::new("a", b"v", None).renewing(7), 8);
+        let hold = read(Claim::new("a", Stamp::default(), b"v", None).renewing(7), 8);
         assert!(hold.claim.is_none() && hold.value.starts_with(b"raftlock:billing/a#"), "{hold:?}");
     }
 }

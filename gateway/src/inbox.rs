@@ -3,26 +3,27 @@
 use std::collections::VecDeque;
 use std::future::pending;
 use std::pin::pin;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use raftlock::environment::Connection;
 use tokio::io::{AsyncReadExt, ReadHalf};
-use tokio::time::Instant;
 
-use crate::arrival::ArrivalClock;
+use crate::arrival::{Arrival, ArrivalClock};
+use crate::order::Order;
 use crate::rejection::Rejection;
 use crate::resp::{Framer, REQUEST_BYTES_MAX, Word};
 
 /// The minimum free buffer space for one read. Most requests are much smaller.
 const READ_BYTES: usize = 2 << 10;
 
-/// The maximum number of arrival times kept for buffered input. Further input reuses the last time, which is still a lower bound.
-const ARRIVALS_MAX: usize = 256;
+/// The maximum number of arrivals kept for buffered input, which is enough for a buffer full of releases. Further input reuses the
+/// last arrival, which is still a lower bound.
+const ARRIVALS_MAX: usize = 1_024;
 
 pub struct RedisRequest {
     pub words: Vec<Word>,
-    /// The request's last byte arrived no earlier than this.
-    pub arrived: Instant,
+    pub arrived: Arrival,
 }
 
 /// Buffers input up to about the maximum request size. The rest of a pipeline waits in the socket.
@@ -31,24 +32,26 @@ pub struct Inbox {
     input: BytesMut,
     framer: Framer,
     clock: ArrivalClock,
+    order: Arc<Order>,
     /// How many bytes were read so far.
     read_bytes: u64,
-    /// One entry for each chunk of buffered input: the stream offset at which it ends, and its arrival time. Every buffered byte
+    /// One entry for each chunk of buffered input: the stream offset at which it ends, and its arrival. Every buffered byte
     /// belongs to a chunk.
-    arrivals: VecDeque<(u64, Instant)>,
+    arrivals: VecDeque<(u64, Arrival)>,
     /// The buffered input is known to be less than one request.
     is_incomplete: bool,
     has_ended: bool,
 }
 
 impl Inbox {
-    pub fn new(stream: ReadHalf<Connection>, clock: ArrivalClock) -> Inbox {
+    pub fn new(stream: ReadHalf<Connection>, clock: ArrivalClock, order: Arc<Order>) -> Inbox {
         let (input, framer) = (BytesMut::new(), Framer::default());
         Inbox {
             stream,
             input,
             framer,
             clock,
+            order,
             read_bytes: 0,
             arrivals: VecDeque::new(),
             is_incomplete: false,
@@ -110,7 +113,8 @@ impl Inbox {
         self.input.reserve(READ_BYTES);
         let Ok(count @ 1..) = self.stream.read_buf(&mut self.input).await else { return false };
         self.read_bytes += count as u64;
-        let (arrived, is_full) = (self.clock.earliest(), self.arrivals.len() >= ARRIVALS_MAX);
+        let arrived = Arrival { earliest: self.clock.earliest(), sequence: self.order.unused_number() };
+        let is_full = self.arrivals.len() >= ARRIVALS_MAX;
         match self.arrivals.back_mut() {
             Some((until, last)) if *last == arrived || is_full => *until = self.read_bytes,
             _ => self.arrivals.push_back((self.read_bytes, arrived)),

@@ -24,6 +24,7 @@
 //! | `inbox`, `arrival`, `outbox` | reads requests, bounds when each arrived, and writes replies |
 //! | `transaction` | reads locks, runs a command or script on the copies, and commits its changes |
 //! | `window` | runs a connection's commands concurrently, and keeps their order |
+//! | `order`, `origin` | orders the commands on one lock across connections |
 //! | `admission` | queues acquires under load, so that they do not delay renewals and releases |
 //! | `work` | dry runs of a command or script |
 //! | `recent`, `contention` | what the gateway remembers of recent grants, and of failed acquires |
@@ -46,6 +47,8 @@ mod gateway;
 mod hold;
 mod inbox;
 mod listener;
+mod order;
+mod origin;
 mod outbox;
 mod recent;
 mod rejection;

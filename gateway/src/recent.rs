@@ -1,9 +1,7 @@
-//! A cache of the locks that were acquired through this gateway. Releasing such a lock needs no read, and its age is known
-//! exactly.
+//! A cache of the locks that were acquired through this gateway. Releasing such a lock needs no read.
 //!
-//! The cache also stores each lock's last known *lease version*, a number that every renewal changes. A command that shortens a
-//! lease must not undo a later renewal, so it passes the cluster a version that was known when the command arrived. Without the
-//! cache, it would first have to fetch one, and a slow cluster would return it too late to qualify.
+//! The cache also stores when each lock was requested, and its last known *lease version*. Those prove a hold's age when the leader
+//! cannot, because it runs an older release or has just restarted.
 //!
 //! Stale entries are harmless, because the cluster still checks the fencing token and the version.
 
@@ -12,8 +10,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
 
-use crate::cluster::{Credentials, IssuedVersion, Lease};
-use crate::hold::Hold;
+use crate::cluster::{Credentials, Lease};
+use crate::hold::{Hold, IssuedVersion};
 
 /// The maximum number of entries. Expired locks leave their entries behind, so the map is cleared when it is full.
 const GRANTS_MAX: usize = 8_192;
@@ -25,33 +23,26 @@ const VALUE_BYTES_MAX: usize = 128;
 #[derive(Default)]
 pub struct RecentGrants(Mutex<HashMap<String, Remembered>>);
 
-/// When a lock was granted, and to which connection.
-#[derive(Clone, Copy)]
-pub struct Grant {
-    pub granted_by: Instant,
-    pub connection: i64,
-}
-
 #[derive(Default)]
 struct Remembered {
     token: u64,
     /// `None` if the lock was only renewed through this gateway.
-    grant: Option<Grant>,
+    granted_by: Option<Instant>,
     version: Option<IssuedVersion>,
     /// The credentials that acquired the lock, and its state. `None` if the state is not cached, so that a release must read it.
     hold: Option<(Credentials, Hold)>,
 }
 
 impl RecentGrants {
-    pub fn insert(&self, lease: Lease, value: Vec<u8>, connection: i64, credentials: &Credentials) {
+    pub fn insert(&self, lease: Lease, value: Vec<u8>, credentials: &Credentials) {
         let (name, version) = (lease.name.clone(), lease.version);
         let hold = lease.into_hold(value);
-        let (token, grant) = (hold.token, Some(Grant { granted_by: hold.granted_by, connection }));
+        let (token, granted_by) = (hold.token, Some(hold.granted_by));
         // Do not cache a lock whose TTL came from `--ttl-if-missing`: `TTL` replies -1 for it, which becomes wrong when any
         // gateway sets an explicit TTL.
         let hold = (hold.value.len() <= VALUE_BYTES_MAX && !hold.has_default_ttl())
             .then(|| (credentials.clone(), hold));
-        insert(&mut self.grants(), name, Remembered { token, grant, version, hold });
+        insert(&mut self.grants(), name, Remembered { token, granted_by, version, hold });
     }
 
     pub fn note_renewal(&self, Lease { name, token, version, .. }: &Lease) {
@@ -85,8 +76,8 @@ impl RecentGrants {
         (holder == credentials && Instant::now() < hold.lasts_until).then(|| hold.clone())
     }
 
-    pub fn grant(&self, name: &str, token: u64) -> Option<Grant> {
-        self.grants().get(name).filter(|known| known.token == token)?.grant
+    pub fn granted_by(&self, name: &str, token: u64) -> Option<Instant> {
+        self.grants().get(name).filter(|known| known.token == token)?.granted_by
     }
 
     pub fn remove(&self, name: &str, token: u64) {

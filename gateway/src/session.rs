@@ -9,15 +9,18 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::admission::Admission;
+use crate::arrival::Arrival;
 use crate::cluster::{Caller, Credentials, Health, PATIENCE, Releaser, Servers};
 use crate::commands;
 use crate::inbox::RedisRequest;
+use crate::order::{Order, Place};
+use crate::origin::CommandOrigin;
 use crate::recent::RecentGrants;
 use crate::rejection::{Rejection, RejectionLog};
 use crate::resp::{Protocol, Reply, Word, integer, keyword};
 use crate::script::{Invocation, Script, Scripts};
 use crate::sentinel::{Primary, own_host};
-use crate::transaction::{CommandOrigin, Transaction};
+use crate::transaction::Transaction;
 use crate::window::{Executed, Scope, Vacancy, Window};
 use crate::work::{Program, Work};
 
@@ -40,6 +43,7 @@ pub struct Shared {
     pub admission: Admission,
     /// Permits for pipelined commands, which start while an earlier command of their connection is still running.
     pub pipelined: Arc<Semaphore>,
+    pub order: Arc<Order>,
     pub releaser: Releaser,
     pub grants: RecentGrants,
     pub log: RejectionLog,
@@ -55,7 +59,7 @@ pub struct KeyCommand {
     pub scope: Scope,
     work: Work,
     credentials: Credentials,
-    arrived: Instant,
+    arrived: Arrival,
 }
 
 pub enum Handled {
@@ -66,6 +70,8 @@ pub enum Handled {
 
 pub struct Session {
     shared: Arc<Shared>,
+    /// The reply to `CLIENT ID`.
+    id: i64,
     origin: Arc<CommandOrigin>,
     /// The gateway's address as the client reached it, and the client's. `None` on a Unix socket.
     addresses: Option<(SocketAddr, SocketAddr)>,
@@ -88,10 +94,13 @@ pub struct Session {
 
 impl Session {
     pub fn new(shared: Arc<Shared>, id: i64, addresses: Option<(SocketAddr, SocketAddr)>) -> Session {
+        let origin = Arc::<CommandOrigin>::default();
+        origin.set_identity(shared.order.next_number());
         Session {
             credentials: (!shared.is_public).then_some(Credentials::Gateway),
             shared,
-            origin: Arc::new(CommandOrigin { connection: id, ..Default::default() }),
+            id,
+            origin,
             addresses,
             tls_name: None,
             name: None,
@@ -112,7 +121,11 @@ impl Session {
         Window::new(self.shared.pipelined.clone())
     }
 
-    /// Cancels the client's acquires.
+    pub fn order(&self) -> Arc<Order> {
+        self.shared.order.clone()
+    }
+
+    /// Cancels the client's acquires that have not been sent.
     pub fn hang_up(&self) {
         self.origin.has_hung_up.store(true, Ordering::Relaxed);
     }
@@ -140,11 +153,12 @@ impl Session {
         let (shared, origin, client) = (self.shared.clone(), self.origin.clone(), self.label.clone());
         let caller =
             Caller { servers: shared.servers.clone(), credentials, deadline: self.deadline(arrived) };
+        let (place, names) = (Place::new(self.order(), shared.order.next_number()), scope.names.clone());
         window.start(vacancy, scope, move |position| async move {
             let admitted = shared.admission.admit(&work).await?;
-            let (releaser, grants, client, origin) = (&shared.releaser, &shared.grants, &*client, &*origin);
-            Transaction { work, caller, admitted, releaser, grants, client, origin, arrived, position }
-                .execute()
+            let (releaser, grants, client, origin) = (&shared.releaser, &shared.grants, &*client, &origin);
+            Transaction { work, caller, admitted, releaser, grants, client, origin, arrived, position, place }
+                .execute(&names)
                 .await
         });
     }
@@ -200,8 +214,8 @@ impl Session {
     /// The deadline of a command. The timeout normally starts now, so that waiting in a long pipeline does not count. But in an
     /// outage, each pipelined command would then wait for a full timeout, one after another. So if the previous command timed
     /// out, the timeout starts at the request's arrival.
-    fn deadline(&self, arrived: Instant) -> Instant {
-        let start = if self.has_timed_out { arrived } else { Instant::now() };
+    fn deadline(&self, arrived: Arrival) -> Instant {
+        let start = if self.has_timed_out { arrived.earliest } else { Instant::now() };
         start + PATIENCE
     }
 
@@ -209,7 +223,7 @@ impl Session {
         self.shared.is_public && self.password_trusted_until <= Instant::now()
     }
 
-    fn prepare(&self, program: Program, credentials: Credentials, arrived: Instant) -> KeyCommand {
+    fn prepare(&self, program: Program, credentials: Credentials, arrived: Arrival) -> KeyCommand {
         let work = Work { program, database: self.database, ttl_if_missing: self.shared.ttl_if_missing };
         let scope = Scope { names: work.declared_names(), is_open: work.may_use_undeclared_keys() };
         KeyCommand { scope, work, credentials, arrived }
@@ -231,7 +245,7 @@ impl Session {
         &mut self,
         command: String,
         arguments: &[Word],
-        arrived: Instant,
+        arrived: Arrival,
     ) -> Result<Handled, Rejection> {
         let Some(credentials) = self.credentials.clone() else {
             return Err(Rejection::NoAuth(
@@ -297,7 +311,7 @@ impl Session {
                 ("setname", [name]) => self.set_name(name).map(|()| Reply::ok())?,
                 ("getname", []) => self.name.as_ref().map_or(Reply::Nil, Reply::text),
                 ("setinfo", [_, _]) => Reply::ok(),
-                ("id", []) => Reply::Integer(self.origin.connection),
+                ("id", []) => Reply::Integer(self.id),
                 (other, _) => return Err(Rejection::unknown_subcommand(other)),
             },
             // Close the connection, or the following commands would run immediately while the client believes that they are
@@ -360,7 +374,7 @@ impl Session {
             ("server", Reply::text("raftlock")),
             ("version", Reply::text(REDIS_VERSION)),
             ("proto", Reply::Integer(protocol as i64)),
-            ("id", Reply::Integer(self.origin.connection)),
+            ("id", Reply::Integer(self.id)),
             ("mode", Reply::text("standalone")),
             ("role", Reply::text("master")),
             ("modules", Reply::Array(Vec::new())),

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::commands;
 use crate::draft::{Acquisition, Changes, Draft, Snapshot, Stop, check_key_count, lock_name};
-use crate::hold::{Claim, Hold};
+use crate::hold::{Claim, Hold, Stamp};
 use crate::resp::{Reply, Word};
 use crate::script::{Invocation, KeyUse, Scripts};
 
@@ -146,9 +146,14 @@ impl Work {
     ) -> Option<Reply> {
         for Acquisition { name, value, ttl, .. } in locks {
             let value = derive(value);
-            let (now, claim) = (Instant::now(), Some(Claim::new("", &value, None)));
-            let hold =
-                Hold { value, token: 0, granted_by: now, remaining: *ttl, lasts_until: now + *ttl, claim };
+            let claim = Some(Claim::new("", Stamp::default(), &value, None));
+            let hold = Hold {
+                value,
+                remaining: *ttl,
+                lasts_until: Instant::now() + *ttl,
+                claim,
+                ..Hold::opaque("", 0)
+            };
             Arc::make_mut(&mut snapshot).insert(name.clone(), Some(hold));
         }
         match self.plan(snapshot).await {

@@ -24,6 +24,12 @@ pub mod peer {
     include!("gen/raftlock.peer.v1.rs");
 }
 
+/// The `request_id` of all calls of the Redis gateway.
+pub const REDIS_REQUEST_ID: &str = "redis";
+
+/// The metadata key under which the Redis gateway stores a key's value. The key for a binary value also starts with this text.
+pub const REDIS_VALUE_KEY: &str = "redis-value";
+
 /// The maximum number of holders, and of waiters, to fetch when displaying a lock.
 const SHOWN_MAX: usize = 1_000;
 
@@ -40,7 +46,7 @@ impl v1::GetLockResponse {
             resource_id: self.resource_id.clone(),
             holders_after: self.holders.last().map_or(0, |last| last.fencing_token),
             waiters_after: self.waiters.last().map_or(0, |last| last.place),
-            fencing_token: 0,
+            ..Default::default()
         })
     }
 

@@ -16,6 +16,12 @@ spec:
       {{- include "raftlock.podSpec" . }}
       {{- include "raftlock.serviceAccount" . }}
       {{- include "raftlock.nodeAffinity" . }}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: raftlock-redis}
       {{- include "raftlock.podSecurityContext" (list . dict) }}
       containers:
         - name: gateway
@@ -65,9 +71,23 @@ metadata:
 spec:
   {{- include "raftlock.serviceSpec" ($gateway.service | default dict) }}
   selector: {app: raftlock-redis}
+  # A gateway orders a client's retry after the command that timed out, but only if both reach that gateway.
+  {{- $isBalanced := eq (($gateway.service).type | default "ClusterIP") "LoadBalancer" }}
+  sessionAffinity: {{ ($gateway.service).sessionAffinity | default (ternary "None" "ClientIP" $isBalanced) }}
   ports:
     # A service mesh must pass the traffic through instead of parsing it as Redis.
     - {name: tcp-redis, port: 6380}
+---
+# Lets node drains evict only one gateway at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: raftlock-redis
+  {{- include "raftlock.labels" . }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: raftlock-redis}
 {{- with .Values.networkPolicy.gatewayFrom }}
 ---
 apiVersion: networking.k8s.io/v1

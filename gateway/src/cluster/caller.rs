@@ -16,7 +16,7 @@ use crate::rejection::Rejection;
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The pause before a retry, and between two checks on a call whose server is silent.
-const RETRY_PAUSE: Duration = Duration::from_millis(25);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 /// When an overloaded leader rejects an acquire, the gateway retries it after each of these pauses, less some jitter. If the last
 /// retry is rejected too, the client gets an error. In total, the pauses are longer than a slow commit. They also delay the

@@ -1,6 +1,7 @@
 //! The gateway as a client of the cluster. Each file uses only those below it:
 //!
 //! - `health`: whether any leader has responded recently.
+//! - `releaser`: resends releases that got no response.
 //! - `locks`: read, acquire, renew and release, as unary calls.
 //! - `caller`: retries a call until a deadline.
 //! - `servers`: finds the leader, and keeps the connections.
@@ -12,10 +13,12 @@ mod caller;
 mod health;
 mod link;
 mod locks;
+mod releaser;
 mod servers;
 
 pub use caller::{Caller, PATIENCE};
 pub use health::Health;
 pub use link::{Credentials, Dialer};
-pub use locks::{Acquired, IssuedVersion, Lease, Releaser, Updated};
+pub use locks::{Acquired, Lease, Updated};
+pub use releaser::Releaser;
 pub use servers::Servers;

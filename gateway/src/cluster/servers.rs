@@ -30,14 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Replaces [`CHECK_INTERVAL`] after a search that did not find the leader, which can happen behind a load balancer.
 const CHECK_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The limit on the concurrent reads with which `Caller::was_granted_by` determines when a lock was granted. After a stall, many
-/// delayed releases need that check, and their reads must not prolong the stall.
-const DATING_READS_MAX: usize = 32;
-
 pub struct Servers {
     pub(super) dialer: Dialer,
-    /// [`DATING_READS_MAX`] permits.
-    pub(super) dating_reads: Semaphore,
     endpoints: Vec<String>,
     state: Mutex<ServersState>,
     /// Allows one search at a time. All waiting calls use its result.
@@ -64,13 +58,7 @@ type Found = Result<Arc<Link>, Rejection>;
 
 impl Servers {
     pub fn new(endpoints: Vec<String>, dialer: Dialer) -> Servers {
-        Servers {
-            dialer,
-            dating_reads: Semaphore::new(DATING_READS_MAX),
-            endpoints,
-            state: Mutex::default(),
-            searching: Semaphore::new(1),
-        }
+        Servers { dialer, endpoints, state: Mutex::default(), searching: Semaphore::new(1) }
     }
 
     /// Checks that at least one server responds, and that no responding server accepts an invalid password.

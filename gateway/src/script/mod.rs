@@ -20,7 +20,6 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout};
 
 use crate::draft::{Draft, Stop};
-use crate::hold::hex;
 use crate::rejection::Rejection;
 use crate::resp::Word;
 use sandbox::{Budget, OverBudget, Ran, Sandbox};
@@ -184,7 +183,9 @@ impl Scripts {
 }
 
 fn digest_of(source: &[u8]) -> String {
-    hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, source).as_ref())
+    let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, source);
+    let digits = digest.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 fn run_inline(invocation: &Invocation, draft: Draft) -> Result<Ran, OverBudget> {

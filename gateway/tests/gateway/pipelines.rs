@@ -76,3 +76,20 @@ async fn without_a_leader_pipelined_commands_fail_together() {
     }
     assert!(began.elapsed() < Duration::from_secs(40), "5 s each would be 120 s");
 }
+
+/// The releases wait in the socket, so they seem to have arrived before their grants.
+#[tokio::test]
+async fn no_release_is_rejected_in_a_burst_of_10000() {
+    let (_cluster, _, mut redis) = simple().await;
+    let keys = || (0..10_000).map(|at| format!("k{at}"));
+    assert_eq!(redis.eval(RELEASE, "1 k v").await, "0");
+    let acquires = keys().flat_map(|key| request(&["SET", &key, "v", "NX", "EX", "600"]));
+    let releases = keys().flat_map(|key| request(&["EVAL", RELEASE, "1", &key, "v"]));
+    // The replies are small enough to wait in the socket.
+    redis.write(&acquires.chain(releases).collect::<Vec<_>>()).await;
+    for expected in ["OK", "1"] {
+        for key in keys() {
+            assert_eq!(redis.reply().await, expected, "{key}");
+        }
+    }
+}

@@ -70,24 +70,7 @@ fn tap(settings: &mut Settings) -> Arc<Tap> {
 }
 
 #[tokio::test]
-async fn a_lock_with_an_unknown_outcome_is_released_in_the_background() {
-    let cluster = Cluster::start(1).await;
-    let (mut settings, client) = (settings(&cluster), cluster.connect().await);
-    let tap = tap(&mut settings);
-    let mut redis = Redis::connect(&start(settings).await).await;
-    redis.check("GET k => nil").await;
-    tap.drops_responses.store(true, Ordering::SeqCst);
-    redis.expect_no_leader(&["SET", "k", "v", "NX", "EX", "600"]).await;
-    assert_eq!(client.get("k").await.expect("a response").holders.len(), 1);
-    tap.drops_responses.store(false, Ordering::SeqCst);
-    eventually("the lock is free", async || client.get("k").await.ok()?.holders.is_empty().then_some(()))
-        .await;
-}
-
-#[tokio::test]
-async fn a_lock_with_an_unknown_outcome_is_kept_if_a_retry_can_recognize_it() {
-    let acquire = "if redis.call('set', KEYS[1], ARGV[1], 'nx', 'ex', 600) then return 'acquired' end \
-                   return redis.call('get', KEYS[1]) == ARGV[1] and 'already yours' or 'taken'";
+async fn a_lock_with_an_unknown_outcome_is_kept_because_a_retry_can_recognize_it() {
     let cluster = Cluster::start(1).await;
     let mut other = Redis::connect(&start(settings(&cluster)).await).await;
     let (mut settings, stop) = (settings(&cluster), CancellationToken::new());
@@ -96,13 +79,13 @@ async fn a_lock_with_an_unknown_outcome_is_kept_if_a_retry_can_recognize_it() {
     let mut redis = Redis::connect(&gateway.address()).await;
     let serving = tokio::spawn(gateway.serve(stop.clone().cancelled_owned()));
 
-    redis.expect_no_leader(&["EVAL", acquire, "1", "k", DROP_TRIGGER]).await;
-    assert_eq!(other.eval(acquire, &format!("1 k {DROP_TRIGGER}")).await, "\"already yours\"");
+    redis.expect_no_leader(&["SET", "k", DROP_TRIGGER, "NX", "EX", "600"]).await;
+    assert_eq!(other.ask("GET k").await, format!("\"{DROP_TRIGGER}\""));
     tap.drops_responses.store(false, Ordering::SeqCst);
     // A shutdown waits for background releases, so a wrongly started release would finish before the check below.
     stop.cancel();
     serving.await.expect("the gateway stops");
-    assert_eq!(other.eval(acquire, "1 k second").await, "\"taken\"");
+    other.check("SET k second NX EX 600 => nil").await;
 }
 
 #[tokio::test]

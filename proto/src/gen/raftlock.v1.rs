@@ -369,6 +369,9 @@ pub struct GetLockRequest {
     /// If set, returns only the holder with this fencing token, and no waiters. If the response has no holder, the token is not current.
     #[prost(uint64, tag = "4")]
     pub fencing_token: u64,
+    /// Whether to return the `ages` of an exclusive holder.
+    #[prost(bool, tag = "5")]
+    pub with_ages: bool,
 }
 /// The state of one lock.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -431,6 +434,23 @@ pub struct LockHolder {
     /// The lease TTL in milliseconds. Each renewal resets the lease to this length.
     #[prost(int64, tag = "12")]
     pub ttl_ms: i64,
+    /// Set only if `GetLockRequest.with_ages` is true, and the leader supports it.
+    #[prost(message, optional, tag = "13")]
+    pub ages: ::core::option::Option<HoldAges>,
+}
+/// Lower bounds on the real time since a hold last changed. Unlike `held_ms`, they include elections and stalls. They can be much
+/// too low for a change that is more than 20 seconds old, or that precedes the leader's last restart.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HoldAges {
+    /// The request that acquired the lock was sent at least this many milliseconds ago.
+    #[prost(int64, tag = "1")]
+    pub grant_ms: i64,
+    /// The current lease version. 0 for a lock that belongs to a session stream, and before state machine version 3.
+    #[prost(uint64, tag = "2")]
+    pub lease_version: u64,
+    /// Every acquire and renewal up to `lease_version` was sent at least this many milliseconds ago.
+    #[prost(int64, tag = "3")]
+    pub lease_version_ms: i64,
 }
 /// One request in a lock's queue.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

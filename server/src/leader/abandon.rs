@@ -9,6 +9,9 @@
 //! - A long poll is abandoned only if no other call for its request is open.
 //! - The command is delayed by [`ABANDON_GRACE`]. If the client polls again in that time, the lock table ignores the command.
 //!
+//! A call of the Redis gateway is never abandoned. Its client may have read the lock through another gateway, found its own value,
+//! and started to work.
+//!
 //! None of the state here is replicated.
 
 use std::collections::BTreeMap;
@@ -16,6 +19,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use lock_table::{CallId, Command, Name, Owner, RequestId};
+use raftlock_proto::{REDIS_REQUEST_ID, REDIS_VALUE_KEY, v1};
 
 use crate::proposer::Proposer;
 use crate::system::mutex::lock;
@@ -26,6 +30,11 @@ use crate::system::mutex::lock;
 pub const ABANDON_GRACE: Duration = Duration::from_secs(2);
 
 type RequestKey = (Owner, Name, RequestId);
+
+pub(super) fn is_from_gateway(request: &v1::LockRequest) -> bool {
+    request.request_id == REDIS_REQUEST_ID
+        && request.metadata.keys().any(|key| key.starts_with(REDIS_VALUE_KEY))
+}
 
 /// The waiting calls that are open on this leader, by request. An entry lives as long as one of its calls.
 #[derive(Debug, Default)]
@@ -91,7 +100,7 @@ pub(super) enum WaitKind {
     Whole,
 }
 
-/// The guard of one `Lock` call. If it is dropped between [`proposed`](Self::proposed) and [`disarm`](Self::disarm), the call is abandoned.
+/// The guard of one `Lock` call. If it is dropped after [`proposed`](Self::proposed), and without [`disarm`](Self::disarm), the call is abandoned.
 pub(super) struct Abandon<'a> {
     proposer: &'a Proposer,
     waits: &'a OpenWaits,
@@ -119,7 +128,7 @@ impl<'a> Abandon<'a> {
         kind: Option<WaitKind>,
         grace: Duration,
     ) -> Self {
-        Abandon { proposer, waits, kind, grace, call: None, is_armed: false }
+        Abandon { proposer, waits, kind, grace, call: None, is_armed: true }
     }
 
     /// Whether a command of this call was proposed.
@@ -127,7 +136,7 @@ impl<'a> Abandon<'a> {
         self.call.is_some()
     }
 
-    /// Arms the guard, once the call's first command is queued.
+    /// Notes that the call's first command is queued.
     pub(super) fn proposed(&mut self, owner: Owner, name: Name, request_id: Option<RequestId>, id: CallId) {
         let open = request_id.clone().zip(self.kind).map(|(request_id, kind)| {
             let key = (owner.clone(), name.clone(), request_id);
@@ -135,10 +144,9 @@ impl<'a> Abandon<'a> {
             (key, arrival, kind)
         });
         self.call = Some(ProposedCall { owner, name, request_id, id, open });
-        self.is_armed = true;
     }
 
-    /// Disarms the guard, because the call has a response or had no effect.
+    /// Disarms the guard, because the call has a response, had no effect, or must never be abandoned.
     pub(super) fn disarm(&mut self) {
         self.is_armed = false;
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_table::{Command, ContentionKind, LockTable, MidBatchView, Outcome, RevokedHold, Token};
+use lock_table::{Command, ContentionKind, LockMode, LockTable, MidBatchView, Outcome, RevokedHold, Token};
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -134,15 +134,32 @@ impl LocalLeader {
     pub async fn get(&self, request: v1::GetLockRequest) -> Result<v1::GetLockResponse, Status> {
         let name = convert::name(&request.resource_id).map_err(status::rejected)?;
         self.read_point().await?;
-        if request.fencing_token > 0 {
-            let token = Token::new(request.fencing_token);
-            let view = self.raft.machine().read(|table| table.get_under(name.as_str(), token)).await;
-            return Ok(convert::lock_view(&name, view));
+        let (machine, token) = (self.raft.machine(), Token::new(request.fencing_token));
+        let read = |table: &LockTable| {
+            let view = match request.fencing_token {
+                0 => table.get_after(
+                    name.as_str(),
+                    Token::new(request.holders_after),
+                    request.waiters_after,
+                    VIEW_MAX,
+                ),
+                _ => table.get_under(name.as_str(), token),
+            };
+            let dated =
+                view.holders.first().filter(|holder| request.with_ages && holder.mode == LockMode::Exclusive);
+            let dated = dated.map(|holder| (holder.token, table.lease_version(&name, holder.token)));
+            (view, dated)
+        };
+        let (view, dated) = machine.read(read).await;
+        let mut response = convert::lock_view(&name, view);
+        if let Some((holder, (token, version))) = response.holders.first_mut().zip(dated) {
+            holder.ages = Some(v1::HoldAges {
+                grant_ms: machine.ages().of_token(token).as_millis() as i64,
+                lease_version: version.get(),
+                lease_version_ms: machine.ages().of_lease_version(version).as_millis() as i64,
+            });
         }
-        let after = (Token::new(request.holders_after), request.waiters_after);
-        let read = |table: &LockTable| table.get_after(name.as_str(), after.0, after.1, VIEW_MAX);
-        let view = self.raft.machine().read(read).await;
-        Ok(convert::lock_view(&name, view))
+        Ok(response)
     }
 
     pub async fn list(&self, request: v1::ListLocksRequest) -> Result<v1::ListLocksResponse, Status> {

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::abandon::{Abandon, WaitKind};
+use super::abandon::{Abandon, WaitKind, is_from_gateway};
 use super::calls::{OUTCOME_WAIT, revoked, unexpected};
 use super::{LocalLeader, status};
 use crate::proposer::CommandClass;
@@ -29,7 +29,7 @@ enum LockStep {
 
 impl LocalLeader {
     /// Executes a `Lock` call. If the future is dropped, the lock or queue position is released, unless the caller retries within
-    /// `grace`. For long polls, see `abandon.rs`.
+    /// `grace`. For long polls and the Redis gateway, see `abandon.rs`.
     pub async fn lock(
         &self,
         request: &v1::LockRequest,
@@ -40,6 +40,9 @@ impl LocalLeader {
         let limit = limit.unwrap_or(OUTCOME_WAIT + wait);
         let kind = if request.answer_ms > 0 { WaitKind::LongPoll } else { WaitKind::Whole };
         let mut abandon = Abandon::new(&self.proposer, &self.waits, (!wait.is_zero()).then_some(kind), grace);
+        if is_from_gateway(request) {
+            abandon.disarm();
+        }
         let response = tokio::time::timeout(limit, self.lock_or_wait(request, wait, &mut abandon)).await;
         abandon.skip_delay();
         let response = response.map_err(|_| status::outcome_unknown())??;

@@ -8,12 +8,14 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 
+use super::ages::Ages;
 use super::codec::{self, Malformed};
 use super::types::{Entry, LogId, Payload, Vote};
 use super::{EncodedBatch, Types};
@@ -21,7 +23,7 @@ use crate::store::{Floor, READ_BYTES_MAX, Store, StoreError};
 
 /// The log of this server. Clones are readers of the same log.
 #[derive(Clone, Debug)]
-pub struct LogStore(pub Store);
+pub struct LogStore(pub Store, pub Arc<Ages>);
 
 /// The committed index is saved only once per this many entries. It is a hint that lets a restarted server apply the log before
 /// it hears from a leader. Saving it every time would write one more SQLite page per transaction, as much as a small entry does.
@@ -145,7 +147,11 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let rows = entries.into_iter().map(|one| (one.log_id.index, codec::entry_bytes(&one))).collect();
+        let rows: Vec<_> =
+            entries.into_iter().map(|one| (one.log_id.index, codec::entry_bytes(&one))).collect();
+        if let Some(((first, _), (last, _))) = rows.first().zip(rows.last()) {
+            self.1.note_append(*first, *last);
+        }
         let done =
             Box::new(move |result: Result<(), _>| flushed.io_completed(result.map_err(io::Error::other)));
         Ok(self.0.append(rows, done).await?)
@@ -218,7 +224,7 @@ mod tests {
         const DISK: &str = "log-committed";
         simdisk::mount(DISK, simdisk::Disk::new());
         let store = Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("a fresh disk");
-        let mut log = LogStore(store.clone());
+        let mut log = LogStore(store.clone(), Default::default());
         for index in 0..=130 {
             log.append([Entry::new(id(index), Payload::Blank)], IOFlushed::noop()).await.expect("appended");
             log.save_committed(Some(id(index))).await.expect("noted");
@@ -227,7 +233,7 @@ mod tests {
         }
         store.abandon();
         let store = Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("it was written");
-        let known = LogStore(store).read_committed().await.expect("known");
+        let known = LogStore(store, Default::default()).read_committed().await.expect("known");
         assert_eq!(known, Some(id(128)), "a little behind, and never ahead");
         simdisk::unmount(DISK);
     }
@@ -237,7 +243,7 @@ mod tests {
         const DISK: &str = "log-purged-reads";
         simdisk::mount(DISK, simdisk::Disk::new());
         let store = Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("a fresh disk");
-        let mut log = LogStore(store);
+        let mut log = LogStore(store, Default::default());
         let entries = (0..10).map(|index| Entry::new(id(index), Payload::Blank));
         log.append(entries, IOFlushed::noop()).await.expect("appended");
         log.purge(id(5)).await.expect("purged");
@@ -254,7 +260,7 @@ mod tests {
         const DISK: &str = "log-truncated-reads";
         simdisk::mount(DISK, simdisk::Disk::new());
         let store = Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("a fresh disk");
-        let mut log = LogStore(store);
+        let mut log = LogStore(store, Default::default());
         let entries = (0..10).map(|index| Entry::new(id(index), Payload::Blank));
         log.append(entries, IOFlushed::noop()).await.expect("appended");
         log.truncate_after(Some(id(5))).await.expect("truncated");

@@ -343,6 +343,7 @@ fn holder(holder: HolderView) -> v1::LockHolder {
             .map(|reason| reason.to_string())
             .unwrap_or_default(),
         ttl_ms: clamp(holder.ttl.get()),
+        ages: None,
     }
 }
 

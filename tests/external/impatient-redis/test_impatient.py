@@ -140,8 +140,8 @@ def test_no_lock_has_two_holders(rig: Rig, is_long: bool, pytestconfig: pytest.C
         assert leader_faults >= 20 and sum(library.contended_locks() for library in libraries.values()) >= 667 * len(libraries)
 
 
-@pytest.mark.parametrize(("round_trip_ms", "locks"), [(0, 200), (100, 12)])
-def test_without_faults_no_release_or_extension_is_rejected(round_trip_ms: int, locks: int, rig: Rig, is_long: bool) -> None:
+@pytest.mark.parametrize(("round_trip_ms", "locks"), [(0, 200), (50, 12), (100, 12)])
+def test_without_faults_no_release_or_new_ttl_is_rejected(round_trip_ms: int, locks: int, rig: Rig, is_long: bool) -> None:
     """There is only one client, because other clients' commands would keep cluster time more accurate."""
     rng = random.Random(SEED)
     with ExitStack() as stack:
@@ -156,6 +156,7 @@ def test_without_faults_no_release_or_extension_is_rejected(round_trip_ms: int, 
             assert acquirer.call("SET", lock, "value", "NX", "PX", 600_000) == OK
             if extender:
                 assert extender.call("EVAL", EXTEND, 1, lock, "value", 900_000) == Reply(":", b"1")
+                assert (acquirer if extender is remote else remote).call("PEXPIRE", lock, 300_000) == Reply(":", b"1")
             assert releaser.call("EVAL", RELEASE, 1, lock, "value") == Reply(":", b"1")
             # Varies when the next grant falls between two steps of cluster time.
             time.sleep(rng.uniform(0, round_trip_ms / 500))

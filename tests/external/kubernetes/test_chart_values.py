@@ -122,6 +122,18 @@ def test_the_services_have_a_type_annotations_and_ip_families() -> None:
         assert (service["spec"]["type"], service["spec"]["ipFamilyPolicy"]) == ("NodePort", "PreferDualStack")
 
 
+def test_gateways_are_spread_and_have_a_disruption_budget_and_source_affinity() -> None:
+    objects = render(["acl=[app],gateway.enabled=true"])
+    gateways = {"matchLabels": {"app": "raftlock-redis"}}
+    (spread,) = pods(objects)["Deployment/raftlock-redis"]["spec"]["topologySpreadConstraints"]
+    assert (spread["topologyKey"], spread["labelSelector"]) == ("kubernetes.io/hostname", gateways)
+    assert objects["PodDisruptionBudget/raftlock-redis"]["spec"] == {"maxUnavailable": 1, "selector": gateways}
+    for setting, affinity in [("type=NodePort", "ClientIP"), ("type=LoadBalancer", "None"), ("sessionAffinity=None", "None")]:
+        service = render([f"acl=[app],gateway.enabled=true,gateway.service.{setting}"])["Service/raftlock-redis"]
+        assert service["spec"]["sessionAffinity"] == affinity
+    assert objects["Service/raftlock-redis"]["spec"]["sessionAffinity"] == "ClientIP"
+
+
 def test_an_existing_service_account_applies_to_all_pods() -> None:
     objects = render(["serviceAccount.name=mine"])
     assert "ServiceAccount/mine" not in objects

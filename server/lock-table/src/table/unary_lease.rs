@@ -67,6 +67,20 @@ impl LockTable {
         Some((lease.ttl, lease.deadline.since(self.header.now)))
     }
 
+    /// The current lease version of the unary lock with this fencing token, or [`LeaseVersion::NONE`].
+    pub fn lease_version(&self, name: &Name, token: Token) -> LeaseVersion {
+        let session = self.holder_under(name, token).map(|holder| self.session(self.request(holder).session));
+        match session.map(|session| &session.kind) {
+            Some(SessionKind::Unary { version, .. }) => *version,
+            _ => LeaseVersion::NONE,
+        }
+    }
+
+    /// The newest lease version of any lock.
+    pub fn last_lease_version(&self) -> LeaseVersion {
+        self.header.lease_version_last
+    }
+
     /// Gives a unary lease a new version. Every response that confirms the lease needs one, even if the deadline has not moved.
     ///
     /// All leases share one counter, so that a version is never reused. Suppose an owner releases and reacquires a lock, and then

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::raft::activity::LockActivity;
+use crate::raft::ages::Ages;
 use crate::raft::deferred::DeferredBatches;
 use crate::raft::history::{AppliedBatch, Past, revoked_marks};
 use crate::raft::log::LogStore;
@@ -73,6 +74,7 @@ struct MachineShared {
     marks: Marks,
     transfers: Transfers,
     activity: Arc<LockActivity>,
+    ages: Arc<Ages>,
     /// The table records changed locks only while there are watches.
     watches: Watches,
     witness: Option<Arc<dyn Witness>>,
@@ -121,6 +123,7 @@ impl Machine {
             marks: Marks::default(),
             transfers: Transfers::default(),
             activity: Arc::default(),
+            ages: Arc::default(),
             watches: Watches::default(),
             witness,
             rules,
@@ -130,6 +133,15 @@ impl Machine {
     /// The lock history.
     pub fn past(&self) -> &Arc<Past> {
         &self.0.past
+    }
+
+    /// The ages of fencing tokens and lease versions.
+    pub fn ages(&self) -> &Ages {
+        &self.0.ages
+    }
+
+    pub(super) fn log(&self) -> LogStore {
+        LogStore(self.store().clone(), self.0.ages.clone())
     }
 
     /// Notifies the waiting callers that their outcomes will never arrive. Call this when Raft has stopped.
@@ -353,6 +365,11 @@ impl Machine {
                     self.0.streams.deliver(stamp, outputs);
                     state.applied = Some(id);
                     self.0.watches.changed(&state.table.take_changes());
+                    self.0.ages.note_apply(
+                        id.index,
+                        state.table.last_token(),
+                        state.table.last_lease_version(),
+                    );
                     let tokens = (token_before, state.table.last_token().get());
                     let (now, ended) = (state.table.now(), state.table.take_ended());
                     break AppliedBatch { wall_ms, now, tokens, ended, revoked_marks, is_recorded };
@@ -384,7 +401,7 @@ impl RaftStateMachine<Types> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut deferred = DeferredBatches::new(LogStore(self.store().clone()));
+        let mut deferred = DeferredBatches::new(self.log());
         while let Some((entry, responder)) = entries.try_next().await? {
             let (id, began) = (entry.log_id, Instant::now());
             let batch = match entry.payload {

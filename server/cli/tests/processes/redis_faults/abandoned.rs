@@ -15,18 +15,24 @@ use super::redis::{RELEASE, RedisConnection, Reply};
 
 /// How long a client waits for the reply to a release before it tries to acquire again. This is the default of the redsync
 /// library.
-const TIMEOUT: Duration = Duration::from_millis(400);
+pub(super) const TIMEOUT: Duration = Duration::from_millis(400);
 
 const SLOW_READ: &[&str] = &["GET", "other"];
 
-async fn send(connection: &mut RedisConnection, commands: &[&[&str]]) {
+pub(super) async fn send(connection: &mut RedisConnection, commands: &[&[&str]]) {
     for command in commands {
         connection.send(command).await.expect("the gateway is up");
     }
 }
 
+/// Closes a connection to Ann's gateway, and waits until the gateway has noticed.
+pub(super) async fn hang_up(connection: &mut RedisConnection, rig: &Rig) {
+    connection.hang_up().await.expect("the gateway is up");
+    connect(&rig.gateways[0]).await;
+}
+
 #[track_caller]
-fn assert_too_late(reply: Reply) {
+pub(super) fn assert_too_late(reply: Reply) {
     assert!(matches!(&reply, Reply::Error(error) if error.contains("was not released")), "{reply:?}");
 }
 
@@ -34,16 +40,17 @@ fn assert_too_late(reply: Reply) {
 async fn a_release_with_a_slow_read_does_not_free_the_reacquired_lock() {
     let mut rig = Rig::start().await;
     let releases = RELEASES.into_iter().chain([&["PEXPIRE", "job", "0"][..]]);
-    for (release, (closes, gateway)) in releases.zip([(false, 0), (true, 1), (true, 0), (false, 1)]) {
+    // A client that closes its connection need not wait before it acquires again.
+    for (release, closes) in releases.flat_map(|release| [(release, false), (release, true)]) {
         let mut impatient = connect(&rig.gateways[0]).await;
         let mut trap = rig.interceptor.trap("GetLock");
         send(&mut impatient, &[release]).await;
         let mut read = trap.next().await;
-        sleep(TIMEOUT).await;
-        if closes {
-            impatient.hang_up().await.expect("the gateway is up");
+        match closes {
+            true => hang_up(&mut impatient, &rig).await,
+            false => sleep(TIMEOUT).await,
         }
-        assert_eq!(call(&mut connect(&rig.gateways[gateway]).await, SET_NX).await, Reply::Okay);
+        assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
         drop(trap);
         read.fail();
         assert_too_late(receive(&mut impatient).await);
@@ -118,9 +125,7 @@ async fn a_slow_release_frees_locks_acquired_before_it_or_in_the_same_pipeline()
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
     let mut rig = Rig::start().await;
-    for (slow, acquirer, renewer) in
-        [("GetLock", 0, 0), ("GetLock", 0, 1), ("GetLock", 1, 1), ("Renew", 0, 1), ("Renew", 1, 1)]
-    {
+    for (slow, acquirer) in [("GetLock", 0), ("GetLock", 1), ("Renew", 0), ("Renew", 1)] {
         assert_eq!(call(&mut connect(&rig.gateways[acquirer]).await, SET_NX).await, Reply::Okay);
         let mut impatient = connect(&rig.gateways[0]).await;
         let mut trap = rig.interceptor.trap(slow);
@@ -129,8 +134,7 @@ async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
         // Let later calls through, while the caught call is still held back.
         drop(trap);
         sleep(TIMEOUT).await;
-        let renewed = call(&mut connect(&rig.gateways[renewer]).await, &["PEXPIRE", "job", "3600000"]).await;
-        assert_eq!(renewed, Reply::Integer(1));
+        assert_eq!(rig.bob(&["PEXPIRE", "job", "3600000"]).await, Reply::Integer(1));
         let response = caught.execute().await;
         caught.respond(response);
         // Either reply is acceptable. On a slow machine, the gateway may have retried the held call before the renewal, and then
@@ -143,30 +147,20 @@ async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn shortening_a_lease_on_a_slow_cluster_needs_a_retry_only_for_another_gateways_lock() {
+async fn a_shorter_ttl_with_a_slow_read_succeeds_for_any_gateways_lock() {
     let mut rig = Rig::start().await;
     for acquirer in [0, 1] {
         assert_eq!(call(&mut connect(&rig.gateways[acquirer]).await, SET_NX).await, Reply::Okay);
-        let mut replies = Vec::new();
-        for _ in 0..=acquirer {
-            // To shorten a lease, a gateway needs the lease's version, which changes with each renewal. It must have learned that
-            // version before the command arrived, or it could undo a later renewal. It learns the version from its own acquire,
-            // or else from a first, rejected attempt. This pause makes the command arrive clearly after that.
-            sleep(TIMEOUT).await;
-            let mut trap = rig.interceptor.trap("GetLock");
-            send(&mut rig.ann, &[&["PEXPIRE", "job", "60000"]]).await;
-            let mut read = trap.next().await;
-            sleep(TIMEOUT).await;
-            drop(trap);
-            read.fail();
-            replies.push(receive(&mut rig.ann).await);
-        }
-        assert_eq!(replies.pop(), Some(Reply::Integer(1)));
-        assert!(
-            replies
-                .iter()
-                .all(|reply| matches!(reply, Reply::Error(error) if error.contains("was not shortened")))
-        );
+        sleep(TIMEOUT).await;
+        let mut trap = rig.interceptor.trap("GetLock");
+        send(&mut rig.ann, &[&["PEXPIRE", "job", "60000"]]).await;
+        let mut read = trap.next().await;
+        // The response is late too, so the first read makes the lease look new.
+        let response = read.execute().await;
+        sleep(2 * TIMEOUT).await;
+        drop(trap);
+        read.respond(response);
+        assert_eq!(receive(&mut rig.ann).await, Reply::Integer(1));
         assert!(rig.holder().await.expect("held").remaining <= Duration::from_secs(60));
         assert_eq!(rig.ann(DEL).await, Reply::Integer(1));
     }
@@ -177,6 +171,8 @@ async fn a_closed_connections_release_is_executed_and_its_acquires_are_not() {
     let mut rig = Rig::start().await;
     assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
     let token = rig.holder().await.expect("held").token.get();
+    // A closed connection can release only a hold that is clearly older than its command.
+    sleep(TIMEOUT).await;
     let mut impatient = connect(&rig.gateways[0]).await;
     let mut trap = rig.interceptor.trap("GetLock");
     // This acquire has the same key as the slow read, so it is still queued behind that read when the client disconnects.

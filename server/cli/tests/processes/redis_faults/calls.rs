@@ -11,17 +11,18 @@ use raftlock_harness::http::metric;
 
 use super::gateway::GatewayProcess;
 use super::interceptor::{CaughtCall, Interceptor};
-use super::redis::{ACQUIRE, EXTEND, RELEASE, RedisConnection, Reply};
+use super::redis::{ACQUIRE, EXTEND, REENTER, RELEASE, RedisConnection, Reply};
 use crate::cli_support::Server;
 
 /// Acquires the lock for ten minutes, which is longer than any test runs.
 pub(super) const SET_NX: &[&str] = &["SET", "job", "1", "NX", "PX", "600000"];
 pub(super) const SET_NX_BRIEFLY: &[&str] = &["SET", "job", "1", "NX", "PX", "1000"];
+pub(super) const REENTER_JOB: &[&str] = &["EVAL", REENTER, "1", "job", "1", "600000"];
 const ACQUIRES: [&[&str]; 2] = [SET_NX, &["EVAL", ACQUIRE, "1", "job", "1", "600000"]];
 pub(super) const DEL: &[&str] = &["DEL", "job"];
 pub(super) const RELEASES: [&[&str]; 3] =
     [&["EVAL", RELEASE, "1", "job", "1"], &["DELEX", "job", "IFEQ", "1"], DEL];
-const EXTEND_TO_ONE_HOUR: &[&str] = &["EVAL", EXTEND, "1", "job", "1", "3600000"];
+pub(super) const EXTEND_TO_ONE_HOUR: &[&str] = &["EVAL", EXTEND, "1", "job", "1", "3600000"];
 const EXTEND_TO_TEN_HOURS: &[&str] = &["EVAL", EXTEND, "1", "job", "1", "36000000"];
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -369,36 +370,16 @@ async fn a_lost_renew_response_does_not_confirm_a_hold_that_has_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_lock_is_released_if_its_client_hung_up_before_the_grant() {
+async fn the_lock_of_a_client_that_hung_up_is_kept_because_its_retry_could_be_using_it() {
     let mut rig = Rig::start().await;
-    let mut trap = rig.interceptor.trap("Lock");
-    let mut impatient = connect(&rig.gateways[0]).await;
-    impatient.send(SET_NX).await.expect("the gateway is up");
-    let mut lock = trap.next().await;
-    drop(impatient);
-    let response = lock.execute().await;
-    assert!(rig.holder().await.is_some());
-    lock.respond(response);
-    drop(trap);
-    rig.bob_acquires().await;
-    rig.assert_held().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn the_lock_of_a_client_that_hung_up_is_kept_if_its_retry_could_be_using_it() {
-    const REENTRANT: &str = "local v = redis.call('GET', 'job') \
-                             if not v or v == '1' then return redis.call('SET', 'job', 1, 'EX', 600) end";
-    const COMPARING: &str =
-        "return redis.call('SET', 'job', 1, 'NX', 'EX', 600) and 1 or redis.call('GET', 'job') == '1' and 2";
-    let mut rig = Rig::start().await;
-    for (script, expected) in [(REENTRANT, Reply::Okay), (COMPARING, Reply::Integer(1))] {
+    for (acquire, expected) in [(SET_NX, Reply::Okay), (REENTER_JOB, Reply::Integer(1))] {
         rig.ann = connect(&rig.gateways[0]).await;
         let hang_up = async |rig: &mut Rig, lock: &mut CaughtCall| {
             rig.ann.hang_up().await.expect("the gateway is up");
             let response = lock.execute().await;
             lock.respond(response);
         };
-        assert_eq!(rig.intercept(&["EVAL", script, "0"], "Lock", hang_up).await.0, expected);
+        assert_eq!(rig.intercept(acquire, "Lock", hang_up).await.0, expected);
         assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
     }
 }

@@ -1,13 +1,16 @@
 //! A `raftlock redis` process on an address that it keeps across restarts.
 
+use std::path::PathBuf;
 use std::process::Stdio;
 
 use raftlock_harness::wires::FreePorts;
 use tempfile::NamedTempFile;
 
-use crate::cli_support::{Running, raftlock};
+use crate::cli_support::{Running, clean_command};
+use crate::support::chosen_binary;
 
 pub struct GatewayProcess {
+    pub binary: PathBuf,
     endpoints: String,
     port: FreePorts,
     /// The gateway's stderr, across all restarts.
@@ -19,7 +22,13 @@ impl GatewayProcess {
     /// Creates the gateway without starting it.
     pub fn new(endpoints: &str) -> GatewayProcess {
         let log = NamedTempFile::new().expect("a log file");
-        GatewayProcess { endpoints: endpoints.to_owned(), port: FreePorts::take(1), log, process: None }
+        GatewayProcess {
+            binary: chosen_binary(),
+            endpoints: endpoints.to_owned(),
+            port: FreePorts::take(1),
+            log,
+            process: None,
+        }
     }
 
     pub fn address(&self) -> &str {
@@ -28,7 +37,10 @@ impl GatewayProcess {
 
     /// Starts the process. It accepts connections once [`wait_until_listening`](Self::wait_until_listening) has returned.
     pub fn spawn(&mut self) {
-        let mut command = raftlock(["redis", "--listen", self.address(), "--endpoints", &self.endpoints]);
+        let mut command = clean_command(
+            &self.binary,
+            ["redis", "--listen", self.address(), "--endpoints", &self.endpoints],
+        );
         command.stdout(Stdio::piped()).stderr(self.log.as_file().try_clone().expect("a log file"));
         self.process = Some(Running::printing(command));
     }

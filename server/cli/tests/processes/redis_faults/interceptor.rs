@@ -66,7 +66,7 @@ impl Interceptor {
         self.connections.load(Ordering::SeqCst)
     }
 
-    /// Catches the calls of a method such as `Lock`.
+    /// Catches the calls of a method such as `Lock`, or of several such as `Lock Batch`.
     pub fn trap(&self, method: &'static str) -> Trap {
         let (sender, caught) = mpsc::channel(CAUGHT_MAX);
         *self.rule.lock().expect("not poisoned") = Some((method, sender));
@@ -77,6 +77,12 @@ impl Interceptor {
 impl Trap {
     pub async fn next(&mut self) -> CaughtCall {
         soon("the gateway makes the call", self.0.recv()).await.expect("the trap was not replaced")
+    }
+
+    /// Lets later calls through, and returns the caught calls that were not taken.
+    pub fn close(mut self) -> Vec<CaughtCall> {
+        self.0.close();
+        std::iter::from_fn(|| self.0.try_recv().ok()).collect()
     }
 }
 
@@ -123,7 +129,7 @@ impl CaughtCall {
         }
     }
 
-    async fn forward(&self) -> Result<Executed, Box<dyn std::error::Error + Send + Sync>> {
+    pub async fn forward(&self) -> Result<Executed, Box<dyn std::error::Error + Send + Sync>> {
         let socket = TcpStream::connect(&self.server).await?;
         socket.set_nodelay(true)?;
         let (client, connection) = h2::client::handshake(socket).await?;
@@ -138,8 +144,8 @@ impl CaughtCall {
         Ok(Executed { head, body: read_body(&mut stream).await?, trailers: stream.trailers().await? })
     }
 
-    fn is(&self, method: &str) -> bool {
-        self.head.uri.path().rsplit('/').next() == Some(method)
+    fn is(&self, methods: &str) -> bool {
+        methods.split(' ').any(|method| self.head.uri.path().rsplit('/').next() == Some(method))
     }
 }
 

@@ -3,7 +3,10 @@
 //! ```text
 //! calls        one lost, delayed or duplicated call per test
 //! abandoned    commands whose client has given up
+//! order        commands that wait for an abandoned command of another connection
 //! pipelined    replies that wait behind a slow command
+//! histories    generated sequences of commands, timeouts and faults, checked for lost locks and rejected releases
+//! versions     gateways and servers of an earlier release beside current ones
 //! interceptor  the proxy that loses, delays and duplicates gRPC calls
 //! chaos        random faults under contention, verified by the history checks
 //! contenders   the Redis clients and SDK clients of `chaos`
@@ -21,6 +24,10 @@ mod contenders;
 #[cfg(target_os = "linux")]
 mod deployment;
 mod gateway;
+#[cfg(unix)]
+mod histories;
 mod interceptor;
+mod order;
 mod pipelined;
 pub mod redis;
+mod versions;

@@ -41,20 +41,6 @@ async fn a_reply_that_waited_does_not_promise_a_lease_that_has_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_grant_is_released_if_its_client_hangs_up_while_the_reply_waits() {
-    let mut rig = start().await;
-    let mut trap = rig.interceptor.trap("Renew");
-    rig.ann.send(SLOW).await.expect("the gateway is up");
-    let mut slow = trap.next().await;
-    rig.ann.send(SET_NX).await.expect("the gateway is up");
-    rig.wait_for_grants(2).await;
-    rig.ann.hang_up().await.expect("the gateway is up");
-    drop(trap);
-    slow.fail();
-    eventually("the lock is released", async || rig.holder().await.is_none().then_some(())).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_release_does_not_wait_for_a_slow_command_on_another_lock() {
     let mut rig = start().await;
     assert_eq!(rig.ann(SET_NX).await, Reply::Okay);

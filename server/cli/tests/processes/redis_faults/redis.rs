@@ -16,6 +16,10 @@ pub const EXTEND: &str = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0
 pub const ACQUIRE: &str = "if redis.call('EXISTS', KEYS[1]) == 1 then return false end \
                            return redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])";
 
+/// Replies 1 if it acquires the lock, and 2 if it renews a hold that already has the client's value.
+pub const REENTER: &str = "local value = redis.call('GET', KEYS[1]) if value and value ~= ARGV[1] then return 0 end \
+                       redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) return value and 2 or 1";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Okay,
@@ -50,6 +54,11 @@ impl RedisConnection {
     /// Closes the sending side. To the gateway, the client has left.
     pub async fn hang_up(&mut self) -> io::Result<()> {
         self.0.shutdown().await
+    }
+
+    /// Waits for the start of a reply. Unlike [`receive`](Self::receive), this is cancel safe.
+    pub async fn readable(&mut self) {
+        let _ = self.0.fill_buf().await;
     }
 
     pub async fn receive(&mut self) -> io::Result<Reply> {

@@ -1,0 +1,250 @@
+//! Executes a command or script optimistically: runs it on copies of the locks, then commits on condition that they have not
+//! changed. A [`Hold`] is one grant of a lock, identified by its fencing token.
+//!
+//! - A run that needs an unread lock stops, and starts over once the lock is read. So a running script never blocks on I/O.
+//! - If an acquire finds its lock taken, the locks are read again and the run starts over.
+//! - A release or renewal is bound to the fencing token that it first read. If that hold is gone, the run starts over as if the
+//!   key had expired. The lock is not read again, because the command could then release the next holder's lock.
+//! - Before it commits or replies, a command waits for earlier releases and shorter TTLs of its locks. See `order.rs`.
+//! - Success is reported only if the leases involved have not expired yet, because most libraries do not check how long a call
+//!   took. A reply can wait behind others on its connection. So the leases are checked at the command's *turn*, the moment when
+//!   its reply is the next to be written.
+//!
+//! `acquire.rs` and `update.rs` commit the changes.
+
+mod acquire;
+mod update;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::admission::Admitted;
+use crate::arrival::Arrival;
+use crate::cluster::{Caller, Lease, PATIENCE, Releaser};
+use crate::draft::{Changes, Snapshot, Stop, check_key_count};
+use crate::hold::Hold;
+use crate::order::{NUMBER_STEP, Place};
+use crate::origin::CommandOrigin;
+use crate::recent::RecentGrants;
+use crate::rejection::Rejection;
+use crate::resp::Reply;
+use crate::script::KeyUse;
+use crate::window::Position;
+use crate::work::{Plan, Work};
+
+/// How many times a command may start over because a lock changed after it was read.
+const CONFLICTS_MAX: u32 = 16;
+const _: () = assert!((CONFLICTS_MAX as u64) < NUMBER_STEP, "each run needs a number for its claims");
+
+pub struct Transaction<'a> {
+    pub work: Work,
+    pub caller: Caller,
+    pub admitted: Admitted<'a>,
+    pub releaser: &'a Releaser,
+    pub grants: &'a RecentGrants,
+    /// The client's name or address.
+    pub client: &'a str,
+    pub origin: &'a Arc<CommandOrigin>,
+    pub arrived: Arrival,
+    /// The command's position among those of its connection.
+    pub position: Position,
+    /// The command's place among those on its locks.
+    pub place: Place,
+}
+
+/// What a transaction knows about the locks.
+#[derive(Default)]
+struct Knowledge {
+    snapshot: Arc<Snapshot>,
+    /// Locks that are not read again after a conflict.
+    settled: BTreeSet<String>,
+    /// Fencing tokens that an earlier run has released.
+    released: BTreeSet<u64>,
+    /// When a release was sent that did not find its hold. No later hold may be released instead.
+    missed_at: Option<Instant>,
+}
+
+impl Knowledge {
+    fn learn(&mut self, name: String, hold: Option<Hold>) {
+        Arc::make_mut(&mut self.snapshot).insert(name, hold);
+    }
+
+    fn settle_as_free(&mut self, name: String) {
+        self.settled.insert(name.clone());
+        self.learn(name, None);
+    }
+
+    /// Whether the transaction has only read so far, and one of the Redis clients' leases that it read may have expired since.
+    fn may_be_outdated(&self) -> bool {
+        let mut holds = self.snapshot.values().flatten().filter(|hold| hold.claim.is_some());
+        self.settled.is_empty()
+            && self.released.is_empty()
+            && holds.any(|hold| hold.lasts_until <= Instant::now())
+    }
+
+    /// Records that an acquire conflicted with `hold`.
+    fn conflict(&mut self, name: &str, hold: Hold) {
+        match self.settled.contains(name) {
+            true => self.learn(name.to_owned(), Some(hold)),
+            false => Arc::make_mut(&mut self.snapshot).retain(|name, _| self.settled.contains(name)),
+        }
+    }
+}
+
+impl Transaction<'_> {
+    /// `names` are the locks that the command is expected to use.
+    pub async fn execute(mut self, names: &[String]) -> Result<Reply, Rejection> {
+        let reply = self.run(names).await?;
+        self.work.note(KeyUse::Declared);
+        Ok(reply)
+    }
+
+    async fn run(&mut self, names: &[String]) -> Result<Reply, Rejection> {
+        let mut known = Knowledge::default();
+        if let Some(name) = self.work.blind_acquire() {
+            self.place.step_aside();
+            known.settled.insert(name.clone());
+            if !self.origin.contended.is_polling(&name) {
+                known.learn(name, None);
+            }
+        }
+        // Join the queues only now, after admission. Otherwise admitted commands could wait for one that needs their permits.
+        self.place.join(names);
+        if let Some(reply) = self.release_without_read(&mut known).await? {
+            return Ok(reply);
+        }
+        let mut conflicts = 0;
+        while conflicts <= CONFLICTS_MAX {
+            let Plan { reply, changes, has_shown_lease } = match self.work.plan(known.snapshot.clone()).await
+            {
+                Ok(plan) => plan,
+                Err(Stop::Rejected(rejection)) => return Err(rejection),
+                Err(Stop::Unread(names)) => {
+                    self.read(names, &mut known).await?;
+                    continue;
+                }
+            };
+            self.admitted.finish_reading();
+            // A release confirms nothing to its client, so it need not wait for other releases.
+            if !changes.is_release() && !self.follow_reducers(&changes, &mut known).await? {
+                continue;
+            }
+            let is_committed = match changes {
+                Changes::Nothing => self.confirm_reads(has_shown_lease, &mut known).await,
+                Changes::Acquire(locks) => {
+                    // A contended lock can be free at every read, and yet taken at every acquire. So if this last attempt fails
+                    // too, do not read again, and let the command see the lock as taken. The holder's value is then unknown, so
+                    // this works only if the reply does not depend on that value.
+                    if conflicts + 1 == CONFLICTS_MAX
+                        && !Box::pin(self.work.is_reentrant(&locks, &reply, known.snapshot.clone())).await
+                    {
+                        known.settled.extend(locks.iter().map(|lock| lock.name.clone()));
+                    }
+                    self.acquire(&locks, &reply, &mut known).await?
+                }
+                Changes::Update(holds) => self.update(holds, &mut known).await?,
+            };
+            if is_committed {
+                return Ok(reply);
+            }
+            conflicts += 1;
+        }
+        Err(Rejection::Refused(format!(
+            "the lock changed hands {CONFLICTS_MAX} times during the command; retry"
+        )))
+    }
+
+    async fn read(&mut self, names: Vec<String>, known: &mut Knowledge) -> Result<(), Rejection> {
+        check_key_count(known.snapshot.len() + names.len())?;
+        self.place.join(&names);
+        if !self.position.covers(&names) {
+            self.work.note(KeyUse::Undeclared);
+            self.position.widen(&names)?;
+            in_order(self.caller.deadline, self.turn()).await?;
+        }
+        let holds = try_join_all(names.iter().map(|name| self.caller.read(name))).await?;
+        for (name, hold) in names.into_iter().zip(holds) {
+            if in_order(self.caller.deadline, self.place.follow_abandoned_acquires(&name, hold.as_ref()))
+                .await?
+            {
+                known.learn(name, hold);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the earlier commands that may release or shorten the locks. Returns false if a hold must be read again.
+    async fn follow_reducers(&mut self, changes: &Changes, known: &mut Knowledge) -> Result<bool, Rejection> {
+        if !changes.is_shortening() {
+            self.place.step_aside();
+        }
+        let mut reduced = in_order(self.caller.deadline, self.place.follow_reducers()).await?;
+        reduced.retain(|name| known.snapshot.get(name).is_some_and(Option::is_some));
+        for name in &reduced {
+            Arc::make_mut(&mut known.snapshot).remove(name);
+        }
+        Ok(reduced.is_empty())
+    }
+
+    /// Waits until the command's reply is the next on its connection. Returns false if it already was.
+    async fn turn(&mut self) -> bool {
+        if self.position.is_first() {
+            return false;
+        }
+        self.admitted.release();
+        self.position.turn().await;
+        true
+    }
+
+    /// Keeps renewing the leases until the command's turn. If a hold is gone, returns the name of its lock.
+    ///
+    /// Renewing only at the turn would be simpler, but slow after a stall. Each renewal would hold up the replies behind it,
+    /// whose leases would then run low and need renewals too, one after another.
+    async fn confirm_until_turn(&mut self, leases: &mut [Lease]) -> Result<Option<String>, Rejection> {
+        loop {
+            let lost = self.caller.confirm(leases).await?;
+            if lost.is_some() || self.position.is_first() {
+                return Ok(lost);
+            }
+            let Some(due) = leases.iter_mut().map(Lease::expect_renewal).min() else { return Ok(None) };
+            tokio::select! {
+                biased;
+                _ = self.turn() => {}
+                () = sleep_until(due) => {}
+            }
+        }
+    }
+
+    /// For a command that changes nothing: waits for its turn, and checks that its reads are still valid. A client that reads its
+    /// own value concludes that it still holds the lock, so the lease must not have expired during any wait. A `PTTL`
+    /// (`has_shown_lease`) must be reduced by the wait. Returns false if the command must run again.
+    async fn confirm_reads(&mut self, has_shown_lease: bool, known: &mut Knowledge) -> bool {
+        if !(self.turn().await | self.place.take_has_waited()) {
+            return true;
+        }
+        if known.may_be_outdated() {
+            known.snapshot = Arc::default();
+            return false;
+        }
+        if has_shown_lease {
+            for hold in
+                Arc::make_mut(&mut known.snapshot).values_mut().flatten().filter(|hold| hold.claim.is_some())
+            {
+                hold.remaining = hold.lasts_until.saturating_duration_since(Instant::now());
+            }
+        }
+        !has_shown_lease
+    }
+}
+
+/// Bounds a wait for earlier commands.
+async fn in_order<T>(deadline: Instant, wait: impl Future<Output = T>) -> Result<T, Rejection> {
+    timeout_at(deadline, wait).await.map_err(|_| {
+        Rejection::NoLeader(format!(
+            "an earlier command got no response within {PATIENCE:?}; retry, and check `raftlock status`"
+        ))
+    })
+}

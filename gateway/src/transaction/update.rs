@@ -1,0 +1,215 @@
+//! Commits a command that releases or renews locks.
+//!
+//! A release frees only a hold that is older than the command. Redlock libraries release after each failed attempt to acquire, and
+//! then try again with the same value, so a delayed release would match the next attempt's hold. Likewise, a shorter TTL must not
+//! undo a later renewal. `order.rs` prevents both once the command has started on this gateway. The checks here cover other
+//! gateways, and commands that waited in a socket or a pipeline.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Knowledge, Transaction};
+use crate::cluster::{Lease, Updated};
+use crate::draft::{Changes, HoldUpdate, Snapshot};
+use crate::hold::{CLOCK_LAG, Claim, Hold, IssuedVersion};
+use crate::order::Provenance;
+use crate::rejection::Rejection;
+use crate::resp::Reply;
+use crate::work::Plan;
+
+/// A grant or renewal up to this long after a command's arrival still counts as older than the command. Both times are estimates,
+/// so without a tolerance, a release sent right after its grant could be rejected. A client that has closed its connection may
+/// have given up on the command, so it gets no tolerance.
+const TOLERANCE: Duration = Duration::from_millis(100);
+
+impl Transaction<'_> {
+    /// A fast path for a command that only releases a lock that was acquired through this gateway. Returns `None` if it does not
+    /// apply.
+    pub(super) async fn release_without_read(
+        &mut self,
+        known: &mut Knowledge,
+    ) -> Result<Option<Reply>, Rejection> {
+        let started = Instant::now();
+        let Some(name) = self.work.conditional_release() else { return Ok(None) };
+        let hold = self.grants.hold(&name, &self.caller.credentials);
+        let Some(hold) = hold.filter(|hold| self.may_release(&name, hold, known)) else { return Ok(None) };
+        let plan = self.work.plan(Arc::new(Snapshot::from([(name.clone(), Some(hold))]))).await;
+        let Ok(Plan { reply, changes: Changes::Update(holds), has_shown_lease: false }) = plan else {
+            return Ok(None);
+        };
+        if !matches!(holds[..], [(_, _, HoldUpdate::Release)]) {
+            return Ok(None);
+        }
+        if self.update(holds, known).await? {
+            return Ok(Some(reply));
+        }
+        // The cached hold is gone. The client may have acquired the lock again through another gateway, so start over with a
+        // read. But the release above may also have succeeded with its response lost, and a new holder may have followed
+        // immediately. `missed_at` protects that holder.
+        *known = Knowledge { missed_at: Some(started), ..Knowledge::default() };
+        Ok(None)
+    }
+
+    /// Releases or renews the holds. Returns false if one is gone.
+    pub(super) async fn update(
+        &mut self,
+        mut holds: Vec<(String, Hold, HoldUpdate)>,
+        known: &mut Knowledge,
+    ) -> Result<bool, Rejection> {
+        holds.retain(|(_, hold, _)| !known.released.contains(&hold.token));
+        for (name, hold, _) in holds.iter().filter(|(_, _, update)| *update == HoldUpdate::Release) {
+            if !self.may_release(name, hold, known) {
+                Box::pin(self.check_age_again(name, hold.token, known)).await?;
+            }
+        }
+        let (mut leases, mut gone) = (Vec::new(), Vec::new());
+        for (name, mut hold, update) in holds {
+            let Some(claim) = hold.claim.take() else { continue };
+            let (HoldUpdate::Extend(ttl) | HoldUpdate::SetTtl(ttl)) = update else {
+                match self.release(&name, claim, &hold).await? {
+                    Updated::Done => known.released.extend([hold.token]),
+                    Updated::Gone => gone.push(name),
+                }
+                continue;
+            };
+            let mut lease = Lease::unconfirmed(name, claim, hold.token, ttl);
+            let updated = match update {
+                HoldUpdate::SetTtl(_) if hold.outlasts(ttl) => {
+                    Box::pin(self.shorten(&mut lease, &hold, known)).await?
+                }
+                // The version lets the cluster store this TTL. The lease that was read is no longer, so it cannot get shorter.
+                HoldUpdate::SetTtl(_) => self.caller.renew(&mut lease, hold.version).await?,
+                _ => Updated::Done,
+            };
+            if updated == Updated::Gone {
+                known.settle_as_free(lease.name);
+                return Ok(false);
+            }
+            leases.push(lease);
+        }
+        if !leases.is_empty() {
+            self.place.step_aside();
+            gone.extend(self.confirm_until_turn(&mut leases).await?);
+        }
+        leases.iter().for_each(|lease| self.grants.note_renewal(lease));
+        let is_complete = gone.is_empty();
+        gone.into_iter().for_each(|name| known.settle_as_free(name));
+        Ok(is_complete)
+    }
+
+    async fn release(&mut self, name: &str, claim: Claim, hold: &Hold) -> Result<Updated, Rejection> {
+        self.releaser.check_room()?;
+        self.place.begin_reduction();
+        let called = self.caller.release(name, &claim, hold.token, hold.lasts_until).await;
+        self.grants.remove(name, hold.token);
+        if called.response.is_err() && called.has_lost_attempt {
+            self.releaser.resend(
+                &self.caller,
+                name.to_owned(),
+                claim,
+                hold.token,
+                self.place.split_off(name),
+            );
+        }
+        called.response
+    }
+
+    /// Shortens a lease. The client may have given up on this command and renewed the lease since, through any gateway.
+    ///
+    /// Every renewal changes the lease's version, and the cluster shortens a lease only if it is given the current version. So
+    /// this function passes only a version that predates the command.
+    async fn shorten(
+        &mut self,
+        lease: &mut Lease,
+        hold: &Hold,
+        known: &Knowledge,
+    ) -> Result<Updated, Rejection> {
+        let too_late = Rejection::Refused(format!(
+            "the TTL of {:?} was not shortened, because the lock may have been renewed after this command arrived; send the command again",
+            lease.name
+        ));
+        let cached = self.grants.version(&lease.name, lease.token);
+        let cached =
+            cached.filter(|cached| hold.version.is_none_or(|current| current.number == cached.number));
+        let mut version = self.if_older(lease, cached, known).or(self.if_older(lease, hold.version, known));
+        if version.is_none() && hold.version.is_some() {
+            let Some(hold) = self.read_again(&lease.name, lease.token).await? else {
+                return Ok(Updated::Gone);
+            };
+            version = self.if_older(lease, hold.version, known);
+            // Do not renew the lease, or the client's next attempt would be too late as well.
+            if version.is_none() && hold.outlasts(lease.ttl + CLOCK_LAG) {
+                return Err(too_late);
+            }
+        }
+        self.place.begin_reduction();
+        self.grants.note_shortening(&lease.name, Instant::now() + lease.ttl);
+        let mut updated = self.caller.renew(lease, version).await?;
+        // An older leader reports the version only in the response to a renewal.
+        if updated == Updated::Done
+            && lease.needs_shortening()
+            && let Some(current) = self.if_older(lease, lease.version, known)
+        {
+            updated = self.caller.renew(lease, Some(current)).await?;
+        }
+        if updated == Updated::Gone || !lease.needs_shortening() {
+            return Ok(updated);
+        }
+        // Remember the current lease version, so that the command succeeds when the client sends it again.
+        self.grants.note_renewal(lease);
+        Err(too_late)
+    }
+
+    /// Returns the version if it predates the command, or came with the grant to an earlier command of this connection.
+    fn if_older(
+        &self,
+        lease: &Lease,
+        version: Option<IssuedVersion>,
+        known: &Knowledge,
+    ) -> Option<IssuedVersion> {
+        let is_own = || self.place.provenance(Some(&lease.claim), self.origin) == Provenance::OwnConnection;
+        let is_older = |version: &IssuedVersion| {
+            version.issued_by <= self.cutoff(known) || version.is_initial && is_own()
+        };
+        version.filter(is_older)
+    }
+
+    fn may_release(&self, name: &str, hold: &Hold, known: &Knowledge) -> bool {
+        let is_older = |granted_by: Instant| granted_by <= self.cutoff(known);
+        match self.place.provenance(hold.claim.as_ref(), self.origin) {
+            Provenance::OwnConnection => true,
+            Provenance::OwnGateway { sequence, .. } if sequence >= self.arrived.sequence => false,
+            Provenance::OwnGateway { is_abandoned: true, .. } => true,
+            Provenance::OwnGateway { .. } | Provenance::Unknown => {
+                is_older(hold.granted_by) || self.grants.granted_by(name, hold.token).is_some_and(is_older)
+            }
+        }
+    }
+
+    /// Fails unless a second read shows that the hold may be released, or has ended.
+    async fn check_age_again(&self, name: &str, token: u64, known: &Knowledge) -> Result<(), Rejection> {
+        if self.read_again(name, token).await?.is_none_or(|hold| self.may_release(name, &hold, known)) {
+            return Ok(());
+        }
+        // Other replies would mislead. 0 would tell the client that it no longer holds the lock. TRYAGAIN could make a library
+        // resend the stale release, which would then arrive after the grant and pass this check.
+        Err(Rejection::Refused(format!(
+            "{name:?} was not released, because it may have been acquired after this command arrived; if you hold it, release it again"
+        )))
+    }
+
+    /// A response that was delayed, for example by a frozen leader, makes a hold look younger than it is. So a command reads once
+    /// more before it is rejected. Returns `None` if the hold has ended.
+    async fn read_again(&self, name: &str, token: u64) -> Result<Option<Hold>, Rejection> {
+        Ok(self.caller.read(name).await?.filter(|hold| hold.token == token))
+    }
+
+    /// A grant or renewal up to this time counts as older than the command.
+    fn cutoff(&self, known: &Knowledge) -> Instant {
+        let cutoff =
+            self.arrived.earliest + if self.origin.has_hung_up() { Duration::ZERO } else { TOLERANCE };
+        known.missed_at.map_or(cutoff, |missed_at| cutoff.min(missed_at))
+    }
+}

@@ -1,0 +1,121 @@
+//! The properties of a history. They are stronger than linearizability, which lets a command that timed out take effect at any
+//! later time. Each exception here is listed under "Timeouts and retries" in `docs/guides/redis.md`.
+
+use std::time::Duration;
+
+use raftlock::Holder;
+
+use super::client::{History, Kind, SHORT_TTL, Step};
+use crate::redis_faults::redis::Reply;
+
+/// The gateway's tolerance for a hold that is newer than a release.
+const TOLERANCE: Duration = Duration::from_millis(100);
+
+/// The gateway's timeout for a command.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The release of a younger hold can be rejected if responses are slow, as they can be on a busy machine.
+const YOUNG: Duration = Duration::from_millis(800);
+
+pub const PROPERTIES: usize = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Property {
+    /// A client that believes that it holds the lock does hold it. Split by what the client has given up on.
+    Held,
+    HeldAfterAbandonedAcquire,
+    HeldAfterAbandonedReduction,
+    /// A release or shorter TTL of a confirmed hold is not rejected.
+    Accepted,
+    /// The lock is free after a release.
+    Freed,
+}
+
+/// The properties that apply to a history, and whether each is kept. `holder` is the final holder of the lock.
+pub fn properties(History { steps, .. }: &History, holder: Option<&Holder>) -> Vec<(Property, bool)> {
+    let mut properties = Vec::new();
+    for (at, step) in steps.iter().enumerate() {
+        if step.reduces() && step.reply.is_some() && must_be_accepted(step, &steps[..at]) {
+            let is_rejected =
+                matches!(&step.reply, Some(Reply::Error(error)) if !error.starts_with("NOLEADER"));
+            properties.push((Property::Accepted, !is_rejected));
+        }
+    }
+    let (last, earlier) = steps.split_last().expect("a history has steps");
+    let abandoned = || earlier.iter().filter(|step| step.is_abandoned());
+    if last.confirms() && !abandoned().any(|step| step.reduces() && may_harm(step, last, earlier)) {
+        let property = match (abandoned().any(Step::reduces), abandoned().any(Step::acquires)) {
+            (true, _) => Property::HeldAfterAbandonedReduction,
+            (_, true) => Property::HeldAfterAbandonedAcquire,
+            _ => Property::Held,
+        };
+        let promises_ttl = last.kind != Kind::Read;
+        let is_held = |holder: &Holder| {
+            holder.metadata["redis-value"] == last.value && (!promises_ttl || holder.remaining > SHORT_TTL)
+        };
+        properties.push((property, holder.is_some_and(is_held)));
+    }
+    // An acquire that did not report a grant can still take effect.
+    let has_no_orphan =
+        earlier.iter().filter(|step| step.acquires()).all(|step| step.confirms() && step.value == last.value);
+    if last.kind == Kind::Release && matches!(last.reply, Some(Reply::Integer(_))) && has_no_orphan {
+        properties.push((Property::Freed, holder.is_none()));
+    }
+    properties
+}
+
+/// Whether an abandoned release or shorter TTL is allowed to affect the hold that `confirmation` reported.
+fn may_harm(reduction: &Step, confirmation: &Step, earlier: &[Step]) -> bool {
+    // A gateway stops resending a release, and waiting for it, once another gateway has renewed the lease.
+    let is_late_renewal =
+        |step: &Step| step.renews() && step.gateway != reduction.gateway && step.ended > reduction.sent.0;
+    let is_given_up = confirmation.ended > reduction.sent.0 + PATIENCE && earlier.iter().any(is_late_renewal);
+    let is_ordered = !is_given_up
+        && (reduction.connection == confirmation.connection
+            || reduction.gateway == confirmation.gateway && !reduction.is_pipelined);
+    let is_new_hold = confirmation.acquires() && confirmation.reply != Some(Reply::Integer(2));
+    let is_adoption = reduction.kind == Kind::Release && !is_new_hold;
+    let is_hasty = confirmation.sent.0 <= reduction.sent.1 + TOLERANCE;
+    reduction.value == confirmation.value && !is_ordered && (is_adoption || is_hasty)
+}
+
+/// Whether every earlier command that the reduction could undo is known to be complete, and is old enough or from its connection.
+fn must_be_accepted(reduction: &Step, earlier: &[Step]) -> bool {
+    let is_release = reduction.kind == Kind::Release;
+    let mut undone = earlier.iter().filter(|step| step.acquires() || !is_release && step.renews());
+    undone.all(|step| {
+        let is_own = is_release && step.connection == reduction.connection;
+        (step.confirms() || step.reply == Some(Reply::Integer(1)))
+            && (is_own || step.ended + YOUNG <= reduction.sent.0)
+    })
+}
+
+impl Step {
+    fn acquires(&self) -> bool {
+        matches!(self.kind, Kind::Acquire | Kind::Reenter)
+    }
+
+    fn renews(&self) -> bool {
+        matches!(self.kind, Kind::Reenter | Kind::Extend | Kind::Shorten)
+    }
+
+    fn reduces(&self) -> bool {
+        matches!(self.kind, Kind::Release | Kind::Shorten)
+    }
+
+    /// Whether the command may still take effect after its client has moved on.
+    fn is_abandoned(&self) -> bool {
+        self.reply
+            .as_ref()
+            .is_none_or(|reply| matches!(reply, Reply::Error(error) if error.starts_with("NOLEADER")))
+    }
+
+    /// Whether the reply tells the client that it holds the lock.
+    fn confirms(&self) -> bool {
+        match &self.reply {
+            Some(Reply::Text(value)) => *value == self.value,
+            Some(Reply::Okay | Reply::Integer(1..)) => !self.reduces(),
+            _ => false,
+        }
+    }
+}
