@@ -19,6 +19,10 @@ const (
 	// burstMax limits the concurrent Lock requests that do not wait. Thousands of them would time out, be retried, and leave the
 	// servers no time for renewals.
 	burstMax = 128
+	// An ordered round waits for further locks while it holds some. To break deadlocks, it gives up after a timeout. That timeout
+	// doubles each time, up to deadlockTimeoutMax or a third of the TTL, because the locks are not renewed meanwhile.
+	deadlockTimeoutMin = 200 * time.Millisecond
+	deadlockTimeoutMax = 10 * time.Second
 )
 
 // errAgain means that a request left no lock held, and that a retry with a new request ID may succeed.
@@ -32,12 +36,16 @@ var lowerWaitMax = regexp.MustCompile(`wait_ms.* at most ([1-9]\d{0,5}) `)
 type acquisition struct {
 	*Client
 	terms
-	deadline time.Duration
+	deadline        time.Duration
+	deadlockTimeout time.Duration // for the next ordered round
 }
 
 // acquire returns a new lease for each lock name. On failure, it releases whatever it has acquired.
+//
+// The first two rounds hold no lock while they wait. That would rarely get several busy locks, so every second round after them
+// waits for the locks in order.
 func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*lease, error) {
-	q := &acquisition{c, t, began + t.wait}
+	q := &acquisition{c, t, began + t.wait, deadlockTimeoutMin}
 	c.cluster.awaitAddress(ctx)
 	if t.wait < endless {
 		limit := c.cluster.connectTimeout
@@ -51,7 +59,13 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 	c.releases.await(ctx, t.names)
 	first := slices.Min(t.names) // so that callers with the same lock names wait in the same queue
 	for round := time.Duration(1); ; round++ {
-		leases, err := q.takeAll(ctx, first)
+		var leases []*lease
+		var err error
+		if round > 2 && round%2 == 1 && len(t.names) > 1 && t.wait > 0 {
+			leases, err = q.takeInOrder(ctx)
+		} else {
+			leases, err = q.takeAll(ctx, first)
+		}
 		if err == nil {
 			return leases, nil
 		}
@@ -77,8 +91,26 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 	}
 }
 
-// takeAll waits for the lock named first, and only tries the others, because waiting while holding a lock can deadlock. On error,
-// it returns the leases that the caller must release.
+// takeInOrder waits for each lock in turn, sorted by UTF-8 bytes as in every client. On error, it returns the leases that the
+// caller must release.
+func (q *acquisition) takeInOrder(ctx context.Context) (leases []*lease, _ error) {
+	step := *q
+	for _, name := range slices.Sorted(slices.Values(q.names)) {
+		one, err := step.take(ctx, name, true)
+		if err != nil {
+			return leases, err
+		}
+		if leases = append(leases, one); len(leases) == 1 {
+			limit := min(deadlockTimeoutMax, q.ttl/3)
+			step.wait = min(jitter(q.deadlockTimeout), limit)
+			step.deadline = min(q.deadline, now()+step.wait)
+			q.deadlockTimeout = min(2*q.deadlockTimeout, limit*2/3) // leaves room for the jitter
+		}
+	}
+	return leases, q.confirm(ctx, leases)
+}
+
+// takeAll waits for the lock named first, and only tries the others. On error, it returns the leases that the caller must release.
 func (q *acquisition) takeAll(ctx context.Context, first string) ([]*lease, error) {
 	one, err := q.take(ctx, first, q.wait > 0)
 	if err != nil {

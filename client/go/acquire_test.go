@@ -104,7 +104,8 @@ func TestLateGrantThatIsGoneIsNotReturned(t *testing.T) {
 func TestSeveralNamesWaitWithEmptyHands(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{"Lock": inTurn(say(granted), say(`{}`), say(`{"success":true,"fencingToken":"8"}`), say(`{"success":true,"fencingToken":"9"}`))})
-	want(t, mustLock(t, connect(t, f), Also("b")).Token(), 9)
+	lock := mustLock(t, connect(t, f), Also("b"))
+	want(t, [4]uint64{lock.Token(), lock.TokenOf("a"), lock.TokenOf("b"), lock.TokenOf("c")}, [4]uint64{9, 9, 8, 0})
 	want(t, len(f.seen["Renew"]) >= 2, true)
 	released := next(t, f.seen["Unlock"]).at
 	for i, name := range []string{"a", "b", "b", "a"} {

@@ -107,6 +107,17 @@ func (l *Lock) Token() (token uint64) {
 	return token
 }
 
+// TokenOf returns the fencing token of one of the lock's names, or 0 for any other name. With [Also], each name has its own
+// token, which [Client.Holds] and [Client.Revoke] need. For fencing, [Lock.Token] covers all names.
+func (l *Lock) TokenOf(name string) uint64 {
+	for _, one := range l.leases {
+		if one.name == name {
+			return one.token
+		}
+	}
+	return 0
+}
+
 // Context returns a context that is canceled when the lock is lost or released, or the client is closed.
 // [context.Cause] reports which; after a loss, it is a [*LostError]. If renewals fail, the context is canceled before
 // another client can acquire the lock.

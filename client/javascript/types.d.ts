@@ -198,6 +198,13 @@ export interface HeldLock extends Lock {
   toJSON(): { names: readonly string[]; token: string };
 }
 
+/** The lock that `Client` returns. Mocks need to provide only a `Lock` or a `HeldLock`. */
+export interface AcquiredLock extends HeldLock {
+  /** The fencing token of one of the lock's names, which `holds` and `revoke` need. For fencing, `token` covers all names. */
+  tokenOf(name: string): bigint;
+  extend(ttl: number): Promise<AcquiredLock>;
+}
+
 /** An owner that holds a lock or has marked it done. */
 export interface Holder {
   /** The holder's name. See `ClientOptions.owner`. */
@@ -324,22 +331,22 @@ export class Client {
   // Each method that hands out a lock also has a signature with the plain `Lock`. That, and the extra type parameter, keep subclasses
   // and mocks that provide only a `Lock` compiling. Callers never name it. A method's overloads must have identical type parameters, or
   // TypeScript cannot infer the parameter types of a mock.
-  using<T, L extends HeldLock = HeldLock>(names: Names, work: HeldWork<T, L>): Promise<T>;
-  using<T, L extends HeldLock = HeldLock>(names: Names, options: LockOptions, work: HeldWork<T, L>): Promise<T>;
-  using<T, L extends HeldLock = HeldLock>(names: Names, work: Work<T>): Promise<T>;
-  using<T, L extends HeldLock = HeldLock>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;
-  lock<L extends HeldLock = HeldLock>(names: Names, options?: LockOptions): Promise<L>;
-  lock<L extends HeldLock = HeldLock>(names: Names, options?: LockOptions): Promise<Lock>;
-  tryLock<L extends HeldLock = HeldLock>(names: Names, options?: LockOptions): Promise<L | null>;
-  tryLock<L extends HeldLock = HeldLock>(names: Names, options?: LockOptions): Promise<Lock | null>;
+  using<T, L extends HeldLock = AcquiredLock>(names: Names, work: HeldWork<T, L>): Promise<T>;
+  using<T, L extends HeldLock = AcquiredLock>(names: Names, options: LockOptions, work: HeldWork<T, L>): Promise<T>;
+  using<T, L extends HeldLock = AcquiredLock>(names: Names, work: Work<T>): Promise<T>;
+  using<T, L extends HeldLock = AcquiredLock>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;
+  lock<L extends HeldLock = AcquiredLock>(names: Names, options?: LockOptions): Promise<L>;
+  lock<L extends HeldLock = AcquiredLock>(names: Names, options?: LockOptions): Promise<Lock>;
+  tryLock<L extends HeldLock = AcquiredLock>(names: Names, options?: LockOptions): Promise<L | null>;
+  tryLock<L extends HeldLock = AcquiredLock>(names: Names, options?: LockOptions): Promise<Lock | null>;
   once<L extends { lock: any } = { lock: HeldLock }>(
     name: string, options: OnceOptions, work: HeldWork<unknown, L["lock"]>,
   ): Promise<boolean>;
   once<L extends { lock: any } = { lock: HeldLock }>(name: string, options: OnceOptions, work: Work<unknown>): Promise<boolean>;
-  lead<T, L extends HeldLock = HeldLock>(names: Names, work: HeldWork<T, L>): Promise<T>;
-  lead<T, L extends HeldLock = HeldLock>(names: Names, options: LockOptions, work: HeldWork<T, L>): Promise<T>;
-  lead<T, L extends HeldLock = HeldLock>(names: Names, work: Work<T>): Promise<T>;
-  lead<T, L extends HeldLock = HeldLock>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;
+  lead<T, L extends HeldLock = AcquiredLock>(names: Names, work: HeldWork<T, L>): Promise<T>;
+  lead<T, L extends HeldLock = AcquiredLock>(names: Names, options: LockOptions, work: HeldWork<T, L>): Promise<T>;
+  lead<T, L extends HeldLock = AcquiredLock>(names: Names, work: Work<T>): Promise<T>;
+  lead<T, L extends HeldLock = AcquiredLock>(names: Names, options: LockOptions, work: Work<T>): Promise<T>;
   get(name: string, options?: { signal?: AbortSignal }): Promise<LockInfo>;
   watch(name: string, options?: { signal?: AbortSignal }): AsyncGenerator<LockInfo, void, void>;
   close(): Promise<void>;

@@ -1,4 +1,5 @@
-// Acquires all of the requested lock names, or none. It never holds one lock while waiting for another, because that could deadlock.
+// Acquires all of the requested lock names, or none. The first two rounds wait for one lock while holding none, and only try the others.
+// That would rarely get several busy locks, so every second round after them waits for the locks in order.
 "use strict";
 const { isOutOfCapacity } = require("./capacity.js");
 const { Claim } = require("./claim.js");
@@ -10,6 +11,12 @@ const { backoff, within } = require("./waiting.js");
 
 /** The maximum backoff between rounds. The random backoff separates clients that keep taking each other's locks. */
 const PAUSE_MAX = 200;
+
+/**
+ * An ordered round waits for further locks while it holds some. To break deadlocks, it gives up after a timeout. That timeout doubles
+ * each time, up to the maximum or a third of the TTL, because the locks are not renewed meanwhile.
+ */
+const [DEADLOCK_TIMEOUT_MIN, DEADLOCK_TIMEOUT_MAX] = [200, 10_000];
 
 /** @typedef {import("./claim.js").Bounds} Bounds */
 
@@ -23,14 +30,16 @@ async function acquire(cluster, { names, wait, fields, lockDelay, signal, schedu
   const end = began + wait;
   await cluster.endpoints.awaitAddress(signal);
   const bounds = { signal, until: Math.max(wait > 0 ? end + timing.attemptLimit : 0, now() + cluster.connectTimeout) };
-  // Sorting makes clients that want the same locks wait in the same queue.
-  let [first] = [...names].sort();
+  // All clients sort by UTF-8 bytes, so that those that want the same locks wait in the same queues.
+  const sorted = [...names].sort((one, other) => Buffer.compare(Buffer.from(one), Buffer.from(other)));
+  let [first] = sorted;
   for (let round = 1; ; round++) {
-    const order = [first, ...names.filter((name) => name !== first)];
+    const isOrdered = round > 2 && round % 2 === 1 && names.length > 1 && wait > 0;
+    const order = isOrdered ? sorted : [first, ...names.filter((name) => name !== first)];
     const claims = order.map((name) => new Claim(cluster, name, { fields, lockDelay, scheduled, marksDone }));
     let answers;
     try {
-      answers = await ask(claims, wait > 0 ? end : undefined, bounds);
+      answers = await (isOrdered ? askInOrder(claims, end, (round - 3) / 2, bounds) : ask(claims, wait > 0 ? end : undefined, bounds));
       if (answers.every((answer) => answer?.success) && await confirm(claims, bounds)) return claims;
     } catch (error) {
       for (const claim of claims) claim.abandon();
@@ -66,6 +75,23 @@ async function acquire(cluster, { names, wait, fields, lockDelay, signal, schedu
 async function ask([first, ...others], waitEnd, bounds) {
   const answer = await first.ask(waitEnd, bounds);
   return answer?.success ? [answer, ...await all(others.map((claim) => claim.ask(undefined, bounds)))] : [answer];
+}
+
+/**
+ * Waits for each claim in turn, until one is not granted.
+ * @param {Claim[]} claims
+ * @param {number} waitEnd
+ * @param {number} earlier The number of earlier ordered rounds.
+ * @param {Bounds} bounds
+ */
+async function askInOrder([first, ...others], waitEnd, earlier, bounds) {
+  const answers = [await first.ask(waitEnd, bounds)];
+  const timeout = Math.min(1.5 * DEADLOCK_TIMEOUT_MIN * 2 ** earlier, DEADLOCK_TIMEOUT_MAX, first.ttl / 3) * (1 - Math.random() / 3);
+  const end = Math.min(waitEnd, now() + timeout);
+  for (const claim of others) {
+    if (answers.at(-1)?.success) answers.push(await claim.ask(end, bounds));
+  }
+  return answers;
 }
 
 /**

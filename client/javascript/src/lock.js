@@ -32,6 +32,13 @@ class Lock {
     return this.#hold.revocation;
   }
 
+  /** @param {string} name */
+  tokenOf(name) {
+    const lease = this.#hold.leases.find(({ claim }) => claim.name === name);
+    demand(lease !== undefined, `tokenOf needs one of the lock's names, got ${JSON.stringify(name)}`);
+    return lease.claim.token;
+  }
+
   check() {
     this.#hold.check();
     this.#hold.throwIfTold();

@@ -38,6 +38,15 @@ describe("queries", TOGETHER, () => {
     await assert.rejects(client.revoke("a", Object(7)), InvalidArgument);
   });
 
+  it("gives each name of a lock its own fencing token", async (t) => {
+    const { client } = await fake(t, { Lock: (_, count) => ({ success: true, fencingToken: String(count) }) });
+    // In UTF-16, the emoji would sort first.
+    await client.using(["\u{1f512}", "\uff01"], (_, lock) => {
+      assert.deepEqual([lock.tokenOf("\uff01"), lock.tokenOf("\u{1f512}"), lock.token], [1n, 2n, 2n]);
+      assert.throws(() => lock.tokenOf("other"), InvalidArgument);
+    });
+  });
+
   it("reports the locks that became free during a reconnect, once the listing is complete", async (t) => {
     const first = [{ revision: 1, locks: ["a", "b", "c"].map((name) => held(name)), complete: true }, AGAIN];
     const partial = [{ revision: 2, locks: [held("a")] }, AGAIN];

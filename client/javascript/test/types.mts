@@ -13,6 +13,7 @@ export const token: bigint = await client.using("a", async (_, lock) => lock.tok
 await client.using<declared.HeldLock>("a", { ttl: 5000 }, (_, lock) => lock.extend(9000));
 await client.once("a", { keep: 5000 }, (_, lock) => lock.remaining());
 await (await client.lock("a")).finish(5000);
+await client.using(["a", "b"], (_, lock) => client.holds("a", lock.tokenOf("a")));
 // @ts-expect-error: it may be null
 (await client.tryLock("a")).check();
 // @ts-expect-error: `keep` is missing

@@ -72,6 +72,14 @@ fn all_rust_code_is_compiled() {
 }
 
 #[test]
+fn the_transfer_in_the_sdks_readme_is_that_of_the_example() {
+    let [transfer] = &blocks(include_str!("../../../client/README.md"), "rust,ignore")[..] else {
+        panic!("one snippet is not a doctest")
+    };
+    assert!(unindented(include_str!("../../payment_processor.rs")).contains(transfer), "{transfer}");
+}
+
+#[test]
 fn the_fencing_guide_contains_the_tested_sql_statements() {
     let table = [sql::TABLE, sql::RAISE];
     let mysql_table = [sql::MYSQL_TABLE, sql::MYSQL_RAISE, sql::MYSQL_HIGHEST];

@@ -19,6 +19,7 @@ fn each_payment_is_charged_once() {
     charged.sort_by_key(|payment| payment.parse::<u32>().expect("a number"));
     let all: Vec<String> = (1..=20).map(|payment| payment.to_string()).collect();
     assert_eq!(charged, all, "{}", ended.output);
+    assert!(ended.output.contains("the balances are 1300, 700, 1000"), "{}", ended.output);
 }
 
 #[test]

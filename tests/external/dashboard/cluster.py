@@ -76,6 +76,13 @@ class Cluster:
         self.spawn("lock", "--wait", "9m", "--ttl", "10m", "--id", waiter, *more, "--", name)
         until(f"{waiter} waits", lambda: self.get(name)["queue_length"] > before)
 
+    def wait_for_all(self, names: list[str], waiter: str) -> None:
+        """Makes an atomic request. `hold` exits when its stdin closes, so it reads a FIFO that it also keeps open."""
+        before = self.get(names[0])["queue_length"]
+        script = 'mkfifo "$0" && exec raftlock hold --id "$0" "$@" <> "$0"'
+        self.rig.start("hold", "sh", "-c", script, waiter, *names, env=self.environment)
+        until(f"{waiter} waits", lambda: self.get(names[0])["queue_length"] > before)
+
     def page(self, *line: str) -> tuple[Process, str]:
         """A command that serves the page, and the address that it prints."""
         process = self.spawn(*line)

@@ -214,6 +214,25 @@ def test_night(reader: Reader) -> None:
         assert page.locator("#knots button").count() == 0
 
 
+def test_hidden_deadlocks(reader: Reader) -> None:
+    """One deadlock runs through a queue position, and another is behind more waiters than the overview lists."""
+    with Cluster(1) as cluster:
+        for name in "abc":
+            cluster.lock(name, f"has-{name}")
+        for number in range(20):
+            cluster.wait_for("a", f"crowd-{number}")
+        for name, waiter in [("a", "has-b"), ("b", "has-a")]:
+            cluster.wait_for(name, waiter)
+        cluster.wait_for_all(["c", "free"], "atomic")
+        cluster.wait_for("free", "has-c")
+        reader.page.goto(cluster.page("dashboard")[1])
+        reader.until(lambda: reader.text("#knots").count("Deadlock between 2 holders") == 2, "both deadlocks")
+        reader.opens("free")
+        reader.sees("atomic is waiting for c (deadlock)", "#lock")
+        reader.clicks("Revoke c")
+        reader.sees("has-c will be asked to release", "#ask")
+
+
 def test_cards(reader: Reader) -> None:
     """No card takes the place of another one under the pointer."""
     page = reader.page

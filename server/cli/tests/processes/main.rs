@@ -8,6 +8,7 @@ mod audit;
 mod authorization;
 mod cli_bench;
 mod cli_client;
+mod cli_crowds;
 mod cli_dashboard;
 mod cli_demo;
 mod cli_elect;

@@ -1,4 +1,4 @@
-//! The dashboard's API: the same calls as `status`, `list`, `get`, `history`, `teams` and `revoke`.
+//! The dashboard's API: the same calls as `status`, `list`, `get`, `why`, `history`, `teams` and `revoke`.
 
 use raftlock_proto::v1::{GetLockRequest, ListLocksRequest, LockSummary, RevokeRequest};
 use serde_json::{Value, json};
@@ -7,12 +7,16 @@ use super::{lock_history, quotas};
 use crate::args::target::Target;
 use crate::commands::cluster::{status, teams};
 use crate::commands::locks::revoke::call;
+use crate::commands::locks::wait_graph::{Blocker, WaitGraph, WaitLink, newest_hold};
 use crate::commands::locks::{get, list};
 use crate::output::failure::Failure;
 use crate::output::json::as_json;
 
 /// How many contended locks the dashboard shows. It picks the locks with the most waiters.
 const WAITED_FOR_MAX: u32 = 300;
+
+/// How many locks of one deadlock the dashboard gets. A card shows eight.
+const CYCLE_LOCKS_MAX: usize = 32;
 
 /// The page size when the dashboard lists all locks.
 const PAGE_SIZE: u32 = 100;
@@ -27,6 +31,7 @@ impl DashboardApi<'_> {
     /// Handles the API method named `call`. Returns `None` if there is no such method.
     pub async fn handle(&self, call: &str, params: &Value) -> Option<Result<Value, Failure>> {
         let text = |field: &str| params[field].as_str().unwrap_or_default().to_owned();
+        let token = || params["token"].as_u64().or_else(|| text("token").parse().ok()).unwrap_or_default();
         let response = match call {
             "overview" => Ok(self.overview(text("prefix")).await),
             "list" => {
@@ -36,11 +41,8 @@ impl DashboardApi<'_> {
                 let page = list::page(&request, self.target).await;
                 page.map(|page| as_json("ListLocksResponse", &page))
             }
-            "lock" => {
-                let request = GetLockRequest { resource_id: text("name"), ..Default::default() };
-                let lock = get::ask(request, self.target).await;
-                lock.map(|lock| as_json("GetLockResponse", &lock))
-            }
+            "lock" => self.lock(text("name"), token()).await,
+            "deadlocks" => self.deadlocks(text("prefix")).await,
             "history" => lock_history::of_lock(text("name"), self.target).await,
             "lost" => lock_history::lost(text("prefix"), self.target).await,
             "quotas" => teams::ask_each(self.target).await.map(|reports| quotas::nearly_used(&reports)),
@@ -50,10 +52,7 @@ impl DashboardApi<'_> {
             "revoke" => {
                 let request = RevokeRequest {
                     resource_id: text("name"),
-                    fencing_token: params["token"]
-                        .as_u64()
-                        .or_else(|| text("token").parse().ok())
-                        .unwrap_or_default(),
+                    fencing_token: token(),
                     client_id: self.target.person(),
                     reason: text("reason"),
                     at_once: params["at_once"].as_bool().unwrap_or_default(),
@@ -65,6 +64,25 @@ impl DashboardApi<'_> {
             _ => return None,
         };
         Some(response.map(for_javascript))
+    }
+
+    /// The first page of a lock's holders and waiters. Also includes the holder with `fencing_token`, unless that is 0.
+    async fn lock(&self, resource_id: String, fencing_token: u64) -> Result<Value, Failure> {
+        let request = GetLockRequest { resource_id, ..Default::default() };
+        let mut lock = get::ask(request.clone(), self.target).await?;
+        if lock.holders.last().is_some_and(|last| last.fencing_token < fencing_token) {
+            lock.holders
+                .extend(get::ask(GetLockRequest { fencing_token, ..request }, self.target).await?.holders);
+        }
+        Ok(as_json("GetLockResponse", &lock))
+    }
+
+    /// The deadlocks among all locks with waiters, which may not be in the overview.
+    async fn deadlocks(&self, prefix: String) -> Result<Value, Failure> {
+        let graph = WaitGraph::read(prefix, self.target).await?;
+        let found = graph.deadlocks(&graph.locks, self.target).await?;
+        let cycles: Value = found.cycles.iter().map(|cycle| deadlock(cycle)).collect();
+        Ok(json!({ "cycles": cycles, "incomplete": found.is_incomplete }))
     }
 
     /// The status of the servers, and the locks that have waiters. If either query fails, the result still contains the other.
@@ -123,7 +141,7 @@ fn for_javascript(value: Value) -> Value {
     }
 }
 
-/// The fields that the lock list and deadlock detection need. Kept small: the dashboard fetches hundreds of rows every two
+/// The fields that the lock list and its cards need. Kept small: the dashboard fetches hundreds of rows every two
 /// seconds.
 fn row(lock: &LockSummary) -> Value {
     let owner = |owner: &str| json!({ "owner": owner });
@@ -136,4 +154,22 @@ fn row(lock: &LockSummary) -> Value {
         "holders": lock.holders.iter().map(|holder| owner(&holder.owner)).collect::<Value>(),
         "waiters": lock.waiters.iter().map(|waiter| owner(&waiter.owner)).collect::<Value>(),
     })
+}
+
+/// A deadlock's size, the hold to revoke, and its first locks. Each lock's `blocker` waits for the next lock.
+fn deadlock(cycle: &[WaitLink<'_>]) -> Value {
+    let lock = |WaitLink { lock, blocker, .. }: &WaitLink<'_>| {
+        let holder = match blocker {
+            Blocker::Holder(holder) => Some(*holder),
+            Blocker::Head(_) => lock.holders.first(),
+        };
+        json!({
+            "name": lock.resource_id, "owner": holder.map_or("", |holder| &holder.owner), "blocker": blocker.owner(),
+            "holder_count": lock.holder_count, "queue_length": lock.queue_length,
+        })
+    };
+    let locks: Value = cycle.iter().take(CYCLE_LOCKS_MAX).map(lock).collect();
+    let revoke =
+        newest_hold(cycle).map(|(name, holder)| json!({ "name": name, "token": holder.fencing_token }));
+    json!({ "size": cycle.len(), "locks": locks, "revoke": revoke })
 }

@@ -86,7 +86,7 @@ async function call(what, body) {
 // ---------------------------------------------------------------------------------------------- the view
 
 const state = {
-  command: "raftlock dashboard", view: null, seen: 0, error: null, rings: new Set(), tokens: [],
+  command: "raftlock dashboard", view: null, seen: 0, error: null, deadlocks: { cycles: [] }, tokens: [],
   // The list: "waited", "all" or "lost".
   tab: "waited", listed: [], next: "", lost: null,
   // The open lock. `history` is what the servers remember, `ended` what this page saw end, `revoked` the token of a revoked hold.
@@ -128,7 +128,7 @@ function sync(parent, items, key, make) {
   if (focused && focused !== document.activeElement) focused.focus({ preventScroll: true });   // its row has moved
 }
 
-/** Who waits for whom: `links` between locks, `rings` that two looks have seen, and how many wait `behind` each lock. */
+/** Who waits for whom, judged by the first holders and waiters of each lock: `links` between locks, and how many wait `behind` each. */
 function connect(view) {
   const locks = new Map(view.locks.map(lock => [lock.name, lock])), waits = new Map(), behind = new Map();
   for (const lock of view.locks) {
@@ -147,20 +147,6 @@ function connect(view) {
     while (todo.length) for (const next of behind.get(todo.pop()).keys()) if (!seen.has(next)) { seen.add(next); todo.push(next); }
     return [lock.name, seen];
   }));
-  const rings = new Map();
-  for (const start of locks.keys()) {
-    if (!reached.get(start).has(start)) continue;
-    const path = [start];
-    for (let at = start;;) {
-      at = [...behind.get(at).keys()].sort().find(next => next === start || (reached.get(next).has(start) && !path.includes(next))) ?? start;
-      if (at === start) break;
-      path.push(at);
-    }
-    const first = path.indexOf([...path].sort()[0]), ring = [...path.slice(first), ...path.slice(0, first)];
-    rings.set(JSON.stringify(ring), ring);
-  }
-  view.rings = [...rings.keys()].filter(ring => state.rings.has(ring)).map(ring => rings.get(ring));
-  state.rings = new Set(rings.keys());
   view.links = [...behind].flatMap(([waitsFor, all]) => [...all].map(([lock, owner]) => ({ lock, waitsFor, owner })));
   for (const lock of view.locks) {
     lock.behind = [...reached.get(lock.name)].reduce((sum, other) => sum + (other === lock.name ? 0 : locks.get(other).queue_length), 0);
@@ -227,7 +213,8 @@ const trouble = lock => lock.revoked ? "revoked" : isLate(lock) && "renewal over
 
 /** Groups of locks that hold up each other, and holders that may be dead: rings first, then whatever holds up most. */
 function knots(view) {
-  const byName = new Map(view.locks.map(lock => [lock.name, lock])), done = new Set(), found = [];
+  const { cycles } = state.deadlocks;
+  const byName = new Map([...cycles.flatMap(cycle => cycle.locks), ...view.locks].map(lock => [lock.name, lock])), done = new Set(), found = [];
   const behind = on => view.links.filter(link => link.waitsFor === on);
   const collect = (at, depth, rows, from) => {
     if (done.has(at) || !byName.has(at)) return;
@@ -235,12 +222,13 @@ function knots(view) {
     rows.push({ lock: byName.get(at), depth, from });
     for (const link of behind(at)) collect(link.lock, depth + 1, rows, at);
   };
-  for (const ring of view.rings) {
-    if (ring.some(at => done.has(at) || !byName.has(at))) continue;
+  for (const { size, locks, revoke } of cycles) {
+    const ring = [...new Set(locks.map(lock => lock.name))];
+    if (ring.some(at => done.has(at))) continue;
     ring.forEach(at => done.add(at));
     const rows = ring.map(at => ({ lock: byName.get(at), depth: 0, ring: true }));
     for (const at of ring) for (const link of behind(at)) collect(link.lock, 1, rows, at);
-    found.push({ ring: ring.length, rows });
+    found.push({ ring: size, revoke, rows });
   }
   const roots = view.locks.filter(lock => (lock.behind || isLate(lock)) && !view.links.some(link => link.lock === lock.name));
   for (const root of roots.sort((a, b) => total(b) - total(a))) {
@@ -259,7 +247,7 @@ function inPlace(/** @type {{key: string}[]} */ found) {
   return [...new Set([...kept, ...found])];
 }
 
-function drawKnot({ ring, rows }) {
+function drawKnot({ ring, revoke, rows }) {
   if (!rows) return el("section.knot.soft", {}, "No longer current. See the list below.");
   const top = rows.slice(0, 8), first = top[0].lock, high = 44, x = depth => 5 + depth * 20;
   const svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
@@ -274,13 +262,13 @@ function drawKnot({ ring, rows }) {
     if (row.from) draw("path", { d: `M${x(row.depth - 1)} ${y(place(row.from)) + 4}V${y(at) - 6}q0 6 6 6H${x(row.depth) - 4}` });
   });
   if (ring) {
-    const last = Math.min(ring, top.length) - 1;
+    const last = top.findLastIndex(row => row.ring);
     draw("path", { class: "ring", d: `M5 ${y(0) + 4}V${y(last) - 4}` });
     draw("path", { class: "ring", d: `M5 ${y(last) + 4}v6q0 5 -5 5h-1q-5 0 -5 -5V${y(0) - 10}q0 -5 5 -5h1q5 0 5 5v4m-3 -4l3 4l3 -4` });
   }
   top.forEach((row, at) => draw("circle", { cx: x(row.depth), cy: y(at), r: 4, class: row.ring ? "ring" : at ? "" : "root" }));
   const title = ring ? `Deadlock between ${ring} holders` : `${many(total(first), "waiter", "waiters")} blocked by one lock`;
-  const toFree = !ring ? first : rows.slice(0, ring).reduce((a, b) => a.lock.token > b.lock.token ? a : b).lock;
+  const toFree = revoke ?? { name: first.name }, omitted = Math.max(ring, rows.length) - top.length;
   return el("section.knot" + (ring ? ".ring" : ""), {}, el("h2", {}, title),
     el("div.map", {}, svg, el("ol", {}, top.map(({ lock, depth }) => {
       const item = el("li", {}, el("a", { href: to(lock.name) }, el("span.cut", {}, name(lock.name)),
@@ -288,10 +276,10 @@ function drawKnot({ ring, rows }) {
       item.style.paddingLeft = `${x(depth) + 17}px`;
       return item;
     }))),
-    rows.length > top.length && el("p.soft", {}, `and ${rows.length - top.length} more locks`),
+    rows.length > top.length && el("p.soft", {}, `and ${count(omitted)} more locks`),
     el("footer", {}, el("span.soft", {}, ring && "No holder can proceed."),
       !state.view.read_only && el("button.danger.cut", {
-        title: ring ? "Most recently acquired, so the least work is lost" : "", onclick: () => open(toFree.name, ring ? "deadlock" : "blocking other clients"),
+        title: ring ? "Most recently acquired, so the least work is lost" : "", onclick: () => open(toFree.name, ring ? "deadlock" : "blocking other clients", toFree.token),
       }, "Revoke ", toFree.name, "…")));
 }
 
@@ -324,7 +312,9 @@ function hints(/** @type {boolean} */ isEmpty) {
   if (tab === "all") return [isEmpty && `No held locks${which}`, state.listed.length > 100 && "Auto-refresh is paused for long lists.", state.next && "Filter by prefix to see others."];
   const chain = view.locks.find(lock => lock.behind);
   return [isEmpty && `No waiters on any lock${which} See “All” for other locks.`,
-    chain && `“+${count(chain.behind)}” counts indirect waiters, blocked on locks that this lock's waiters hold.`,
+    chain && `“+${count(chain.behind)}” counts indirect waiters, blocked on locks that this lock's first waiters hold.`,
+    state.deadlocks.message && `Could not search for deadlocks; try “raftlock why”. ${state.deadlocks.message}`,
+    (state.deadlocks.incomplete || state.deadlocks.cycles.length > 3) && "There may be more deadlocks than shown; see “raftlock why”.",
     view.more && "Showing the locks with the most waiters. Filter by prefix to see others."];
 }
 
@@ -365,15 +355,16 @@ function drawQuotas(/** @type {{team: string, used: string, percent: number}[]} 
 function draw() {
   if (!state.view) return;
   drawHead(state.view);
-  const found = knots(state.view).map(({ ring, rows }) => ({ key: rows[0].lock.name, ring, rows: rows.map(row => ({ ...row, lock: shown(row.lock) })) }));
+  const found = knots(state.view).map(({ ring, revoke, rows }) => ({ key: rows[0].lock.name, ring, revoke, rows: rows.map(row => ({ ...row, lock: shown(row.lock) })) }));
   sync($("knots"), inPlace(found), knot => knot.key, drawKnot);
   drawList();
 }
 
 // ------------------------------------------------------------------------------------------- one lock
 
-function open(resource, reason = null) {
-  state.reason = reason;
+/** With a reason, also offers to revoke a hold: the one with `token`, or else the latest. */
+function open(resource, reason = null, token = null) {
+  Object.assign(state, { reason, token });
   if (location.hash === to(resource)) route(); else location.hash = to(resource);
 }
 
@@ -387,7 +378,7 @@ function route() {
   if (resource !== before) { state.lock = state.history = state.revoked = null; state.ended = []; $("lock").replaceChildren(); }
   draw();
   if (resource != null) look().then(() => {
-    if (state.reason != null && state.lock) { const holder = latest(state.lock); if (holder) ask(holder, state.reason); state.reason = null; }
+    if (state.reason != null && state.lock) { const holder = state.token ? state.lock.holders.find(one => one.fencing_token === state.token) : latest(state.lock); if (holder) ask(holder, state.reason); state.reason = null; }
     else if (resource !== before && !state.form) $("lock").querySelector("h2")?.focus();
   });
   else if (before != null) rowLinks().find(link => link.hash === to(before))?.focus();
@@ -423,7 +414,7 @@ function drawHistory() {
 async function look() {
   const resource = state.open;
   try {
-    const lock = await call("lock", { name: resource });
+    const lock = await call("lock", { name: resource, token: state.token });
     if (state.open !== resource) return;
     remember(state.lock, lock);
     state.lock = lock; state.lockError = null;
@@ -477,7 +468,9 @@ function drawLock() {
   words.push(lock.queue_length ? `${count(lock.queue_length)} waiting (longest ${brief(lock.waiters[0].waiting_ms)})` : "no waiters");
   const behind = state.view?.locks.find(other => other.name === resource)?.behind;
   if (behind) words.push(`blocking ${count(behind)} more indirectly`);
-  const next = state.view?.links.filter(link => link.lock === resource) ?? [], ring = state.view?.rings.some(ring => ring.includes(resource));
+  const ring = state.deadlocks.cycles.flatMap(({ size, locks }) => locks.map((lock, at) => ({ lock: lock.name, owner: lock.blocker, waitsFor: locks[(at + 1) % size]?.name })))
+    .find(link => link.lock === resource && link.waitsFor);
+  const next = ring ? [ring] : state.view?.links.filter(link => link.lock === resource) ?? [];
   const parts = [head, el("p.soft", {}, words.join(", ")),
     isRevoked && el("p", {}, "Waiting for the holder to release the lock, or for the lease to expire."), isFreed(lock) && drawFreed(lock),
     state.lockError && el("p.note", {}, state.lockError),
@@ -566,6 +559,18 @@ async function lookForLost() {
   draw();
 }
 
+/** The search reads every waiter, so it pauses for longer the longer it takes. */
+async function lookForDeadlocks() {
+  // The servers note each refusal in their audit log.
+  if (state.view.error) return;
+  const prefix = $("prefix").value, began = performance.now();
+  const found = await call("deadlocks", { prefix }).catch(({ message }) => ({ cycles: [], message }));
+  if (prefix !== $("prefix").value) return;
+  state.deadlocks = found;
+  draw();
+  await new Promise(next => setTimeout(next, 3 * (performance.now() - began)));
+}
+
 /** What changes slowly. It has calls of its own, so that the overview never waits for it. */
 async function lookAround() {
   const { view, lost } = state;
@@ -590,11 +595,11 @@ async function refresh() {
     view.grantsPerSecond = grantsPerSecond(view);
     if (prefix !== $("prefix").value) return;
     // Without a leader nobody can say how the locks are. What was there before stays, and says its age.
-    const { locks, links, rings, more } = state.view ?? view, isFirst = !state.view;
-    if (view.error === "unavailable") Object.assign(view, { locks, links, rings, more, message: undefined });
+    const { locks, links, more } = state.view ?? view, isFirst = !state.view;
+    if (view.error === "unavailable") Object.assign(view, { locks, links, more, message: undefined });
     else state.seen = Date.now();
     state.view = view;
-    if (isFirst) every(5000, lookAround);
+    if (isFirst) { every(5000, lookAround); every(2000, lookForDeadlocks); }
     if (state.tab === "all" && !view.error && state.listed.length <= 100) await list(false);
     // An election takes a moment: the line above tells it, and the page does not jump.
     state.misses = view.error === "unavailable" ? (state.misses ?? 0) + 1 : 0;
@@ -619,7 +624,7 @@ let typing;
 $("prefix").oninput = () => {
   clearTimeout(typing);
   typing = setTimeout(() => {
-    Object.assign(state, { next: "", listed: [], lost: null });
+    Object.assign(state, { next: "", listed: [], lost: null, deadlocks: { cycles: [] } });
     refresh();
     if (state.tab === "lost") lookForLost();
   }, 200);

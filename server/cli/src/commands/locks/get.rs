@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftlock_proto::v1::{GetLockRequest, GetLockResponse, LockHolder, Mode};
+use raftlock_proto::v1::{GetLockRequest, GetLockResponse, LockHolder, LockWaiter, Mode};
 use serde_json::{Value, json};
 
 use crate::args::target::Target;
@@ -21,7 +21,7 @@ Examples:
 
 /// Show a lock's holders and waiters.
 ///
-/// Exits with 0 whether the lock is held or free, unless you pass --token.
+/// Lists up to 1,000 holders and 1,000 waiters. Exits with 0 whether the lock is held or free, unless you pass --token.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -43,7 +43,7 @@ fn above_zero(token: &str) -> Result<u64, String> {
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let Some(fencing_token) = args.token else {
-        let lock = whole(args.resource, target).await?;
+        let lock = shown(args.resource, target).await?;
         return if args.json { print::json(&as_json(&lock)) } else { print_lock(&lock) };
     };
     let request = GetLockRequest { resource_id: args.resource, fencing_token, ..Default::default() };
@@ -59,8 +59,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if is_held { Ok(()) } else { Err(not_held()) }
 }
 
-/// Requests all holders and waiters of a lock, page by page.
-pub async fn whole(resource_id: String, target: &Target) -> Result<GetLockResponse, Failure> {
+/// Requests the holders and waiters to display: up to 1,000 of each. No decision may depend on these.
+pub async fn shown(resource_id: String, target: &Target) -> Result<GetLockResponse, Failure> {
     let mut lock = ask(GetLockRequest { resource_id, ..Default::default() }, target).await?;
     while let Some(rest) = lock.rest() {
         if !lock.add(ask(rest, target).await?) {
@@ -70,7 +70,71 @@ pub async fn whole(resource_id: String, target: &Target) -> Result<GetLockRespon
     Ok(lock)
 }
 
-/// Requests a lock with its first thousand holders and waiters.
+/// Requests every holder that keeps the lock throughout the call, in the order of their fencing tokens.
+pub async fn holders(name: &str, target: &Target) -> Result<Vec<LockHolder>, Failure> {
+    let first = ask(holders_after(name, 0), target).await?;
+    with_other_holders(name, first.holders, first.holder_count, target).await
+}
+
+/// Requests every holder and waiter that keeps its position throughout the call. A waiter that moves up can appear twice.
+pub async fn whole(resource_id: String, target: &Target) -> Result<GetLockResponse, Failure> {
+    let mut lock = ask(GetLockRequest { resource_id, ..Default::default() }, target).await?;
+    lock.holders = with_other_holders(&lock.resource_id, lock.holders, lock.holder_count, target).await?;
+    if lock.waiters.len() < lock.queue_length as usize {
+        lock.waiters = waiters(&lock, target).await?;
+    }
+    Ok(lock)
+}
+
+fn holders_after(name: &str, token: u64) -> GetLockRequest {
+    GetLockRequest {
+        resource_id: name.to_owned(),
+        holders_after: token,
+        waiters_after: u32::MAX,
+        ..Default::default()
+    }
+}
+
+/// Reads on until there are `count` holders, so that a stream of new holders cannot prolong the call.
+async fn with_other_holders(
+    name: &str,
+    mut holders: Vec<LockHolder>,
+    count: u32,
+    target: &Target,
+) -> Result<Vec<LockHolder>, Failure> {
+    while let Some(last) = holders.last().filter(|_| holders.len() < count as usize) {
+        let page = ask(holders_after(name, last.fencing_token), target).await?.holders;
+        if page.is_empty() {
+            break;
+        }
+        holders.extend(page);
+    }
+    Ok(holders)
+}
+
+/// Reads the queue from its tail to its head. Waiters only move toward the head, so none can slip between two pages.
+async fn waiters(first: &GetLockResponse, target: &Target) -> Result<Vec<LockWaiter>, Failure> {
+    let (mut end, mut step, mut reversed) = (first.queue_length, first.waiters.len() as u32, Vec::new());
+    while end > 0 {
+        let start = end.saturating_sub(step.max(1));
+        let request = GetLockRequest { waiters_after: start, ..holders_after(&first.resource_id, u64::MAX) };
+        let page = ask(request, target).await?;
+        match page.waiters.last() {
+            // These waiters have longer names, so fewer fit into a response.
+            Some(last) if (start + 1..end.min(page.queue_length)).contains(&last.place) => {
+                step = last.place - start
+            }
+            _ => {
+                reversed.extend(page.waiters.into_iter().rev().filter(|waiter| waiter.place <= end));
+                end = start;
+            }
+        }
+    }
+    reversed.reverse();
+    Ok(reversed)
+}
+
+/// Requests one page of a lock's holders and waiters.
 pub async fn ask(request: GetLockRequest, target: &Target) -> Result<GetLockResponse, Failure> {
     let lock = calls::idempotent(target, Duration::ZERO, async |mut attempt: calls::Attempt| {
         let request = attempt.request(request.clone());
@@ -115,6 +179,7 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
         });
         print::line("")?;
         print::table(["HOLDER", "TOKEN", "SINCE", "REMAINING", "MODE", "METADATA"], rows)?;
+        print_omitted(lock.holder_count, lock.holders.len(), "holders")?;
     }
     for holder in lock.holders.iter().filter(|holder| !holder.revoked_by.is_empty()) {
         let LockHolder { owner, revoked_by, revoked_reason, .. } = holder;
@@ -128,8 +193,16 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
         });
         print::line("")?;
         print::table(["PLACE", "WAITER", "SINCE", "MODE"], rows)?;
+        print_omitted(lock.queue_length, lock.waiters.len(), "waiters")?;
     }
     Ok(())
+}
+
+fn print_omitted(count: u32, shown: usize, what: &str) -> Result<(), Failure> {
+    match shown < count as usize {
+        true => print::line(format_args!("Showing the first {shown} of {count} {what}.")),
+        false => Ok(()),
+    }
 }
 
 fn held_as(holder: &LockHolder) -> String {

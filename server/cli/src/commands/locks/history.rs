@@ -99,15 +99,15 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     // get only the room that the past holds leave.
     let room = args.limit as usize - if args.resource.is_some() { 0 } else { holds.len() };
     // Reading the current holds needs a leader. Without one, still print the past holds, which matter most during an outage.
-    let (mut now, outcome) = match current_holds(&args, room, target).await {
+    let (now, outcome) = match current_holds(&args, room, target).await {
         // Exit with an error afterwards, so that a script does not mistake the partial result for a complete one.
         Err(failure @ Failure::NoLeader(_)) => (Vec::new(), Err(failure)),
         now => (now?, Ok(())),
     };
     let current_unknown = outcome.is_err();
-    now.retain(|hold| request.until_ms == 0 || span(hold).from_ms <= request.until_ms);
     holds.drain(..(holds.len() + now.len()).saturating_sub(args.limit as usize));
     holds.extend(now);
+    let limit_reached = holds.len() >= args.limit as usize;
     let unseen = unseen(&responses, request.since_ms, request.until_ms);
     let since = responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
     let only_lost = responses.iter().all(|response| response.only_lost);
@@ -117,7 +117,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let unseen: Vec<Value> = unseen.iter().map(|span| json::as_json("TimeSpan", span)).collect();
         print::json(&json!({
             "holds": holds, "reaches_back_ms": since, "only_lost": only_lost, "left_out": left_out, "unseen": unseen,
-            "current_unknown": current_unknown, "timed_out": timed_out, "unreadable": unreadable,
+            "current_unknown": current_unknown, "timed_out": timed_out, "unreadable": unreadable, "limit_reached": limit_reached,
         }))?;
         return outcome;
     }
@@ -149,6 +149,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
     }
     print::line("")?;
+    if limit_reached {
+        print::line(format_args!(
+            "Showing only {} grants, so others may be missing. Raise --limit, or narrow the search with NAME, --holder, --since or --at.",
+            args.limit
+        ))?;
+    }
     if current_unknown {
         print::line(
             "Current grants are not shown, and recent ones may be missing, because there is no leader.",
@@ -268,10 +274,13 @@ async fn current_holds(args: &Args, most: usize, target: &Target) -> Result<Vec<
         held: Some(TimeSpan { from_ms: now - holder.held_ms, to_ms: 0 }),
         ..Default::default()
     };
+    let is_match = |holder: &LockHolder| {
+        !holder.done
+            && holder.owner.starts_with(&args.holder)
+            && args.at.is_none_or(|at| now - holder.held_ms <= at)
+    };
     if let Some(name) = &args.resource {
-        let lock = get::whole(name.clone(), target).await?;
-        let holders =
-            lock.holders.into_iter().filter(|holder| !holder.done && holder.owner.starts_with(&args.holder));
+        let holders = get::holders(name, target).await?.into_iter().filter(is_match);
         return Ok(holders.take(most).map(|holder| hold(name, holder)).collect());
     }
     let (prefix, holder) = (args.prefix.clone(), args.holder.clone());
@@ -281,10 +290,11 @@ async fn current_holds(args: &Args, most: usize, target: &Target) -> Result<Vec<
         let page = list::page(&next, target).await?;
         for lock in page.locks.into_iter().filter(|lock| lock.holder_count > 0 && !lock.done) {
             let (owner, fencing_token, held_ms) = (lock.owner, lock.fencing_token, lock.held_ms);
-            found.push(hold(
-                &lock.resource_id,
-                LockHolder { owner, fencing_token, held_ms, ..Default::default() },
-            ));
+            let holders = match lock.holder_count > 1 && found.len() < most {
+                true => get::holders(&lock.resource_id, target).await?,
+                false => vec![LockHolder { owner, fencing_token, held_ms, ..Default::default() }],
+            };
+            found.extend(holders.into_iter().filter(is_match).map(|holder| hold(&lock.resource_id, holder)));
         }
         next.page_token = page.next_page_token;
         if next.page_token.is_empty() {

@@ -169,7 +169,7 @@ pub async fn page(request: &ListLocksRequest, target: &Target) -> Result<ListLoc
     let mut page = ask(request, target).await?;
     let is_match = |owner: &str| owner.starts_with(&request.holder);
     for lock in page.locks.iter_mut().filter(|lock| lock.holder_count > 1 && !is_match(&lock.owner)) {
-        let holders = get::whole(lock.resource_id.clone(), target).await?.holders;
+        let holders = get::holders(&lock.resource_id, target).await?;
         if let Some(matching) = holders.into_iter().find(|holder| is_match(&holder.owner)) {
             (lock.owner, lock.fencing_token) = (matching.owner, matching.fencing_token);
             (lock.remaining_ms, lock.held_ms) = (matching.remaining_ms, matching.held_ms);

@@ -9,5 +9,6 @@ pub mod renew;
 mod restore_script;
 pub mod revoke;
 pub mod unlock;
+pub mod wait_graph;
 pub mod watch;
 pub mod why;

@@ -71,7 +71,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if is_retry.get()
         && !response.success
         && args.keep.is_zero()
-        && !holders(&args.resource, target).await?.any(|held| Some(held.fencing_token) == token)
+        && !get::holders(&args.resource, target).await?.iter().any(|held| Some(held.fencing_token) == token)
     {
         // The retry failed, but this fencing token no longer holds the lock. An earlier attempt released it, or its lease has
         // expired, so report success. This is unnecessary with --keep: the first attempt leaves a done mark, from which the
@@ -100,15 +100,11 @@ async fn token_held(resource: &str, target: &Target) -> Result<Option<u64>, Fail
         let before = holder.owner.strip_suffix(target.id.as_str());
         before.is_some_and(|before| before.is_empty() || before.ends_with('/'))
     };
-    let mut held = match holders(resource, target).await {
-        Ok(holders) => holders.filter(is_mine),
+    let mut held = match get::holders(resource, target).await {
+        Ok(holders) => holders.into_iter().filter(is_mine),
         // Let the `Unlock` call report the missing permission, because its error is clearer.
         Err(Failure::NotAllowed(_)) => return Ok(None),
         Err(failure) => return Err(failure),
     };
     Ok(held.next().filter(|_| held.next().is_none()).map(|only| only.fencing_token))
-}
-
-async fn holders(resource: &str, target: &Target) -> Result<impl Iterator<Item = LockHolder>, Failure> {
-    Ok(get::whole(resource.to_owned(), target).await?.holders.into_iter())
 }

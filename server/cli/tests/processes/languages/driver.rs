@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use raftlock::Client;
 use raftlock_harness::cluster::{eventually, soon};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::support::Processes;
@@ -34,6 +34,11 @@ impl Driver {
 
     pub async fn with(endpoints: &str, variables: &[(&str, &std::path::Path)]) -> Driver {
         let driver = std::env::var("DRIVER").expect("DRIVER names a program: see tests/conformance/run");
+        Driver::run(&driver, endpoints, variables).await
+    }
+
+    /// `driver` is a command line.
+    pub async fn run(driver: &str, endpoints: &str, variables: &[(&str, &std::path::Path)]) -> Driver {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec {driver}")]).stdin(Stdio::piped()).stdout(Stdio::piped());
         command.env("RAFTLOCK_ENDPOINTS", endpoints).envs(variables.iter().copied());
@@ -120,6 +125,29 @@ impl Driver {
         }
     }
 
+    /// Lets concurrent tasks share the driver, until the test's runtime shuts down.
+    pub fn share(mut self) -> SharedDriver {
+        let (commands, mut received) = mpsc::unbounded_channel::<(String, String, oneshot::Sender<String>)>();
+        tokio::spawn(async move {
+            let mut waiting = HashMap::new();
+            loop {
+                tokio::select! {
+                    Some((id, command, response)) = received.recv() => {
+                        self.tell(&id, &command);
+                        waiting.insert(id, response);
+                    }
+                    line = self.lines.recv() => {
+                        let (line, _) = line.expect("the driver runs");
+                        let (id, line) = line.split_once(' ').expect("an id, and more");
+                        let response = waiting.remove(id).unwrap_or_else(|| panic!("{id} says {line:?}"));
+                        let _ = response.send(line.to_owned());
+                    }
+                }
+            }
+        });
+        SharedDriver(commands)
+    }
+
     /// Closes stdin, and asserts that the driver closes its client and exits successfully.
     pub async fn end(mut self) {
         drop(self.child.stdin.take());
@@ -130,6 +158,18 @@ impl Driver {
     pub async fn exits(mut self) {
         let status = eventually("the driver ends", async || self.child.try_wait().expect("ours")).await;
         assert!(status.success(), "{status}");
+    }
+}
+
+#[derive(Clone)]
+pub struct SharedDriver(mpsc::UnboundedSender<(String, String, oneshot::Sender<String>)>);
+
+impl SharedDriver {
+    /// Sends a command that prints one line, and returns that line.
+    pub async fn ask(&self, id: &str, command: &str) -> String {
+        let (response, line) = oneshot::channel();
+        self.0.send((id.to_owned(), command.to_owned(), response)).expect("the driver runs");
+        soon(&format!("{id} responds to {command:?}"), line).await.expect("the driver runs")
     }
 }
 

@@ -16,5 +16,6 @@ mod schedulers;
 mod shortages;
 mod table;
 mod tokens;
+mod transfers;
 mod upgrade;
 mod uses;

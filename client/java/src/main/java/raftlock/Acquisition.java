@@ -1,20 +1,33 @@
 package raftlock;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.Collections;
+import java.util.Comparator;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.LongSupplier;
 import raftlock.RaftLockException.Kind;
 
 /**
- * Acquires all locks of a request, or none, on the caller's thread. Each round waits for one lock and only tries the others, because
- * holding one lock while waiting for another could deadlock.
+ * Acquires all locks of a request, or none, on the caller's thread. The first two rounds wait for one lock while holding none, and
+ * only try the others. That would rarely get several busy locks, so every second round after them waits for the locks in order.
  */
 final class Acquisition {
     /** The average pause between rounds. It is randomized, so that two clients that want the same locks do not collide again. */
     private static final long PAUSE = 30;
+    /**
+     * An ordered round waits for further locks while it holds some. To break deadlocks, it gives up after a timeout. That timeout doubles
+     * each time, up to the maximum or a third of the TTL, because the locks are not renewed meanwhile.
+     */
+    private static final long DEADLOCK_TIMEOUT_MIN = 200;
+    private static final long DEADLOCK_TIMEOUT_MAX = 10_000;
+    /** All clients sort by UTF-8 bytes, so that those that want the same locks wait in the same queues. */
+    private static final Comparator<String> ORDER = Comparator.comparing(name -> name.getBytes(UTF_8), Arrays::compareUnsigned);
 
     private final RaftLock client;
     private final List<String> names;
@@ -30,6 +43,9 @@ final class Acquisition {
     /** Null except for `lead`. */
     private Candidate candidate;
     private String obstacle;
+    private long rounds;
+    /** The longest timeout of the next ordered round. Jitter shortens it by up to a third. */
+    private long deadlockTimeout = DEADLOCK_TIMEOUT_MIN * 3 / 2;
     /** The response that rejected the last round. Null if the round failed because a grant was lost. */
     private Json refusal;
 
@@ -67,7 +83,7 @@ final class Acquisition {
             var releases = client.releases.of(names);
             // Otherwise this request could overtake the background releases, and find its lock still held.
             if (!releases.isDone()) client.await(releases);
-            obstacle = Collections.min(names); // Clients that want the same locks wait in the same queue.
+            obstacle = Collections.min(names, ORDER);
             while (!roundWithCapacity(deadline)) {
                 boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
                 var returned = giveBack();
@@ -113,6 +129,7 @@ final class Acquisition {
 
     private boolean round(LongSupplier deadline) throws InterruptedException {
         refusal = null;
+        if (++rounds > 2 && rounds % 2 == 1 && names.size() > 1 && waitEnd != 0) return orderedRound(deadline);
         var first = obstacle;
         if (!take(first, waitEnd, deadline)) return false;
         for (var name : names) {
@@ -120,12 +137,46 @@ final class Acquisition {
         }
         // The last fencing token covers all locks, but only if the others were still held when it was granted. A renewal proves that.
         for (var earlier : leases.subList(0, leases.size() - 1)) {
-            if (confirm(earlier, deadline).isEmpty()) return false;
+            if (confirm(renew(earlier, deadline)).isEmpty()) return false;
         }
         return leases.stream().noneMatch(Lease::hasExpired);
     }
 
+    private boolean orderedRound(LongSupplier deadline) throws InterruptedException {
+        long until = waitEnd;
+        for (var name : names.stream().sorted(ORDER).toList()) {
+            if (request(name, until, deadline).isEmpty()) return false;
+            if (leases.size() > 1) continue;
+            long longest = Math.min(deadlockTimeout, Math.min(DEADLOCK_TIMEOUT_MAX, terms.ttl() / 3));
+            until = Math.min(waitEnd, Background.now() + longest - ThreadLocalRandom.current().nextLong(longest / 3));
+            deadlockTimeout = 2 * longest;
+        }
+        var renewals = leases.stream().map(lease -> renew(lease, deadline)).toList();
+        for (int at = 0; at < leases.size(); at++) {
+            if (!begin(leases.get(at), renewals.get(at))) return false;
+        }
+        return leases.stream().noneMatch(Lease::hasExpired);
+    }
+
+    /** Acquires one lock, and begins its lease. */
     private boolean take(String name, long until, LongSupplier deadline) throws InterruptedException {
+        var grant = request(name, until, deadline);
+        if (grant.isEmpty()) return false;
+        var lease = leases.get(leases.size() - 1);
+        // The client cannot tell when during a long call the lease began, so it renews first.
+        if (Background.now() - grant.get().sent() > terms.ttl() / 3) return begin(lease, renew(lease, deadline));
+        lease.begin(grant.get().sent(), terms.onServer());
+        return true;
+    }
+
+    private boolean begin(Lease lease, CompletableFuture<Call.Answer> renewal) throws InterruptedException {
+        var fresh = confirm(renewal);
+        fresh.ifPresent(proof -> lease.begin(proof.sent(), proof.json().number("remainingMs")));
+        return fresh.isPresent();
+    }
+
+    /** Adds a lease for one lock, without beginning it. Returns the response if the lock was granted. */
+    private Optional<Call.Answer> request(String name, long until, LongSupplier deadline) throws InterruptedException {
         client.checkOpen();
         var lease = new Lease(client, name, terms);
         leases.add(lease);
@@ -134,7 +185,7 @@ final class Acquisition {
             answer = ask(lease, until, deadline);
         } catch (RaftLockException error) {
             // The client has switched to a cluster on which it had already released this request ID.
-            if (error.getCause() instanceof Failure failure && failure.reason.equals("REQUEST_ID_FINISHED")) return false;
+            if (error.getCause() instanceof Failure failure && failure.reason.equals("REQUEST_ID_FINISHED")) return Optional.empty();
             throw error;
         }
         var json = answer.json();
@@ -144,17 +195,9 @@ final class Acquisition {
             if (json.is("done")) throw new RaftLockException(Kind.DONE, name + ": " + json.text("message"), null);
             obstacle = name;
             refusal = json;
-            return false;
+            return Optional.empty();
         }
-        if (!lease.accept(answer)) return false;
-        if (Background.now() - answer.sent() <= terms.ttl() / 3) {
-            lease.begin(answer.sent(), terms.onServer());
-            return true;
-        }
-        // The client cannot tell when during a long call the lease began, so it renews first.
-        var fresh = confirm(lease, deadline);
-        fresh.ifPresent(proof -> lease.begin(proof.sent(), proof.json().number("remainingMs")));
-        return fresh.isPresent();
+        return lease.accept(answer) ? Optional.of(answer) : Optional.empty();
     }
 
     /**
@@ -177,9 +220,13 @@ final class Acquisition {
         }
     }
 
-    private Optional<Call.Answer> confirm(Lease lease, LongSupplier deadline) throws InterruptedException {
+    private CompletableFuture<Call.Answer> renew(Lease lease, LongSupplier deadline) {
+        return lease.renewCall().start(Math.min(deadline.getAsLong(), Background.now() + terms.ttl()));
+    }
+
+    private Optional<Call.Answer> confirm(CompletableFuture<Call.Answer> renewal) throws InterruptedException {
         try {
-            var answer = client.await(lease.renewCall().start(Math.min(deadline.getAsLong(), Background.now() + terms.ttl())));
+            var answer = client.await(renewal);
             return answer.json().is("success") ? Optional.of(answer) : Optional.empty();
         } catch (RaftLockException error) {
             if (error.kind() == Kind.UNAVAILABLE) return Optional.empty();

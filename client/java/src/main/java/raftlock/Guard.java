@@ -76,6 +76,19 @@ public final class Guard implements AutoCloseable {
         return hold.token();
     }
 
+    /**
+     * Returns the fencing token of one of the guard's names, which {@code holds} and {@code revoke} need. For fencing, {@link #token()}
+     * covers all names.
+     *
+     * @param name one of the lock names
+     * @return that lock's fencing token
+     */
+    public long tokenOf(String name) {
+        var found = hold.leases.stream().filter(lease -> lease.name.equals(name)).findAny();
+        var problem = "tokenOf needs one of " + hold.names + ", got " + name;
+        return found.orElseThrow(() -> new RaftLockException(RaftLockException.Kind.INVALID, problem, null)).token;
+    }
+
     /** {@return whether {@link #check()} would succeed} */
     public boolean isHeld() {
         return loss() == null && !reportsClose();

@@ -84,6 +84,14 @@ final class CallChecks {
         equal(List.of("b"), server.seen("Renew", "resourceId"));
     }
 
+    static void eachNameHasItsOwnFencingToken(FakeServer server) throws Exception {
+        server.on("Lock", (request, count) -> YES.replace("9007199254740993", Integer.toString(count)));
+        // In UTF-16, the emoji would sort first.
+        server.client().lock("\ud83d\udd12", "\uff01").run(guard -> {
+            equal(List.of(1L, 2L, 2L), List.of(guard.tokenOf("\uff01"), guard.tokenOf("\ud83d\udd12"), guard.token()));
+        });
+    }
+
     static void aForeignGrantIsGivenBackWhileALockIsHeld(FakeServer server) throws Exception {
         var client = server.client();
         var held = client.lock("a").ttl(SHORT_TTL).withoutInterrupt().acquire();

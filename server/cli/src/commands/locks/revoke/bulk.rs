@@ -110,10 +110,9 @@ async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRe
                 });
                 continue;
             }
-            let whole = get::whole(lock.resource_id, target).await?;
-            let all = whole.holders.into_iter();
+            let all = get::holders(&lock.resource_id, target).await?.into_iter();
             holds.extend(all.map(|one| HoldToRevoke {
-                name: whole.resource_id.clone(),
+                name: lock.resource_id.clone(),
                 token: one.fencing_token,
                 owner: one.owner,
             }));

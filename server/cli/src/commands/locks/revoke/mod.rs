@@ -3,7 +3,7 @@
 mod bulk;
 pub mod call;
 
-use raftlock_proto::v1::{LockHolder, RevokeRequest, RevokeResponse};
+use raftlock_proto::v1::{GetLockRequest, LockHolder, RevokeRequest, RevokeResponse};
 
 use self::bulk::{RevokeOptions, RevokeSelector};
 use super::get;
@@ -132,12 +132,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
 /// The single holder of a lock, or `None` if the lock is free. Fails if there are several holders.
 async fn only_holder(name: &str, target: &Target) -> Result<Option<LockHolder>, Failure> {
-    let mut holders = get::whole(name.to_owned(), target).await?.holders;
-    match (holders.pop(), holders.len()) {
-        (only, 0) => Ok(only),
-        (_, others) => Err(Failure::Usage(format!(
-            "{name} has {} holders; select one with --token (`{}` lists their fencing tokens)",
-            others + 1,
+    let mut lock =
+        get::ask(GetLockRequest { resource_id: name.to_owned(), ..Default::default() }, target).await?;
+    match lock.holder_count {
+        0 | 1 => Ok(lock.holders.pop()),
+        count => Err(Failure::Usage(format!(
+            "{name} has {count} holders; select one with --token (`{}` lists their fencing tokens)",
             shell::command("get", name, "")
         ))),
     }
