@@ -9,7 +9,8 @@ systems     the rows and columns of the comparison
 fleet       the rows and columns for many connections, and for a cloud network
 record      the raw results, and their medians
 rounds      measures the systems in turn
-page        the comparison in RESULTS.md
+workloads   latency, failover and scale, without peers
+page        RESULTS.md
 targets     the performance targets
 checks      slow renewers must lose no lock
 """

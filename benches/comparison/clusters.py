@@ -26,8 +26,6 @@ class Cluster:
 
     #: The name of its protocol in drivers/peers.
     protocol = ""
-    #: Seconds of load that its JIT compiler needs. Such a cluster is started once, and paused between its turns.
-    warm_secs = 0.0
 
     def __init__(self, wrapper: Sequence[str] = (), round_trip: float = 0) -> None:
         """`wrapper` is a command that runs each server. `round_trip` is in seconds, and applies to the ports that `route` returns."""
@@ -204,7 +202,6 @@ class Etcd(Cluster):
 
 class ZooKeeper(Cluster):
     protocol = "zookeeper"
-    warm_secs = 40
     #: The fastest settings that we found for two cores. None affects durability.
     TUNING = (
         "commitProcessor.maxCommitBatchSize=1000",

@@ -1,179 +1,197 @@
-"""The comparison in RESULTS.md, which `workloads.py` writes."""
+"""Writes RESULTS.md, and the table in the project's README."""
 
-from collections.abc import Iterable, Sequence
+import re
+import statistics
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
-from .fleet import CONNECTIONS, FEW, FSYNC, LATENCIES, LOADED, ROUND_TRIP, SLOWDOWN
-from .record import Medians
-from .systems import GATEWAY, GATEWAY_CELL, HOT, PAIRS, RENEW, SHARED_GATEWAY
+from .processes import ROOT
+from .record import KEY, Medians
+from .systems import CONNECTIONS, FEW, GATEWAY, HOT, MANY
+from .workloads import SUMMARY
 
-TITLES = {
-    "rust": "**RaftLock, Rust**",
-    "python-asyncio": "**RaftLock, Python with asyncio**",
-    "python-threads": "**RaftLock, Python with threads**",
-    "go": "**RaftLock, Go**",
-    "go-follower": "**RaftLock, Go, through a follower**",
-    "java": "**RaftLock, Java**",
-    "javascript": "**RaftLock, JavaScript**",
-    "redlock": "Redlock",
-    "waitaof": "Redis with `WAITAOF`",
-    "zookeeper": "ZooKeeper",
-    "postgresql": "PostgreSQL",
-    "etcd": "etcd",
-    "floor": "Floor",
+COLUMNS = {"pairs:1": "1 caller", "pairs:256": "256 callers", HOT: "Handovers", FEW: "256 connections", MANY: "4,096 connections"}
+CLIENTS = {
+    "rust": "Rust",
+    "python-asyncio": "Python with asyncio",
+    "python-threads": "Python with threads",
+    "go": "Go",
+    "java": "Java",
+    "javascript": "JavaScript",
+    GATEWAY: "Redis gateway",
 }
-#: Each peer's setup, and what it guarantees.
+APIS = {"stream": "Session streams (Rust, Python)", "json": "JSON (Go, Java, JavaScript)"}
+#: Each peer's name, its setup, and what it guarantees.
 PEERS = {
-    "redlock": (
-        "Three independent servers with `appendfsync always`. `SET NX` and `DELEX` on all three",
-        "On disk on a majority. No consensus, fencing token or queue. A jump of a server's wall clock can expire a lock early",
-    ),
-    "waitaof": (
-        "A primary and two replicas with `appendfsync always`. `SET NX` and `DELEX`, with one `WAITAOF 1 1` per pipeline",
-        "On disk on two servers. A failover can promote the replica that lacks the lock. No fencing token or queue",
-    ),
-    "zookeeper": (
-        "Three servers. One ephemeral znode per lock, all in one session; the standard lock recipe for handovers",
-        "Consensus, automatic failover, fencing token, FIFO queue",
-    ),
-    "postgresql": (
-        "A primary and a synchronous standby, with up to 64 connections. One row per lock; an advisory lock as the queue",
-        "On disk on both servers, with a fencing token. Failover needs another tool, and writes block while the standby is down",
-    ),
     "etcd": (
+        "etcd",
         "Three servers. One transaction and one delete; the lock service for handovers",
         "Consensus, automatic failover, fencing token, FIFO queue",
     ),
-    "floor": (
-        "Three minimal C processes, with one SQLite commit per batch",
-        "Not a lock service. It shows what a durable quorum costs on this machine",
+    "zookeeper": (
+        "ZooKeeper",
+        "Three servers. One ephemeral znode per lock; the standard lock recipe for handovers",
+        "Consensus, automatic failover, fencing token, FIFO queue",
+    ),
+    "postgresql": (
+        "PostgreSQL",
+        "A primary and a synchronous standby. One row per lock; an advisory lock as the queue",
+        "On disk on both servers, with a fencing token. Failover needs another tool, and writes block while the standby is down",
+    ),
+    "redlock": (
+        "Redlock on Redis",
+        "Three independent servers with `appendfsync always`. `SET NX` and `DELEX` on all three",
+        "On disk on a majority. No consensus, fencing token or queue. A jump of a server's wall clock can expire a lock early",
     ),
 }
-WITHOUT_QUEUE = ("redlock", "waitaof", GATEWAY, SHARED_GATEWAY)
-COLUMNS = PAIRS[::-1]
-FLEET_TITLES = {
-    "stream": "**RaftLock, session streams**",
-    "stream-2-threads": "**RaftLock, session streams, `--threads 2`**",
-    "json": "**RaftLock, JSON**",
-    "json-2-threads": "**RaftLock, JSON, `--threads 2`**",
-}
-FLEET_PEERS = ("redlock", "waitaof", "zookeeper", "postgresql", "etcd")
+#: The systems and cells that are measured by default.
+PUBLISHED = [*CLIENTS, *APIS, *PEERS], list(COLUMNS)
+SHARED = [cell for cell in COLUMNS if cell not in CONNECTIONS]
 
 
-def section(results: Medians) -> str:
-    if not results.comparison:
-        return "Not measured. Run `benches/compare` to add the comparison."
-    versions, rounds, seconds = results.comparison["versions"], len(results.comparison["rounds"]), results.comparison["secs"]
-    callers = [cell.split(":")[1] for cell in COLUMNS]
-    cpu, client_cpu = (
-        [[title, *(figure(results, name, cell, cost) for cell in COLUMNS)] for name, title in TITLES.items()]
-        for cost in ("server_us_per_pair", "client_us_per_pair")
+def render(steps: dict[str, Any]) -> None:
+    results, summary = Medians(steps[KEY]), steps[SUMMARY]
+    comparison = steps[KEY]
+    peers = {name: f"{texts[0]} {comparison['versions'][name]}" for name, texts in PEERS.items()}
+
+    def ours(titles: Mapping[str, str]) -> dict[str, str]:
+        return {name: f"**RaftLock:** {title}" for name, title in titles.items()}
+
+    def standings(titles: Mapping[str, str], cells: Sequence[str]) -> str:
+        rows = [[title, *(standing(results, name, cell) for cell in cells)] for name, title in titles.items()]
+        return table(["RaftLock", *(COLUMNS[cell] for cell in cells)], rows)
+
+    def own(workload: str, figure: str, unit: str, scale: float = 1) -> str:
+        return spread([each[workload][figure] * scale for each in summary["rounds"]], f" {unit}")
+
+    operations = [
+        *(
+            [f"Latency of a pair with {title}, {percentile}", own(name, f"{percentile}_us", "ms", 1e-3)]
+            for name, title in (("sequential", "1 caller"), ("loaded", "256 callers"))
+            for percentile in ("p50", "p99")
+        ),
+        ["Longest time without a grant when the leader is killed, p50", own("failover", "p50_us", "ms", 1e-3)],
+        ["The same for a planned leadership transfer", own("transfer", "p50_us", "ms", 1e-3)],
+        ["First grant after killing all servers, with 1,000,000 locks", own("restart", "p50_us", "s", 1e-6)],
+        ["Memory per held lock, with 1,000,000 held", own("held", "rss_bytes_per_lock", "B")],
+        ["Memory per connection, with its stream and session", own("connections", "rss_bytes_per_connection", "KiB", 2**-10)],
+    ]
+    (ROOT / "benches/RESULTS.md").write_text(f"""\
+# Benchmark results
+
+## Running the benchmarks
+
+`cargo bench` needs no other tools, and runs four benchmarks:
+
+| Benchmark | What it measures |
+|---|---|
+| `lock_throughput` | Acquire/release pairs through the Rust SDK, on one and on three in-process servers, with 1 to 256 callers |
+| `lock_table` | Commands per second that the state machine applies on one core, without disk or network |
+| `store_append` | Appends to the Raft log, beside a bare write and fsync of the same size |
+| `session_codec` | Encoding and decoding the messages of a session stream |
+
+```sh
+cargo bench --bench lock_throughput         # run one of them
+raftlock bench pairs --endpoints s1:50051   # measure your own cluster; --help lists more workloads
+benches/compare                             # repeat the comparison below; --help says how to install the other systems
+benches/compare workloads                   # repeat the latency, failover and memory results
+```
+
+A **pair** is one acquire followed by one confirmed release. Each result below is a median, followed by the range of all runs.
+
+## One client process
+
+Pairs per second. Each caller has its own lock, except for handovers, where 64 callers wait for one lock.
+
+{matrix(results, ours(CLIENTS) | peers, SHARED)}
+
+Callers share one connection, with these exceptions. Each caller has its own connection to the Redis gateway, and to ZooKeeper for handovers.
+PostgreSQL has a pool of 64. Redlock has no queue, and neither has the gateway, whose callers poll.
+
+These peers are ahead of RaftLock, or tied with it because the ranges overlap:
+
+{standings(CLIENTS, SHARED)}
+
+## Many client processes
+
+Pairs per second. Each caller has its own lock, and its own connection without TLS. JSON is one `Lock` call and one `Unlock` call over HTTP/1.1.
+See also [Sizing for many clients](../docs/operations/deploying.md#sizing-for-many-clients).
+
+{matrix(results, ours(APIS) | peers, CONNECTIONS)}
+
+{standings(APIS, CONNECTIONS)}
+
+## Latency, failover and memory
+
+Measured with the Rust SDK. For frozen leaders and slow networks, see [Networking](../docs/operations/networking.md#failover).
+
+{table(["Measurement", "Result"], operations)}
+
+## Method
+
+All servers and the load generator share one machine: {comparison["machine"]}.
+Clients connect to the leader, and every system fsyncs each change. RaftLock runs three servers with default settings, built as by `cargo install`.
+
+{table(["System", "Setup", "Guarantee for a granted lock"], [[peers[name], *texts[1:]] for name, texts in PEERS.items()])}
+
+The comparison is one run, on commit {comparison["commit"]} ({comparison["date"]}). The systems take turns in {len(comparison["rounds"])} rounds.
+Each cell lasts at least {comparison["secs"]:g} s, and long enough for ten pairs per caller. JIT compilers warm up for about a minute at most, so the results
+for ZooKeeper and Java are lower bounds. With one client process, RaftLock is measured through its real clients. The Redis gateway, the other systems
+and many connections get a minimal load generator in C, which leaves more CPU time to the servers.
+The last table has {len(summary["rounds"])} runs on commit {summary["commit"]}.
+
+The [profile](profile.md) shows where CPU time and memory go.
+""")
+    readme = ROOT / "README.md"
+    readme.write_text(
+        re.sub(r"^\| System \| 1 caller .*?\n(?=\n)", overview(results, peers) + "\n", readme.read_text(), flags=re.MULTILINE | re.DOTALL)
     )
-    setups = [["RaftLock", "Three servers", "Consensus, automatic failover, fencing token, FIFO queue"]]
-    setups += [[f"{TITLES[name]} ({versions[name]})" if name in versions else TITLES[name], *texts] for name, texts in PEERS.items()]
-    cores = results.get("go", RENEW)
-    renewals = (
-        "" if cores is None else f"\n\nA Go client that holds 10,000 locks with a 30 s TTL costs the servers {cores:.0%} of one core."
+
+
+def overview(results: Medians, peers: Mapping[str, str]) -> str:
+    """The README's table. A row with several systems shows the range of their medians."""
+    rows = {
+        "RaftLock, Rust": ["rust", "stream"],
+        "RaftLock, Python": ["python-asyncio", "python-threads", "stream"],
+        "RaftLock, Go, Java and JavaScript": ["go", "java", "javascript", "json"],
+    } | {title: [name] for name, title in peers.items()}
+    cells = [*SHARED, FEW]
+
+    def medians(systems: Sequence[str], cell: str) -> str:
+        values = sorted(median for system in systems if (median := results.get(system, cell)))
+        return " to ".join(dict.fromkeys(map(rounded, values[:1] + values[-1:]))) or "no queue"
+
+    return table(
+        ["System", *(COLUMNS[cell] for cell in cells)], [[title, *(medians(of, cell) for cell in cells)] for title, of in rows.items()]
     )
-    return f"""\
-Pairs per second, by the number of concurrent callers, each with its own lock. The last column is handovers per second of one lock with 64 waiters.
-
-{throughput(results, TITLES)}
-
-CPU time per pair in µs, summed over all servers:
-
-{table(["System", *callers], cpu)}{renewals}
-
-The client's CPU time per pair in µs. For the other systems, the client is the load generator in C.
-
-{table(["System", *callers], client_cpu)}
-
-{table(["System", "Setup", "Guarantee for a granted lock"], setups)}
-
-The systems take turns in {rounds} rounds of about {seconds:g} s per cell. Clients connect to the leader unless noted.
-JIT compilers warm up first, for less than a minute each, so the results for ZooKeeper and Java are lower bounds.
-RaftLock is measured through its real clients. The other systems get a minimal load generator in C, which leaves more CPU time to their servers."""
 
 
-def gateway_section(results: Medians) -> str:
-    """Empty until the gateway has been measured."""
-    if not results.comparison:
-        return ""
-    rounds, seconds = len(results.comparison["rounds"]), results.comparison["secs"]
-    titles = {
-        GATEWAY: "**RaftLock's gateway, one connection per caller**",
-        SHARED_GATEWAY: "**RaftLock's gateway, one shared connection**",
-        "etcd": f"etcd {results.comparison['versions'].get('etcd', '')}".strip(),
-    }
-    figures = ("value", "server_us_per_pair")
-    rows = [[title, *(figure(results, system, GATEWAY_CELL, name) for name in figures)] for system, title in titles.items()]
-    return f"""
+def matrix(results: Medians, titles: Mapping[str, str], cells: Sequence[str]) -> str:
+    def result(system: str, cell: str) -> str:
+        values, failed = results.values(system, cell), results.failed(system, cell)
+        return "; ".join(filter(None, [spread(values) if values else "", failed])) or "-"
 
-### Redis gateway
-
-{GATEWAY_CELL.split(":")[1]} callers, each with its own lock, use one `raftlock redis` process, which connects to the leader.
-A pair is `SET NX PX` and a compare-and-delete script, as the Redis lock libraries send them. CPU time includes the gateway.
-
-{table(["System", "Pairs/s", "CPU time per pair in µs"], rows)}
-
-The systems take turns in {rounds} rounds of {seconds:g} s, all with the load generator in C."""
+    rows = [[title, *(result(system, cell) for cell in cells)] for system, title in titles.items()]
+    return table(["System", *(COLUMNS.get(cell, cell) for cell in cells)], rows)
 
 
-def fleet_section(results: Medians) -> str:
-    """Empty until `benches/compare fleet` has run."""
-    if not results.comparison:
-        return ""
-    versions, rounds, seconds = results.comparison["versions"], len(results.comparison["rounds"]), results.comparison["secs"]
-    titles = FLEET_TITLES | {name: f"{TITLES[name]} ({versions[name]})" if name in versions else TITLES[name] for name in FLEET_PEERS}
-    few, many, rate = (f"{int(cell.split(':')[1]):,}" for cell in (*CONNECTIONS, LOADED))
-    figures = ("value", "server_us_per_pair", "client_us_per_pair")
-    header = ["System", *(f"{name}, {count}" for name in ("Pairs/s", "Server CPU", "Client CPU") for count in (few, many))]
-    pairs = [[title, *(figure(results, name, cell, each) for each in figures for cell in CONNECTIONS)] for name, title in titles.items()]
-    costs = ("leader_us_per_pair", "main_thread_us_per_pair")
-    leader = [[title, *(figure(results, name, FEW, cost) for cost in costs)] for name, title in FLEET_TITLES.items()]
-    latency = [[titles[name], *(figure(results, f"{name}-delayed", cell) for cell in LATENCIES)] for name in ("stream", "redlock", "etcd")]
-    return f"""
-
-### Many connections
-
-{few} or {many} connections to the leader, without TLS, each with one caller and its own lock. Redlock has that many connections to each server.
-JSON is one `Lock` call and one `Unlock` call over HTTP/1.1. CPU time is in µs per pair, and is summed over all servers.
-
-{table(header, pairs)}
-
-The leader's CPU time per pair in µs, with {few} connections. The main thread runs Raft and the lock table, so it limits a cluster on any number
-of cores. With one thread, the default on two cores, it also serves the connections.
-See [Sizing for many clients](../docs/operations/deploying.md#sizing-for-many-clients).
-
-{table(["System", "All threads", "Main thread"], leader)}
-
-Median acquire latency in ms, with a round-trip time of {ROUND_TRIP * 1e3:g} ms between any two machines and {FSYNC * 1e3:g} ms per fsync. \
-The load has Poisson arrivals.
-It is measured with {SLOWDOWN} times these delays at 1/{SLOWDOWN} of the rate, and divided by {SLOWDOWN}, so it leaves out most CPU time.
-etcd's `--backend-batch-interval` is scaled with the delays.
-
-{table(["System", "Idle", f"At {rate} pairs/s"], latency)}
-
-The systems take turns in {rounds} rounds of about {seconds:g} s per cell, all with the load generator in C, which shares the cores with the servers.
-ZooKeeper's JIT compiler warms up for less than a minute, so its results are lower bounds."""
+def standing(results: Medians, system: str, cell: str) -> str:
+    """The peers that are ahead of `system`, and those that are tied with it."""
+    ours = results.values(system, cell)
+    peers = {texts[0].split()[0]: values for name, texts in PEERS.items() if (values := results.values(name, cell))}
+    ahead = [name for name, theirs in peers.items() if min(theirs) > max(ours)]
+    tied = [name for name, theirs in peers.items() if max(theirs) >= min(ours) and name not in ahead]
+    return "; ".join(f"{word}: {', '.join(names)}" for word, names in (("ahead", ahead), ("tied", tied)) if names) or "none"
 
 
-def throughput(results: Medians, systems: Iterable[str]) -> str:
-    def hand_overs(name: str) -> str:
-        return "no queue" if name in WITHOUT_QUEUE else figure(results, name, HOT)
-
-    rows = [[TITLES.get(name, name), *(figure(results, name, cell) for cell in COLUMNS), hand_overs(name)] for name in systems]
-    return table(["System", *(cell.split(":")[1] for cell in COLUMNS), "Handovers"], rows)
+def spread(values: Sequence[float], unit: str = "") -> str:
+    return f"{rounded(statistics.median(values))}{unit} ({rounded(min(values))} to {rounded(max(values))})"
 
 
-def figure(results: Medians, system: str, cell: str, name: str = "value") -> str:
-    median, failed = results.get(system, cell, name), results.failed(system, cell)
-    if median is None:
-        return "missing" if failed else "-"
-    return f"{grouped(median)} ({failed})" if failed else grouped(median)
-
-
-def grouped(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+def rounded(value: float) -> str:
+    """Two significant digits."""
+    value = float(f"{value:.2g}")
+    return f"{value:,.0f}" if value >= 10 else f"{value:#.2g}"
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -1,4 +1,4 @@
-"""The raw results, and their medians. In results.json, the comparison is one step beside those of `workloads.py`."""
+"""The raw results, and their medians. results.json has two steps: the comparison, and `workloads.SUMMARY`."""
 
 import json
 import os
@@ -9,14 +9,9 @@ from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
 from .processes import ROOT, output
-from .systems import GATEWAY
 
 RESULTS = ROOT / "benches/results.json"
 KEY = "comparison"
-#: The step of `benches/compare gateway`.
-GATEWAY_KEY = "gateway"
-#: The step of `benches/compare fleet`.
-FLEET_KEY = "fleet"
 
 
 class Row(TypedDict):
@@ -48,9 +43,13 @@ class Medians:
     def runs(self, system: str, cell: str) -> list[Row]:
         return [row for row in self.rows if (row["system"], row["cell"]) == (system, cell)]
 
-    def get(self, system: str, cell: str, figure: str = "value") -> float | None:
-        """The median of the runs that succeeded."""
-        values = [figure_of(row["figures"], figure) for row in self.runs(system, cell) if "figures" in row]
+    def values(self, system: str, cell: str) -> list[float]:
+        """The results of the runs that succeeded."""
+        return [row["figures"]["value"] for row in self.runs(system, cell) if "figures" in row]
+
+    def get(self, system: str, cell: str) -> float | None:
+        """Their median."""
+        values = self.values(system, cell)
         return statistics.median(values) if values else None
 
     def failures(self) -> list[str]:
@@ -63,19 +62,6 @@ class Medians:
         runs = self.runs(system, cell)
         count = sum("error" in row for row in runs)
         return f"{count} of {len(runs)} runs failed" if count else ""
-
-
-def figure_of(figures: dict[str, float], name: str) -> float:
-    """A recorded figure, or `X_us_per_pair` for a recorded `X_cpu_s`."""
-    if name in figures:
-        return figures[name]
-    return figures[name.replace("_us_per_pair", "_cpu_s")] / figures["count"] * 1e6
-
-
-def of_gateway(steps: dict[str, Any]) -> Medians:
-    """The newest step that measured the gateway. It is compared only with etcd's results from the same step."""
-    measured = [steps[key] for key in (GATEWAY_KEY, KEY) if any(row["system"] == GATEWAY for row in Medians(steps.get(key)).rows)]
-    return Medians(max(measured, key=lambda step: step["date"], default=None))
 
 
 def occasion() -> Occasion:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from .clusters import RaftLock
-from .page import grouped, table
+from .page import rounded, spread, table
 from .processes import HOST, WORK, kill, log, output, wait_for
 
 SEQUENTIAL, LOADED = "Pairs/s, 1 caller", "Pairs/s, 256 callers"
@@ -91,7 +91,7 @@ def run(current: Path, released: Path, rounds: int) -> bool:
         for measure in (throughput, failover, recovery_memory):
             for program in (current, released) if number % 2 else (released, current):
                 for name, value in measure(program):
-                    log(f"round {number + 1}, {program}: {name}: {grouped(value)}")
+                    log(f"round {number + 1}, {program}: {name}: {rounded(value)}")
                     values[name, program].append(value)
     rows, missed = [], False
     for name, limit in LIMITS.items():
@@ -99,7 +99,6 @@ def run(current: Path, released: Path, rounds: int) -> bool:
         ratio = statistics.median(sides[0]) / statistics.median(sides[1])
         is_met = ratio >= limit if limit < 1 else ratio <= limit
         missed |= not is_met
-        cells = [f"{grouped(statistics.median(side))} ({grouped(min(side))} to {grouped(max(side))})" for side in sides]
-        rows.append([name, *cells, f"{ratio:.2f}×", f"{limit}×: {'met' if is_met else '**missed**'}"])
+        rows.append([name, *map(spread, sides), f"{ratio:.2f}×", f"{limit}×: {'met' if is_met else '**missed**'}"])
     print(table(["", "current", "released", "ratio", "limit"], rows))
     return not missed

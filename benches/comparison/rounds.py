@@ -7,7 +7,9 @@ from functools import partial
 from .loads import Figures
 from .processes import ERRORS, Failure, log
 from .record import Comparison, Row, occasion
-from .systems import System, is_load
+from .systems import Load, System, is_load
+
+PAIRS_PER_CALLER_MIN = 10
 
 
 def run(systems: list[System], rounds: int, seconds: float, warm_factor: float) -> Comparison:
@@ -56,8 +58,18 @@ def throughput(system: System, seconds: float) -> Iterator[Row]:
             yield from (failed(system, cell, describe(error)) for cell in cells)
             return
         for cell in cells:
-            workload, callers = cell.split(":")
-            yield attempt(system, cell, partial(load, workload, int(callers), seconds))
+            yield attempt(system, cell, partial(long_enough, system, load, cell, seconds))
+
+
+def long_enough(system: System, load: Load, cell: str, seconds: float) -> Figures:
+    """Repeats a run with more time until it has enough pairs. A shorter one would only measure a burst."""
+    workload, callers = cell.split(":")
+    pairs_min = 0 if workload == "latency" else PAIRS_PER_CALLER_MIN * int(callers)
+    while True:
+        figures = load(workload, int(callers), system.longer.get(cell, seconds))
+        if figures["count"] >= pairs_min:
+            return figures
+        system.longer[cell] = 1.15 * figures["secs"] * pairs_min / figures["count"]
 
 
 def other_cells(system: System, seconds: float) -> Iterator[Row]:

@@ -9,16 +9,19 @@ from pathlib import Path
 
 from . import builds, clusters, loads
 from .builds import Command, Version
+from .clusters import Cluster
 from .loads import Driver, Figures
-from .processes import Failure
+from .processes import ERRORS, Failure, log
 
 #: `WORKLOAD:CALLERS`. The heaviest is first, so that a new cluster's log has its steady size before the cells that depend on latency.
 PAIRS = ("pairs:256", "pairs:64", "pairs:8", "pairs:1")
 HOT = "hot:64"
 THROUGHPUT = (*PAIRS, HOT)
+#: Pairs per second with a connection for each caller.
+FEW, MANY = CONNECTIONS = ("connections:256", "connections:4096")
 #: Server cores for 1,000 renewals per second; bytes per lock; seconds to restart.
 RENEW, MEMORY, RESTART = "renew", "memory", "restart"
-CELLS = (*THROUGHPUT, RENEW, MEMORY, RESTART)
+CELLS = (*THROUGHPUT, *CONNECTIONS, RENEW, MEMORY, RESTART)
 
 #: The systems and the cell that `benches/compare gateway` compares with etcd.
 GATEWAY, SHARED_GATEWAY, RELEASED_GATEWAY, GATEWAY_CELL = "gateway", "gateway-shared", "released-gateway", "pairs:64"
@@ -29,6 +32,9 @@ JSON_CLIENTS: dict[str, tuple[Callable[[Version], Command], float]] = {
     "java": (builds.java, 20),
     "javascript": (builds.javascript, 4),
 }
+
+#: Seconds of load for a JIT compiler after a restart.
+REWARM_SECS = 10
 
 #: Runs a workload with a number of callers for some seconds.
 Load = Callable[[str, int, float], Figures]
@@ -55,6 +61,8 @@ class System:
 
     def __init__(self, name: str, cells: Sequence[str]) -> None:
         self.name, self.cells, self.version = name, list(cells), ""
+        #: The seconds that a cell needs for ten pairs per caller, if the usual time is too short.
+        self.longer: dict[str, float] = {}
         #: The processes that outlive a turn, to keep their compiled code.
         self.kept = contextlib.ExitStack()
 
@@ -70,45 +78,79 @@ class System:
         raise NotImplementedError
 
 
-class Peer(System):
-    def __init__(self, kind: type[clusters.Cluster], cells: Sequence[str]) -> None:
-        super().__init__(kind.protocol, cells)
-        self.kind, self.warm_secs = kind, kind.warm_secs
-        self.paused: clusters.Cluster | None = None
+class Generated(System):
+    """A system that gets its load from the generator in C. Each turn has a new cluster."""
+
+    def __init__(self, name: str, cells: Sequence[str], cluster: Callable[[], Cluster]) -> None:
+        super().__init__(name, cells)
+        self.cluster = cluster
 
     def build(self) -> None:
         builds.peer_load()
 
     @contextlib.contextmanager
     def turn(self) -> Iterator[Load]:
-        with contextlib.ExitStack() as stack:
-            if self.warm_secs:
-                cluster = self.paused = self.paused or self.kept.enter_context(self.kind())
-                cluster.send_signal(signal.SIGCONT)
-                stack.callback(cluster.send_signal, signal.SIGSTOP)
-            else:
-                cluster = stack.enter_context(self.kind())
+        with self.cluster() as cluster:
             self.version = cluster.version()
             # Otherwise the first fsyncs would wait for the files that the setup wrote.
             os.sync()
-            yield partial(loads.on_peer, cluster)
+            yield partial(self.load, cluster)
+
+    def load(self, cluster: Cluster, workload: str, count: int, seconds: float) -> Figures:
+        try:
+            if workload == "connections":
+                return loads.on_own_connections(cluster, "pairs", count, seconds)
+            return loads.on_peer(cluster, workload, count, seconds)
+        except Failure as failure:
+            raise Failure(f"{failure}; the servers' log ends with: {cluster.log_tail()}") from None
 
 
-class RedisClient(System):
-    """The load generator for Redis, through `raftlock redis`."""
+class ZooKeeper(Generated):
+    """One cluster, which is paused between its turns to keep its compiled code. It is replaced after a failure."""
 
-    def __init__(self, name: str, server: Version, kind: type[clusters.Gateway] = clusters.Gateway) -> None:
-        super().__init__(name, PAIRS)
-        self.program, self.kind = server.program, kind
+    warm_secs = 50
+    warm_up = (("connections", 256, 0.2), ("connections", 4096, 0.1), *System.warm_up)
 
-    def build(self) -> None:
-        builds.peer_load()
+    def __init__(self, cells: Sequence[str]) -> None:
+        super().__init__("zookeeper", cells, clusters.ZooKeeper)
+        self.paused: Cluster | None = None
+        self.has_failed = False
 
     @contextlib.contextmanager
     def turn(self) -> Iterator[Load]:
-        with self.kind(self.program) as cluster:
+        cluster = self.resume()
+        try:
             os.sync()
-            yield partial(loads.on_peer, cluster)
+            yield partial(self.load, cluster)
+        finally:
+            cluster.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> Cluster:
+        previous = self.paused
+        if previous:
+            previous.send_signal(signal.SIGCONT)
+            if not self.has_failed and previous.is_serving():
+                return previous
+            log(f"restarting {self.name}, whose log ends with: {previous.log_tail()}")
+            self.kept.close()
+        cluster = self.paused = self.kept.enter_context(self.cluster())
+        self.version, self.has_failed = cluster.version(), False
+        if previous and self.is_warm:
+            self.load(cluster, "connections", 256, REWARM_SECS)
+        return cluster
+
+    def load(self, cluster: Cluster, workload: str, count: int, seconds: float) -> Figures:
+        try:
+            return super().load(cluster, workload, count, seconds)
+        except ERRORS:
+            self.has_failed = True
+            raise
+
+
+def on_connections(name: str, server: Version, api: str, threads: int | None = None) -> System:
+    """RaftLock's `stream` or `json` API, with a connection for each caller."""
+    cluster = partial(clusters.RaftLock, server.program, protocol=f"raftlock-{api}", threads=threads)
+    return Generated(name, [FEW] if threads else CONNECTIONS, cluster)
 
 
 class RustClient(System):
@@ -177,12 +219,16 @@ class FollowerClient(OtherClient):
 def catalog(current: Version, released: Version | None, renewers: Sequence[str]) -> list[System]:
     """All systems, with those that the targets compare next to each other, because the machine's speed drifts."""
     systems: list[System] = [
-        Peer(clusters.Floor, PAIRS),
-        Peer(clusters.Redlock, PAIRS),
-        Peer(clusters.WaitAof, PAIRS),
+        Generated("floor", PAIRS, clusters.Floor),
+        Generated("redlock", [*PAIRS, *CONNECTIONS], clusters.Redlock),
+        Generated("waitaof", [*PAIRS, *CONNECTIONS], clusters.WaitAof),
         RustClient("rust", current),
         *([RustClient("released-rust", released)] if released else []),
-        Peer(clusters.ZooKeeper, THROUGHPUT),
+        *([on_connections("released-stream", released, "stream")] if released else []),
+        on_connections("stream", current, "stream"),
+        ZooKeeper([*THROUGHPUT, *CONNECTIONS]),
+        on_connections("json", current, "json"),
+        *([on_connections("released-json", released, "json")] if released else []),
     ]
     for name, (build, warm_secs) in JSON_CLIENTS.items():
         renew = [RENEW] if name in renewers else []
@@ -195,11 +241,11 @@ def catalog(current: Version, released: Version | None, renewers: Sequence[str])
         FollowerClient("go-follower", THROUGHPUT, current, partial(builds.go, current)),
         OtherClient("python-threads", THROUGHPUT, current, lambda: [*builds.python(current), "threads"]),
         OtherClient("python-asyncio", THROUGHPUT, current, lambda: [*builds.python(current), "asyncio"]),
-        Peer(clusters.PostgreSQL, THROUGHPUT),
-        *([RedisClient(RELEASED_GATEWAY, released)] if released else []),
-        RedisClient(GATEWAY, current),
-        RedisClient(SHARED_GATEWAY, current, clusters.SharedGateway),
-        Peer(clusters.Etcd, THROUGHPUT),
+        Generated("postgresql", [*THROUGHPUT, FEW], clusters.PostgreSQL),
+        *([Generated(RELEASED_GATEWAY, THROUGHPUT, partial(clusters.Gateway, released.program))] if released else []),
+        Generated(GATEWAY, THROUGHPUT, partial(clusters.Gateway, current.program)),
+        Generated(SHARED_GATEWAY, PAIRS, partial(clusters.SharedGateway, current.program)),
+        Generated("etcd", [*THROUGHPUT, *CONNECTIONS], clusters.Etcd),
     ]
 
 

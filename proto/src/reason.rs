@@ -38,7 +38,7 @@ pub const NOT_LEADER: &str = "NOT_LEADER";
 /// `UNAVAILABLE`. The server is starting, shutting down, or too far behind the leader to serve a watch. Retry on another server. The
 /// request was not executed, except that a waiting `Lock` may already be queued: retry with the same `request_id` to keep its position.
 pub const NOT_SERVING: &str = "NOT_SERVING";
-/// `UNAVAILABLE`. The leader is overloaded and its proposal queue is full. The request was not executed. Retry after the suggested delay.
+/// `UNAVAILABLE`. The leader, or the server that forwards to it, is overloaded. The request was not executed. Retry after the suggested delay.
 pub const QUEUE_BUSY: &str = "QUEUE_BUSY";
 /// `DEADLINE_EXCEEDED`. The request may or may not have been executed, for example because the leader changed or the deadline passed. Retry
 /// with the same `request_id` or `fencing_token`. After `ChangeMembers`, check `Status` first.

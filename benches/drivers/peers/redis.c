@@ -1,5 +1,5 @@
-// Redis locks in four forms: on one server, through RaftLock's gateway, on a primary with WAITAOF, and Redlock. None has a queue, so
-// none supports `hot`.
+// Redis locks in four forms: on one server, through RaftLock's gateway, on a primary with WAITAOF, and Redlock. None has a queue. Only
+// the gateway supports `hot`, in which callers poll without a pause.
 #include "load.h"
 
 #include <inttypes.h>
@@ -74,8 +74,8 @@ static const char RELEASE_SCRIPT[] = "if redis.call('GET', KEYS[1]) ~= ARGV[1] t
 
 static void gateway_request(Caller *caller, int step) {
     Connection *to = connection_of(caller);
-    char owner[24];
-    sprintf(owner, "%" PRIu64, caller->pair);
+    char owner[40];
+    sprintf(owner, "%d-%" PRIu64, caller->id, caller->pair);
     caller->step = step;
     if (step == ACQUIRE) command(to, 6, (const char *[]){"SET", caller->name, owner, "NX", "PX", "30000"});
     else command(to, 5, (const char *[]){"EVAL", RELEASE_SCRIPT, "1", caller->name, owner});
@@ -86,7 +86,15 @@ static void gateway_acquire(Caller *caller) { gateway_request(caller, ACQUIRE); 
 
 static void gateway_release(Caller *caller) { gateway_request(caller, RELEASE); }
 
-const Protocol gateway_protocol = {.name = "gateway", .acquire = gateway_acquire, .release = gateway_release, .parse = parse};
+static int gateway_parse(Connection *from, char *data, int length) {
+    const int nil_length = sizeof "$-1\r\n" - 1;
+    if (!is_hot || data[0] != '$') return parse(from, data, length);
+    if (length < nil_length) return 0;
+    gateway_acquire(answered(from).caller);
+    return nil_length;
+}
+
+const Protocol gateway_protocol = {.name = "gateway", .acquire = gateway_acquire, .release = gateway_release, .parse = gateway_parse};
 
 // WAITAOF: one for all commands of a write. They count when the primary and one replica have fsynced them.
 

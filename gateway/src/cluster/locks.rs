@@ -221,15 +221,22 @@ impl Caller {
     }
 
     async fn get_lock(&self, name: &str, fencing_token: u64) -> Result<GetLockResponse, Rejection> {
-        let request = GetLockRequest {
-            resource_id: name.to_owned(),
-            fencing_token,
-            with_ages: true,
-            ..Default::default()
+        let read = async |waiters_after| {
+            let resource_id = name.to_owned();
+            let request = GetLockRequest {
+                resource_id,
+                fencing_token,
+                waiters_after,
+                with_ages: true,
+                ..Default::default()
+            };
+            self.call(request, |client, request| async move { client.grpc().get_lock(request).await })
+                .await
+                .response
         };
-        self.call(request, |client, request| async move { client.grpc().get_lock(request).await })
-            .await
-            .response
+        // An overloaded leader can reject a read of many waiters, and renewals depend on this read. Waiters matter only without a holder.
+        let lock = read(u32::MAX).await?;
+        if lock.holders.is_empty() && lock.queue_length > 0 { read(0).await } else { Ok(lock) }
     }
 
     /// With a fencing token of 0, releases any hold of the claim, and cancels its `Lock` call if that is still in flight.

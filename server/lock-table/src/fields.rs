@@ -374,7 +374,7 @@ impl Field for Metadata {
             }
         }
         let mut metadata = before.unwrap_or_default();
-        metadata.insert(entry[0].to_owned(), entry[1].to_owned());
+        metadata.insert(entry[0], entry[1]);
         Ok(metadata)
     }
 }

@@ -133,16 +133,35 @@ impl fmt::Debug for Secret {
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Metadata(Option<Arc<MetadataEntries>>);
 
+/// Two allocations of the exact size. A map of strings would take more memory than the replicated estimate in `memory.rs` allows.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct MetadataEntries {
-    by_key: BTreeMap<String, String>,
-    /// The length of all keys and values.
-    bytes: usize,
+    /// All keys and values, in key order.
+    text: String,
+    /// Where each entry's key, value and successor start in `text`.
+    bounds: Vec<[u32; 3]>,
+}
+
+impl MetadataEntries {
+    fn push(&mut self, key: &str, value: &str) {
+        self.text.reserve_exact(key.len() + value.len());
+        self.bounds.reserve_exact(1);
+        self.bounds.push(["", key, value].map(|part| {
+            self.text.push_str(part);
+            u32::try_from(self.text.len()).expect("messages are limited to megabytes")
+        }));
+    }
+
+    fn entry(&self, bounds: &[u32; 3]) -> (&str, &str) {
+        let [key, value, end] = bounds.map(|at| at as usize);
+        (&self.text[key..value], &self.text[value..end])
+    }
 }
 
 impl fmt::Debug for Metadata {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_tuple("Metadata").field(&self.0.as_ref().map(|entries| &entries.by_key)).finish()
+        let entries = self.0.as_ref().map(|_| self.iter().collect::<BTreeMap<_, _>>());
+        formatter.debug_tuple("Metadata").field(&entries).finish()
     }
 }
 
@@ -150,29 +169,36 @@ impl Metadata {
     /// Wraps the entries. Their size is checked against the limits when the command is applied.
     pub fn new(entries: BTreeMap<String, String>) -> Self {
         let bytes = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
-        Self((!entries.is_empty()).then(|| Arc::new(MetadataEntries { by_key: entries, bytes })))
+        let mut all =
+            MetadataEntries { text: String::with_capacity(bytes), bounds: Vec::with_capacity(entries.len()) };
+        entries.iter().for_each(|(key, value)| all.push(key, value));
+        Self((!entries.is_empty()).then(|| Arc::new(all)))
     }
 
-    /// Adds an entry, or replaces the one with this key.
-    pub(crate) fn insert(&mut self, key: String, value: String) {
-        let (entries, key_len) = (Arc::make_mut(self.0.get_or_insert_default()), key.len());
-        entries.bytes += key_len + value.len();
-        entries.bytes -= entries.by_key.insert(key, value).map_or(0, |replaced| key_len + replaced.len());
+    /// Adds an entry, or replaces the one with this key. Fast only in key order, in which all servers encode metadata.
+    pub(crate) fn insert(&mut self, key: &str, value: &str) {
+        let entries = Arc::make_mut(self.0.get_or_insert_default());
+        if entries.bounds.last().is_none_or(|last| entries.entry(last).0 < key) {
+            return entries.push(key, value);
+        }
+        let mut all: BTreeMap<_, _> = self.iter().map(|(key, value)| (key.into(), value.into())).collect();
+        all.insert(key.into(), value.into());
+        *self = Metadata::new(all);
     }
 
     /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().flat_map(|entries| &entries.by_key).map(|(k, v)| (k.as_str(), v.as_str()))
+        self.0.iter().flat_map(|entries| entries.bounds.iter().map(|bounds| entries.entry(bounds)))
     }
 
     /// The total size of all keys and values, in bytes.
     pub fn byte_count(&self) -> u64 {
-        self.0.as_ref().map_or(0, |entries| entries.bytes as u64)
+        self.0.as_ref().map_or(0, |entries| entries.text.len() as u64)
     }
 
     /// The number of entries.
     pub fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, |entries| entries.by_key.len())
+        self.0.as_ref().map_or(0, |entries| entries.bounds.len())
     }
 
     /// Whether there is no entry.

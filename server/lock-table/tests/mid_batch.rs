@@ -26,6 +26,7 @@ fn read_all(view: MidBatchView<'_>, commands: &[Command]) {
     ));
     black_box(view.check_unary_annotations().is_ok());
     black_box((view.teams().count(), view.team(""), view.all_but(["a"].into_iter())));
+    black_box(view.all_but_named(&Default::default()));
     black_box(view.has_session(SessionId::new(1)));
     for name in view.names("", None) {
         black_box((view.queue_length(name), view.no_room_for_mark(name)));

@@ -1,6 +1,6 @@
 //! Parses the ACL file (`--auth`), which has one TOML table per principal, and looks up principals by their credentials.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -47,10 +47,57 @@ pub struct AclFile {
     /// Keyed by [`jwt_identity`].
     by_jwt: HashMap<Sha256, Arc<Principal>>,
     by_name: BTreeMap<String, Arc<Principal>>,
+    /// The keys of `by_name`, in the form that the lock table can keep.
+    pub(crate) names: Arc<BTreeSet<String>>,
     /// Whether any principal has a quota or a rate limit.
     pub has_limits: bool,
     /// The principal for clients that match no other principal.
     anonymous: Option<Arc<Principal>>,
+}
+
+/// The contents of an ACL file, not yet parsed.
+pub(super) struct AclText {
+    text: String,
+    pub hash: Sha256,
+}
+
+impl AclText {
+    pub fn read(path: &Path) -> Result<AclText, String> {
+        let text = raftlock::small_file::read_to_string(path);
+        let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
+        Ok(AclText { hash: sha256(text.as_bytes()), text })
+    }
+
+    pub fn parse(&self, path: &Path, cluster_name: &str) -> Result<AclFile, String> {
+        AclFile::parse(&self.text, cluster_name).map_err(|error| format!("{}: {error}", path.display()))
+    }
+}
+
+/// Fails unless the text is TOML that consists only of tables.
+fn count_sections(text: &str) -> Result<usize, String> {
+    let all: toml::Table = toml::from_str(text).map_err(|error| in_words(text, &error))?;
+    match all.iter().find(|(_, value)| !value.is_table()) {
+        Some((key, _)) => Err(format!("{key}: must be inside a principal's section, such as [billing]")),
+        None => Ok(all.len()),
+    }
+}
+
+/// Returns the text up to the end of its first statement. The result is valid TOML if the whole text is.
+fn first_statement(text: &str) -> String {
+    /// Far longer than a valid header, or a key with a single value.
+    const BYTES_MAX: usize = 4096;
+    let mut rest = text.trim_start_matches('\u{feff}').trim_start();
+    while rest.starts_with('#') {
+        rest = rest.split_once('\n').map_or("", |(_, next)| next.trim_start());
+    }
+    let line = rest[..rest.floor_char_boundary(BYTES_MAX)].split(['\r', '\n']).next().unwrap_or_default();
+    let before = &text[..text.len() - rest.len()];
+    let may_span_lines =
+        |value: &str| ["{", "[", "\"\"\"", "'''"].iter().any(|it| value.trim_start().starts_with(it));
+    match line.split_once('=').filter(|(key, value)| !key.contains('[') && may_span_lines(value)) {
+        Some((key, _)) => format!("{before}{key}= {{}}"),
+        None => format!("{before}{line}"),
+    }
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -83,23 +130,21 @@ impl AclFile {
             by_token: HashMap::new(),
             by_jwt: HashMap::new(),
             by_name: BTreeMap::new(),
+            names: Arc::default(),
             has_limits: false,
-            anonymous: Some(Arc::new(Principal::anonymous(all, Vec::new()))),
+            anonymous: Some(Arc::new(Principal::anonymous(all, Arc::default()))),
         }
     }
 
     pub fn read(path: &Path, cluster_name: &str) -> Result<AclFile, String> {
-        let wrong = |error: String| format!("{}: {error}", path.display());
-        let text = raftlock::small_file::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-        AclFile::parse(&text, cluster_name).map_err(wrong)
+        AclText::read(path)?.parse(path, cluster_name)
     }
 
     pub fn parse(text: &str, cluster_name: &str) -> Result<AclFile, String> {
-        let all: toml::Table = toml::from_str(text).map_err(|error| in_words(text, &error))?;
-        if let Some((key, _)) = all.iter().find(|(_, value)| !value.is_table()) {
-            return Err(format!("{key}: must be inside a principal's section, such as [billing]"));
-        }
-        if all.is_empty() {
+        // Parsing takes about 30 times the size of the text, even if the first line is wrong. So first reject a large file that
+        // was installed by mistake.
+        count_sections(&first_statement(text))?;
+        if count_sections(text)? == 0 {
             return Err("the file defines no principals; it may be incomplete".to_owned());
         }
         let mut tables: BTreeMap<PrincipalName, PrincipalTable> =
@@ -113,7 +158,8 @@ impl AclFile {
                 "[{ANONYMOUS}] must not set `tokens`, `certs` or `jwt`: it applies to clients that match no other principal"
             ));
         }
-        let names = tables.keys().map(|PrincipalName(name)| name.clone()).collect();
+        let names: Arc<BTreeSet<_>> =
+            Arc::new(tables.keys().map(|PrincipalName(name)| name.clone()).collect());
         let mut file = AclFile {
             hash: sha256(text.as_bytes()),
             peer_name: peer_certificate_name(cluster_name),
@@ -121,6 +167,7 @@ impl AclFile {
             by_token: HashMap::new(),
             by_jwt: HashMap::new(),
             by_name: BTreeMap::new(),
+            names: names.clone(),
             has_limits: false,
             anonymous: anonymous.map(|table| Arc::new(Principal::anonymous(table, names))),
         };
@@ -363,6 +410,34 @@ mod tests {
         let by_token = |token: &str| name(file.by_token(&sha256(token.as_bytes())));
         assert_eq!([by_token(&one), by_token(&two), by_token(&one_entry)], ["billing", "reports", "nobody"]);
         assert_eq!(name(file.anonymous()), "nobody");
+    }
+
+    #[test]
+    fn the_first_statement_is_invalid_only_in_a_file_that_is_no_acl_file() {
+        let is_toml = |text: &str| count_sections(&first_statement(text)).is_ok();
+        let long_comment = format!("[a] # {}\n", "é".repeat(5_000));
+        for text in [
+            "",
+            "# a",
+            "\u{feff}# a\r\n\r\n  [a] # b = c\r\n",
+            "a.lock = [\n\"x\"]",
+            "a = { rate = 1 }",
+            &long_comment,
+        ] {
+            assert!(is_toml(text), "{text}");
+        }
+        for text in [
+            "id,name\n1,a\n",
+            "# a\n{\"a\": \"b=c\"}",
+            "[{\"a\": 1}]",
+            "12:00 INFO a=1",
+            "level=info",
+            "a=1\nb=2",
+            "a:\n  b: 1",
+        ] {
+            assert!(!is_toml(text), "{text}");
+        }
+        assert!(wrong("# a\n\nid,name\n").starts_with("line 3, column"));
     }
 
     #[test]

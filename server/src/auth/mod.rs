@@ -30,7 +30,7 @@ mod stream_quota;
 mod table;
 
 use std::future::pending;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -57,6 +57,7 @@ use crate::config::{Config, ConfigError, IssuerKeys};
 use crate::system::clock::{Clock, SystemClock};
 pub use crate::system::log_throttle::AUDIT;
 use crate::system::log_throttle::LogThrottle;
+use file::AclText;
 use stream_quota::QuotaSlots;
 
 /// How often the ACL file and the JWKS files are reread.
@@ -212,15 +213,6 @@ impl Acl {
         self.path.is_some() && !self.current().allows_strangers_all(!self.needs_certificate)
     }
 
-    async fn read(&self, path: &Path, inline: bool) -> Result<AclFile, String> {
-        if inline {
-            return AclFile::read(path, &self.cluster_name);
-        }
-        let (path, cluster_name) = (path.to_owned(), self.cluster_name.clone());
-        let read = tokio::task::spawn_blocking(move || AclFile::read(&path, &cluster_name)).await;
-        read.unwrap_or_else(|end| Err(end.to_string()))
-    }
-
     /// Periodically reloads the ACL file and each JWKS file. If a file is invalid, its last valid version stays in effect. Never
     /// returns. With `inline`, files are read on the caller's thread, as the single-threaded simulation requires.
     pub async fn keep_current(&self, inline: bool) {
@@ -229,15 +221,26 @@ impl Acl {
 
     async fn keep_acl_current(&self, inline: bool) {
         let Some(path) = &self.path else { return pending().await };
-        let mut last_error = None;
+        let read = async || {
+            let path = path.clone();
+            blocking(inline, move || AclText::read(&path)).await
+        };
+        // Parsing a large file is expensive, so each version is parsed only once, even if it is invalid.
+        let (mut last_hash, mut last_error) = (Some(self.current().hash), None);
         loop {
             tokio::time::sleep(READ_INTERVAL).await;
-            let error = match self.read(path, inline).await {
+            let text = read().await;
+            let hash = text.as_ref().ok().map(|text| text.hash);
+            if hash.is_some() && hash == last_hash {
+                continue;
+            }
+            let (file, cluster_name) = (path.clone(), self.cluster_name.clone());
+            let error = match blocking(inline, move || text?.parse(&file, &cluster_name)).await {
                 Ok(new) => {
                     if new.hash != self.current().hash {
                         // A partly written file can be valid TOML, so accept the file only once it has stopped changing.
                         tokio::time::sleep(WRITE_TIME).await;
-                        if self.read(path, inline).await.map(|again| again.hash) != Ok(new.hash) {
+                        if read().await.map(|again| again.hash) != Ok(new.hash) {
                             continue;
                         }
                         log_warnings(&new);
@@ -252,9 +255,19 @@ impl Acl {
                 tracing::warn!(target: AUDIT, error, "the rights file is wrong; the one from before stays in use");
             }
             self.is_file_wrong.store(error.is_some(), Ordering::Relaxed);
-            last_error = error;
+            (last_hash, last_error) = (hash, error);
         }
     }
+}
+
+async fn blocking<T: Send + 'static>(
+    inline: bool,
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    if inline {
+        return work();
+    }
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|end| Err(end.to_string()))
 }
 
 fn log_warnings(file: &AclFile) {

@@ -1,10 +1,11 @@
 //! A principal of the ACL file, with its permission checks and rate limit. A principal also *binds* the owner names and session
 //! secrets in its requests: it rewrites them, so that no other principal can use its locks or sessions.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::num::NonZeroU32;
-use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,7 +35,7 @@ pub enum LockPermission {
 pub struct Principal {
     name: String,
     /// Set only for the anonymous principal: the names of all other principals.
-    others: Option<Vec<String>>,
+    others: Option<Arc<BTreeSet<String>>>,
     table: PrincipalTable,
     bucket: Mutex<TokenBucket>,
     /// The number of requests. `refused` counts those that were rejected.
@@ -49,11 +50,11 @@ impl Principal {
     }
 
     /// Creates the principal for clients that match no other principal. `others` lists the names of the other principals.
-    pub fn anonymous(table: PrincipalTable, others: Vec<String>) -> Principal {
+    pub fn anonymous(table: PrincipalTable, others: Arc<BTreeSet<String>>) -> Principal {
         Principal::new(ANONYMOUS.to_owned(), Some(others), table)
     }
 
-    fn new(name: String, others: Option<Vec<String>>, table: PrincipalTable) -> Principal {
+    fn new(name: String, others: Option<Arc<BTreeSet<String>>>, table: PrincipalTable) -> Principal {
         let bucket = Mutex::new(TokenBucket::full(table.rate));
         let (calls, refused) = (AtomicU64::new(0), AtomicU64::new(0));
         Principal { name, others, table, bucket, calls, refused, refusals: LogThrottle::default() }
@@ -160,7 +161,7 @@ impl Principal {
         match &self.others {
             Some(others) => match owner.split_once('/') {
                 Some((of, _)) => self.check(
-                    !others.iter().any(|other| other == of),
+                    !others.contains(of),
                     format_args!("use the owner name {:?}, which belongs to {of}", bounded(owner)),
                 ),
                 None => Ok(()),
@@ -284,7 +285,8 @@ mod tests {
         assert_ne!(bound, reports.bind_secret(&secret).expect("allowed"));
         assert_ne!(bound, billing.bind_secret(&bound).expect("allowed"), "a stored secret is unusable");
 
-        let anonymous = Principal::anonymous(PrincipalTable::default(), vec!["billing".to_owned()]);
+        let anonymous =
+            Principal::anonymous(PrincipalTable::default(), Arc::new(["billing".to_owned()].into()));
         assert!(anonymous.bind_owner(&mut owner).is_err());
         assert!(anonymous.bind_secret(&bound).is_err());
         assert_eq!(anonymous.bind_secret(&secret).expect("its own"), secret);

@@ -5,10 +5,11 @@ use std::time::Duration;
 use lock_table::{Command, ContentionKind, LockMode, LockTable, MidBatchView, Outcome, RevokedHold, Token};
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tonic::Status;
 
-use super::LocalLeader;
 use super::linger::may_linger;
+use super::{LargeReads, LocalLeader};
 use crate::leader::status;
 use crate::proposer::{CommandClass, CommandRejected};
 use crate::responses::convert;
@@ -20,6 +21,9 @@ pub const OUTCOME_WAIT: Duration = Duration::from_secs(10);
 
 /// The maximum number of holders, and of waiters, in one GetLock response.
 const VIEW_MAX: usize = 1_000;
+
+/// A GetLock response with at most this many holders and waiters does not count as a large read.
+const SMALL_VIEW_MAX: usize = 16;
 
 /// Default page size of ListLocks.
 const PAGE_DEFAULT: u32 = 100;
@@ -135,13 +139,13 @@ impl LocalLeader {
         let name = convert::name(&request.resource_id).map_err(status::rejected)?;
         self.read_point().await?;
         let (machine, token) = (self.raft.machine(), Token::new(request.fencing_token));
-        let read = |table: &LockTable| {
+        let read = |table: &LockTable, max| {
             let view = match request.fencing_token {
                 0 => table.get_after(
                     name.as_str(),
                     Token::new(request.holders_after),
                     request.waiters_after,
-                    VIEW_MAX,
+                    max,
                 ),
                 _ => table.get_under(name.as_str(), token),
             };
@@ -150,7 +154,10 @@ impl LocalLeader {
             let dated = dated.map(|holder| (holder.token, table.lease_version(&name, holder.token)));
             (view, dated)
         };
-        let (view, dated) = machine.read(read).await;
+        let (mut view, mut dated) = machine.read(|table| read(table, SMALL_VIEW_MAX + 1)).await;
+        if view.holders.len().max(view.waiters.len()) > SMALL_VIEW_MAX {
+            (view, dated) = self.large_read(&self.large_gets, |table| read(table, VIEW_MAX)).await?;
+        }
         let mut response = convert::lock_view(&name, view);
         if let Some((holder, (token, version))) = response.holders.first_mut().zip(dated) {
             holder.ages = Some(v1::HoldAges {
@@ -176,7 +183,7 @@ impl LocalLeader {
         if !request.holder.is_empty() {
             let read =
                 |table: &LockTable| table.list_held_by(&request.holder, &request.prefix, after, SCANNED_MAX);
-            let (found, last) = self.raft.machine().read(read).await;
+            let (found, last) = self.large_read(&self.listings, read).await?;
             let (found, last) = match found.get(size as usize) {
                 Some(_) => {
                     (&found[..size as usize], found.get(size as usize - 1).map(|line| line.name.clone()))
@@ -193,7 +200,9 @@ impl LocalLeader {
             };
             return Ok(v1::ListLocksResponse { locks, next_page_token });
         }
-        let page = self.raft.machine().read(|table| table.list(&request.prefix, after, size as usize)).await;
+        let page = self
+            .large_read(&self.listings, |table| table.list(&request.prefix, after, size as usize))
+            .await?;
         let found = page.len();
         let summaries = page.into_iter().map(convert::lock_summary);
         let locks = convert::that_fit(summaries, convert::RESPONSE_BYTES_MAX);
@@ -219,7 +228,7 @@ impl LocalLeader {
         };
         self.read_point().await?;
         let read = |table: &LockTable| table.waited_for(&request.prefix, after, size, LISTED_PER_LOCK_MAX);
-        let (found, next) = self.raft.machine().read(read).await;
+        let (found, next) = self.large_read(&self.listings, read).await?;
         let lines = found.iter().map(|(cursor, view)| convert::waited_for(&cursor.name, view.clone()));
         let locks = convert::that_fit(lines, convert::RESPONSE_BYTES_MAX);
         let next = if locks.len() < found.len() {
@@ -237,6 +246,18 @@ impl LocalLeader {
     pub async fn read_index(&self) -> Result<u64, Status> {
         self.read_point().await?;
         Ok(self.raft.machine().read_at(|_, index| index).await)
+    }
+
+    async fn large_read<T>(
+        &self,
+        queue: &LargeReads,
+        read: impl FnOnce(&LockTable) -> T,
+    ) -> Result<T, Status> {
+        let timed = |table: &LockTable| {
+            let began = Instant::now();
+            (read(table), began.elapsed())
+        };
+        queue.run(self.raft.machine().read(timed)).await
     }
 
     async fn read_point(&self) -> Result<(), Status> {

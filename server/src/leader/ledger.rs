@@ -48,7 +48,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns a principal's usage of the lock table.
 pub fn usage(table: MidBatchView<'_>, file: &AclFile, principal: &Principal) -> TeamCounts {
     match principal.is_anonymous() {
-        true => table.all_but(file.named()),
+        true => table.all_but_named(&file.names),
         false => table.team(principal.name()),
     }
 }

@@ -7,6 +7,7 @@
 //! abandon     releases the lock or queue position of a canceled `Lock` call
 //! linger      decides which commands may wait briefly to share a commit
 //! admission   rejects commands under overload, when disk space is low, or at the limit on done marks
+//! large_reads limits how long reads occupy the lock table
 //! quota       applies the `locks` and `memory` quotas
 //! ledger      tracks each principal's usage for those quotas
 //! status      converts errors to gRPC statuses
@@ -24,6 +25,7 @@
 mod abandon;
 mod admission;
 mod calls;
+mod large_reads;
 mod ledger;
 mod linger;
 mod lock_call;
@@ -53,6 +55,7 @@ use crate::responses::resumed_session::ResumedSession;
 use crate::responses::streams::{Origin, StreamId, Streams};
 pub use abandon::{ABANDON_GRACE, OpenWaits};
 pub use calls::OUTCOME_WAIT;
+pub use large_reads::LargeReads;
 pub use ledger::Ledgers;
 use ledger::OverQuota;
 
@@ -68,6 +71,9 @@ pub struct LocalLeader {
     pub acl: Option<Arc<Acl>>,
     pub waits: OpenWaits,
     pub ledgers: Ledgers,
+    pub listings: LargeReads,
+    /// Separate from `listings`, because some clients read their lock before they renew it.
+    pub large_gets: LargeReads,
 }
 
 impl LocalLeader {

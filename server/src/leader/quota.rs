@@ -36,10 +36,11 @@ impl LocalLeader {
     pub(super) fn within_quota(&self, command: &mut Command, origin: Origin) -> Result<Origin, OverQuota> {
         match ledger::operation(command).and_then(|_| self.file_with_limits()) {
             None => Ok(origin),
-            Some(file) => self
-                .raft
-                .machine()
-                .read_unsynchronized(|table| self.ledgers.admit(table, &file, command, origin)),
+            Some(file) => {
+                let machine = self.raft.machine();
+                machine.name_principals(&file.names);
+                machine.read_unsynchronized(|table| self.ledgers.admit(table, &file, command, origin))
+            }
         }
     }
 

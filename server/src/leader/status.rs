@@ -56,7 +56,7 @@ pub fn not_leader(leader: Option<&(u64, Member)>) -> Status {
 }
 
 pub fn busy() -> Status {
-    let message = "the leader's proposal queue is full; nothing was executed";
+    let message = "the server is overloaded; nothing was executed";
     with_reason(Code::Unavailable, reason::QUEUE_BUSY, message, Some(BUSY_WAIT))
 }
 

@@ -139,6 +139,8 @@ impl NodeTask {
             acl: admin.acl.clone(),
             waits: OpenWaits::default(),
             ledgers: Default::default(),
+            listings: Default::default(),
+            large_gets: Default::default(),
         };
         self.take_part(Arc::new(local), &links, &plan.seeds, is_bootstrapper).await
     }

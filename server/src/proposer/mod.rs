@@ -4,7 +4,8 @@
 //! A server proposes only during a [`ServingTerm`]: it leads, has applied its first entry, and reaches a quorum. A batch is never
 //! proposed twice or in another serving term. If openraft rejects a batch before appending it, the commands return to the queue,
 //! and go into a new batch with a new time. While one batch is being replicated, the next one fills. No timer delays a batch,
-//! except that renewals and other non-urgent commands linger briefly, to share a batch with others.
+//! except that some commands linger briefly, to share a batch with others: renewals, other non-urgent commands, and those of
+//! requests that have a backlog behind them.
 //!
 //! Invariants:
 //! - No lease expires because its renewal is waiting in the queue. A batch takes all queued renewals before the clock is read. If
@@ -34,6 +35,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::raft::{Leadership, RaftHandle, ServingTerm};
 use crate::responses::streams::{CallResult, Origin, Streams};
+use crate::system::backlog::Backlog;
 use crate::system::clock::{Clock, TICK};
 use crate::system::connection_threads::notify_when_idle;
 use crate::system::histogram::Histogram;
@@ -130,7 +132,7 @@ impl Proposer {
         origin: Origin,
         class: CommandClass,
     ) -> Result<(), CommandRejected> {
-        self.enqueue(&command, origin, class, 0)
+        self.enqueue(&command, origin, class, false)
     }
 
     /// Like [`submit`](Self::submit), but the command may wait briefly to share a batch, as session renewals do.
@@ -140,7 +142,7 @@ impl Proposer {
         origin: Origin,
         class: CommandClass,
     ) -> Result<(), CommandRejected> {
-        self.enqueue(&command, origin, class, 1)
+        self.enqueue(&command, origin, class, true)
     }
 
     /// Whether the queue would admit a command of this class now.
@@ -153,14 +155,21 @@ impl Proposer {
         command: &Command,
         origin: Origin,
         class: CommandClass,
-        lingering: usize,
+        lingers: bool,
     ) -> Result<(), CommandRejected> {
         let mut state = self.0.lock_open()?;
         if !state.queue.has_room(class) {
             return Err(CommandRejected::Full);
         }
         state.queue.push(command, origin, class);
-        state.queue.lingering += lingering;
+        // A commit costs about as much CPU time as a hundred commands, so wait for the requests that are about to add theirs.
+        let is_backlogged = || {
+            Backlog::on_drain(|| {
+                let shared = self.0.clone();
+                Box::new(move || shared.end_lingering())
+            })
+        };
+        state.queue.lingering += usize::from(lingers || is_backlogged());
         drop(state);
         notify_when_idle(&self.0.wake);
         Ok(())
@@ -310,6 +319,11 @@ impl ProposerShared {
     fn lock_open(&self) -> Result<PriorityGuard<'_, ProposerState>, CommandRejected> {
         let state = self.state.lock();
         if state.open { Ok(state) } else { Err(CommandRejected::NotLeader) }
+    }
+
+    fn end_lingering(&self) {
+        self.state.lock().queue.lingering = 0;
+        notify_when_idle(&self.wake);
     }
 
     /// Starts to accept commands. Pauses of an earlier term have no effect on this one.

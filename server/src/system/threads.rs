@@ -8,18 +8,6 @@ use tokio_util::task::AbortOnDropHandle;
 /// The thread count of an embedded server. One thread can apply log entries while the other responds to the leader.
 const THREADS: usize = 2;
 
-/// The nice(1) value of the TLS handshake threads.
-const HANDSHAKES_NICE: i32 = 10;
-
-/// Lowers the scheduling priority of the current thread. As in nice(1), 19 is the lowest priority.
-fn lower_priority(nice: i32) {
-    // On Linux each thread has a priority of its own. Elsewhere this would slow down the whole process.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::process::setpriority_process(None, nice);
-    #[cfg(not(target_os = "linux"))]
-    let _ = nice;
-}
-
 /// A runtime with its own threads. Dropping it cancels its tasks.
 pub struct DedicatedRuntime(Option<Runtime>);
 
@@ -34,11 +22,12 @@ impl DedicatedRuntime {
         DedicatedRuntime::new(builder.worker_threads(THREADS).thread_name("raftlock-node"))
     }
 
-    /// Creates a low-priority runtime for TLS handshakes, each of which takes up to a few milliseconds of CPU time. If 2,000
-    /// clients connect simultaneously, Raft's heartbeats must not wait for them.
+    /// Creates a runtime for TLS handshakes, each of which takes up to a few milliseconds of CPU time. If 2,000 clients connect
+    /// simultaneously, Raft's heartbeats must not wait for them.
+    ///
+    /// The threads keep the normal priority. With a lower one, they would also yield to every other process on a busy host.
     pub fn for_handshakes(threads: usize) -> io::Result<DedicatedRuntime> {
         let mut builder = Builder::new_multi_thread();
-        builder.on_thread_start(|| lower_priority(HANDSHAKES_NICE));
         DedicatedRuntime::new(builder.worker_threads(threads).thread_name("raftlock-tls"))
     }
 

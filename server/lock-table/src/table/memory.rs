@@ -17,6 +17,7 @@ const FINISHED_TICKET_BYTES: u64 = 64;
 const FINISHED_ID_BYTES: u64 = 64;
 /// Assumes an owner and reason of moderate length. A rough value suffices: revocations are rare, with at most one per held lock.
 const REVOCATION_BYTES: u64 = 300;
+/// Far more than metadata takes, but changing an estimate needs a new state machine version.
 const METADATA_BYTES: u64 = 550;
 const METADATA_ENTRY_BYTES: u64 = 100;
 

@@ -4,6 +4,9 @@
 //! of [`LockTable`] would panic in that state. `tests/mid_batch.rs` calls every method here after each step of randomly generated
 //! batches, so add any new method to that test too.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use super::{Growth, LockTable, TableCounts, TeamCounts};
 use crate::command::Command;
 use crate::limits::Settings;
@@ -50,6 +53,7 @@ impl<'a> MidBatchView<'a> {
         teams() -> impl Iterator<Item = (&'a str, TeamCounts)>;
         team(name: &str) -> TeamCounts;
         all_but(principals: impl Iterator<Item = &'a str>) -> TeamCounts;
+        all_but_named(names: &Arc<BTreeSet<String>>) -> TeamCounts;
 
         // Sessions and locks.
         has_session(session: SessionId) -> bool;

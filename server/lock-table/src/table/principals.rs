@@ -4,8 +4,9 @@
 //! The counts are derived from the sessions and requests, and never affect the table's decisions. The reads in this file let a
 //! server enforce quotas and permissions before it proposes a command.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Sub};
+use std::sync::Arc;
 
 use slab::Slab;
 
@@ -30,6 +31,17 @@ pub struct TeamCounts {
     pub waiters: u64,
     /// Estimated memory of the principal's sessions and requests.
     pub bytes: u64,
+}
+
+impl TeamCounts {
+    fn combine(self, other: TeamCounts, operation: fn(u64, u64) -> u64) -> TeamCounts {
+        TeamCounts {
+            sessions: operation(self.sessions, other.sessions),
+            locks: operation(self.locks, other.locks),
+            waiters: operation(self.waiters, other.waiters),
+            bytes: operation(self.bytes, other.bytes),
+        }
+    }
 }
 
 /// What a command would add to the table.
@@ -72,7 +84,11 @@ impl Sub for Growth {
 #[derive(Debug, Default)]
 pub(crate) struct PrincipalIndex {
     ids: BTreeMap<Box<str>, PrincipalId>,
-    counts: Slab<TeamCounts>,
+    /// Each principal's usage, and whether the principal is in `names`.
+    counts: Slab<(TeamCounts, bool)>,
+    /// The argument of [`LockTable::name_principals`], and the combined usage of those principals.
+    names: Arc<BTreeSet<String>>,
+    named: TeamCounts,
     /// The total lock count of all principals.
     locks: u64,
     /// The pending revocations of each holder; see `revoke.rs`.
@@ -90,62 +106,74 @@ impl PrincipalIndex {
         let id = match self.ids.get(name) {
             Some(id) => *id,
             None => {
-                let id = PrincipalId::new(self.counts.insert(TeamCounts::default()));
+                let id =
+                    PrincipalId::new(self.counts.insert((TeamCounts::default(), self.names.contains(name))));
                 self.ids.insert(name.into(), id);
                 id
             }
         };
-        let counts = &mut self.counts[id.at()];
-        counts.sessions += 1;
-        counts.bytes += session.memory_bytes();
+        self.update(id, |counts| {
+            counts.sessions += 1;
+            counts.bytes += session.memory_bytes();
+        });
         id
     }
 
     /// Stops counting a session. Its requests remain counted until they are removed.
     pub(crate) fn remove_session(&mut self, session: &Session) {
-        let counts = &mut self.counts[session.principal.at()];
-        counts.sessions -= 1;
-        counts.bytes -= session.memory_bytes();
+        self.update(session.principal, |counts| {
+            counts.sessions -= 1;
+            counts.bytes -= session.memory_bytes();
+        });
         self.forget_if_empty(session.principal, &session.owner);
     }
 
     pub(crate) fn add_request(&mut self, principal: PrincipalId, request: &Request) {
-        let counts = &mut self.counts[principal.at()];
         self.locks += request.names.as_slice().len() as u64;
-        counts.locks += request.names.as_slice().len() as u64;
-        counts.waiters += u64::from(request.is_queued());
-        counts.bytes += request.memory_bytes();
+        self.update(principal, |counts| {
+            counts.locks += request.names.as_slice().len() as u64;
+            counts.waiters += u64::from(request.is_queued());
+            counts.bytes += request.memory_bytes();
+        });
     }
 
     pub(crate) fn remove_request(&mut self, principal: PrincipalId, request: &Request) {
-        let counts = &mut self.counts[principal.at()];
         self.locks -= request.names.as_slice().len() as u64;
-        counts.locks -= request.names.as_slice().len() as u64;
-        counts.waiters -= u64::from(request.is_queued());
-        counts.bytes -= request.memory_bytes();
+        self.update(principal, |counts| {
+            counts.locks -= request.names.as_slice().len() as u64;
+            counts.waiters -= u64::from(request.is_queued());
+            counts.bytes -= request.memory_bytes();
+        });
     }
 
     /// Accounts for a waiter becoming a holder.
     pub(crate) fn granted(&mut self, principal: PrincipalId) {
-        self.counts[principal.at()].waiters -= 1;
+        self.update(principal, |counts| counts.waiters -= 1);
     }
 
     /// Accounts for a request's metadata changing from `before` to `now` bytes.
     pub(crate) fn resized(&mut self, principal: PrincipalId, before: u64, now: u64) {
-        let counts = &mut self.counts[principal.at()];
-        counts.bytes = counts.bytes + now - before;
+        self.update(principal, |counts| counts.bytes = counts.bytes + now - before);
     }
 
     pub(crate) fn forget_if_empty(&mut self, principal: PrincipalId, owner: &Owner) {
-        let counts = self.counts[principal.at()];
+        let (counts, _) = self.counts[principal.at()];
         if counts.sessions == 0 && counts.locks == 0 {
             self.counts.remove(principal.at());
             self.ids.remove(principal_name(owner));
         }
     }
 
+    fn update(&mut self, principal: PrincipalId, change: impl Fn(&mut TeamCounts)) {
+        let (counts, is_named) = &mut self.counts[principal.at()];
+        change(counts);
+        if *is_named {
+            change(&mut self.named);
+        }
+    }
+
     fn iter(&self) -> impl Iterator<Item = (&str, TeamCounts)> {
-        self.ids.iter().map(|(name, id)| (&**name, self.counts[id.at()]))
+        self.ids.iter().map(|(name, id)| (&**name, self.counts[id.at()].0))
     }
 }
 
@@ -163,7 +191,7 @@ impl LockTable {
 
     /// The usage of one principal.
     pub fn team(&self, name: &str) -> TeamCounts {
-        self.principals.ids.get(name).map(|id| self.principals.counts[id.at()]).unwrap_or_default()
+        self.principals.ids.get(name).map(|id| self.principals.counts[id.at()].0).unwrap_or_default()
     }
 
     /// The combined usage of all principals except the given ones.
@@ -174,12 +202,30 @@ impl LockTable {
             waiters: self.waiters,
             bytes: self.records_bytes,
         };
-        principals.map(|principal| self.team(principal)).fold(all, |left, principal| TeamCounts {
-            sessions: left.sessions.saturating_sub(principal.sessions),
-            locks: left.locks.saturating_sub(principal.locks),
-            waiters: left.waiters.saturating_sub(principal.waiters),
-            bytes: left.bytes.saturating_sub(principal.bytes),
-        })
+        principals.fold(all, |left, principal| left.combine(self.team(principal), u64::saturating_sub))
+    }
+
+    /// Like [`all_but`](Self::all_but). Takes constant time if `names` was last passed to
+    /// [`name_principals`](Self::name_principals).
+    pub fn all_but_named(&self, names: &Arc<BTreeSet<String>>) -> TeamCounts {
+        match Arc::ptr_eq(names, &self.principals.names) {
+            true => self.all_but(std::iter::empty()).combine(self.principals.named, u64::saturating_sub),
+            false => self.all_but(names.iter().map(String::as_str)),
+        }
+    }
+
+    /// Keeps a running total for these principals. This changes no result, and is not part of the replicated state.
+    pub fn name_principals(&mut self, names: &Arc<BTreeSet<String>>) {
+        let index = &mut self.principals;
+        if Arc::ptr_eq(names, &index.names) {
+            return;
+        }
+        (index.names, index.named) = (names.clone(), TeamCounts::default());
+        index.counts.iter_mut().for_each(|(_, (_, is_named))| *is_named = false);
+        for id in names.iter().filter_map(|name| index.ids.get(name.as_str())) {
+            let (counts, is_named) = &mut index.counts[id.at()];
+            (index.named, *is_named) = (index.named.combine(*counts, u64::saturating_add), true);
+        }
     }
 
     /// Whether a session exists.
@@ -329,7 +375,9 @@ impl LockTable {
             counts.bytes += request.memory_bytes();
         }
         let locks: u64 = counted.values().map(|counts| counts.locks).sum();
-        match self.principals.iter().eq(counted) && self.principals.locks == locks {
+        let names = &self.principals.names;
+        let has_total = self.all_but_named(names) == self.all_but(names.iter().map(String::as_str));
+        match self.principals.iter().eq(counted) && self.principals.locks == locks && has_total {
             true => Ok(()),
             false => Err("the per-principal counts are wrong".to_owned()),
         }
@@ -456,6 +504,20 @@ mod tests {
             assert_eq!(predicted.locks, growth, "{command:?}");
         }
         assert_eq!(before.all_but(["a", "b"].into_iter()), before.team(""));
+    }
+
+    #[test]
+    fn the_running_total_follows_the_table_and_the_names() {
+        let mut table = table([lock("a/1", "k", 0), lock("b/1", "k", 60_000), lock("c/1", "l", 0)]);
+        for (names, dt_ms) in [(["a", "d"], 0), (["b", "d"], 0), (["a", "b"], 10_000), (["c", "d"], 60_000)] {
+            let names = Arc::new(names.map(str::to_owned).into());
+            table.name_principals(&names);
+            let commands = vec![lock(&format!("d/{dt_ms}"), "m", 0), lock("none", "k", 1_000)];
+            table.begin(Batch { commands, ..Batch::new(dt_ms) }).expect("a supported version");
+            while !table.step(100, &mut Vec::new()) {}
+            assert_eq!(table.all_but_named(&names), table.all_but(names.iter().map(String::as_str)));
+            assert_ne!(table.all_but_named(&names), table.all_but(std::iter::empty()));
+        }
     }
 
     #[test]

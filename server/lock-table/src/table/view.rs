@@ -112,7 +112,8 @@ impl LockTable {
         let holders =
             first.into_iter().flat_map(|first| lock.holders().skip_while(move |holder| *holder < first));
         let holders = holders.take(max).filter_map(|holder| self.holder_view(holder));
-        let queue = lock.queue().iter().enumerate().skip(position as usize).take(max);
+        let remaining = lock.queue().len().saturating_sub(position as usize);
+        let queue = lock.queue().iter().enumerate().skip(position as usize).take(max.min(remaining));
         let waiters = queue.filter_map(|(ahead, waiter)| self.waiter_view(waiter, ahead));
         LockView {
             holders: holders.collect(),

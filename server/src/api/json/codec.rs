@@ -16,8 +16,8 @@ use raftlock_proto::DESCRIPTOR;
 use serde_json::{Map, Value, json};
 use tonic::Code;
 
-use super::batch;
 use super::error::CallError;
+use super::fast_path;
 
 /// The size of the header that precedes each gRPC message: a compression flag and the length.
 pub const FRAME_HEAD: usize = 5;
@@ -116,9 +116,7 @@ impl ContentKind {
 impl Codec {
     pub fn decode(self, method: &MethodDescriptor, body: Bytes) -> Result<Bytes, CallError> {
         let Codec::Json = self else { return Ok(body) };
-        if method.name() == "Batch"
-            && let Some(message) = batch::decode(&body)
-        {
+        if let Some(message) = fast_path::decode(method.name(), &body) {
             return Ok(message.into());
         }
         let options = DeserializeOptions::new().deny_unknown_fields(true);
@@ -139,8 +137,7 @@ impl Codec {
 
     pub fn encode(self, method: &MethodDescriptor, message: &[u8]) -> Vec<u8> {
         let Codec::Json = self else { return message.to_vec() };
-        let is_batch = method.name() == "Batch";
-        if is_batch && let Some(json) = batch::encode(message) {
+        if let Some(json) = fast_path::encode(method.name(), message) {
             return json;
         }
         let mut json = Vec::new();
@@ -149,7 +146,7 @@ impl Codec {
         let mut serializer = serde_json::Serializer::new(&mut json);
         // Include fields that have their default value, because scripts expect `success` even when it is false. `Batch` is the
         // exception: only libraries call it, and the defaults would triple the size of its responses.
-        let options = SerializeOptions::new().skip_default_fields(is_batch);
+        let options = SerializeOptions::new().skip_default_fields(method.name() == "Batch");
         message
             .serialize_with_options(&mut serializer, &options)
             .expect("serializing a valid message to a Vec cannot fail");

@@ -4,9 +4,9 @@
 //! protobuf in the body, over HTTP/1.1 and HTTP/2. Each request is translated to the equivalent gRPC request, and then passes
 //! through the same middleware and services.
 
-mod batch;
 mod codec;
 mod error;
+mod fast_path;
 mod streaming;
 
 use std::io::Read;

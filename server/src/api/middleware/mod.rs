@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! pacing          limits how long client requests occupy a thread, so that they cannot stall Raft
+//! lane            classifies requests for `pacing`
 //! identify        authenticates the caller of each request
 //! connection_jwt  tracks a connection's latest JWT, so that the connection closes when the JWT expires
 //! call_metrics    counts and times unary calls
@@ -10,6 +11,7 @@
 pub mod call_metrics;
 pub mod connection_jwt;
 pub mod identify;
+mod lane;
 pub mod pacing;
 
 use std::convert::Infallible;

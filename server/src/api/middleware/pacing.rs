@@ -5,30 +5,33 @@
 //! leader. So every poll of a request's future is timed. Once the polls have used up a time slice ([`SLICE`]), further polls wait
 //! here instead of in tokio's run queue, and are resumed in groups after all other tasks have run.
 //!
-//! Waiting polls are sorted into FIFO queues called lanes, by the approximate size of their connection's recent requests and
-//! responses. The lanes are served round-robin, so a holder's renewals do not wait behind other clients' large requests. Lanes go
-//! by size because measured durations are noisy: a cheap poll looks expensive if the OS preempts the thread during it.
+//! Waiting polls are sorted into queues called lanes, by what their request is (`lane.rs`). The lanes are served round-robin, so
+//! renewals never wait behind acquires or reads. Within a lane, the oldest call goes first, so a call waits for its turn only once.
 //!
 //! Pacing never rejects a request or delays its cancellation. It has no effect in simulation tests, where polls take no time.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{Either, poll_fn};
-use http::Request;
+use http::{Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::Instant;
 use tonic::body::Body;
+use tower::ServiceExt;
 
+use crate::api::middleware::lane::Lane;
 use crate::api::middleware::{Inner, Step, StepFuture};
+use crate::system::backlog::Backlog;
 use crate::system::mutex::lock;
 
 /// How long client requests may run before they yield to Raft. Raft's tasks must be scheduled about ten times per commit, and may
@@ -43,16 +46,16 @@ const GROUP_MAX: usize = 64;
 pub const PEER_PATHS: &str = "/raftlock.peer.";
 
 tokio::task_local! {
-    /// The connection of the request that is being polled.
-    static CURRENT: PacedConnection;
+    /// The request that is being polled.
+    static CURRENT: Arc<PacedCall>;
 }
 
-/// Paces the requests of one port on one thread.
+/// The middleware that paces the requests of one port on one thread.
 #[derive(Clone, Default)]
 pub struct Pacer(Arc<Mutex<PacerState>>);
 
-/// A lane, and a position in that lane.
-type LanePosition = (u32, u64);
+/// A position in a lane: a time, and a serial number that breaks ties.
+type LanePosition = (Instant, u64);
 
 #[derive(Default)]
 struct PacerState {
@@ -60,97 +63,120 @@ struct PacerState {
     slice: u64,
     /// How long requests have run in this slice.
     spent: Duration,
-    /// The waiting polls. There is at most one per request, so the limits on connections and streams bound this map.
+    /// The lanes in which polls wait. [`Pacer::dispatch`] runs while there are any, and until it ends, only resumed polls run.
+    lanes: BTreeMap<Lane, LaneQueue>,
+    serial: u64,
+}
+
+#[derive(Default)]
+struct LaneQueue {
+    /// There is at most one poll per task, so the limits on connections and streams bound this map.
     waiting: BTreeMap<LanePosition, Waker>,
-    arrivals: u64,
-    /// Whether [`Pacer::dispatch`] is running. Until it ends, only resumed polls run.
-    is_dispatching: bool,
+    backlog: Arc<Backlog>,
 }
 
 impl Pacer {
-    /// Returns the middleware for one connection.
-    pub fn connection(&self) -> PacedConnection {
-        PacedConnection(Arc::new(ConnectionShare { pacer: self.clone(), frame_bytes: AtomicU64::new(0) }))
-    }
-
     /// Resumes one group per slice, until no poll is waiting.
     async fn dispatch(self) {
-        let mut lane = 0;
+        let mut previous = None;
         loop {
             let group: Vec<Waker> = {
                 let mut state = lock(&self.0);
                 state.slice += 1;
                 state.spent = Duration::ZERO;
-                let next = state.waiting.range((lane + 1, 0)..).chain(&state.waiting).next();
-                let Some((&(next, _), _)) = next else {
-                    state.is_dispatching = false;
-                    return;
-                };
-                lane = next;
-                let group = state.waiting.extract_if((lane, 0)..(lane + 1, 0), |_, _| true);
-                group.take(GROUP_MAX).map(|(_, waker)| waker).collect()
+                state.lanes.retain(|_, queue| !queue.waiting.is_empty());
+                let next = state.lanes.keys().find(|lane| Some(**lane) > previous);
+                previous = next.or(state.lanes.keys().next()).copied();
+                let Some(queue) = previous.and_then(|lane| state.lanes.get_mut(&lane)) else { return };
+                std::iter::from_fn(|| queue.waiting.pop_first())
+                    .take(GROUP_MAX)
+                    .map(|(_, waker)| waker)
+                    .collect()
             };
             group.into_iter().for_each(Waker::wake);
             // Returns after the group has run, and after tokio has polled its sockets and timers.
             yield_now().await;
         }
     }
-}
 
-/// The middleware that paces the requests of one connection.
-#[derive(Clone)]
-pub struct PacedConnection(Arc<ConnectionShare>);
-
-struct ConnectionShare {
-    pacer: Pacer,
-    /// A moving average of the size of the connection's data frames, in both directions. 0 before the first frame.
-    frame_bytes: AtomicU64,
-}
-
-impl PacedConnection {
-    /// Returns the connection's lane. The frame size quadruples from one lane to the next, and new connections start in lane 0.
-    fn lane(&self) -> u32 {
-        self.0.frame_bytes.load(Ordering::Relaxed).checked_ilog(4).map_or(0, |lane| lane + 1)
-    }
-
-    fn note_frame(&self, frame: &Frame<Bytes>) {
-        let Some(bytes) = frame.data_ref().map(|data| data.len() as u64) else { return };
-        let mean = self.0.frame_bytes.load(Ordering::Relaxed);
-        self.0.frame_bytes.store(if mean == 0 { bytes } else { (3 * mean + bytes) / 4 }, Ordering::Relaxed);
-    }
-
-    fn charge(&self, took: Duration) {
-        lock(&self.0.pacer.0).spent += took;
-    }
-
-    fn request(&self) -> PacedRequest {
-        PacedRequest { connection: self.clone(), position: None, slice: None }
+    fn call(&self, lane: Lane) -> Arc<PacedCall> {
+        let arrived = (!lane.is("Session") && !lane.is("Watch")).then(Instant::now);
+        Arc::new(PacedCall { pacer: self.clone(), lane, arrived, frame_bytes: AtomicUsize::new(0) })
     }
 }
 
-impl Step for PacedConnection {
-    fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future> {
+impl Step for Pacer {
+    fn take<S: Inner>(&self, inner: &mut S, mut request: Request<Body>) -> StepFuture<S::Future> {
         if request.uri().path().starts_with(PEER_PATHS) {
             return Either::Right(inner.call(request));
         }
-        let connection = self.clone();
-        let request =
-            request.map(|body| Body::new(body.inspect_frame(move |frame| connection.note_frame(frame))));
-        let (mut paced, response) = (self.request(), inner.call(request));
-        let response = async move {
-            let response = paced.run(pin!(response)).await?;
-            Ok(response.map(|body| Body::new(PacedBody { body, paced })))
-        };
-        Either::Left(response.boxed())
+        let lane = Lane::of_path(request.uri().path());
+        if lane.is("Batch") {
+            let (pacer, inner, (head, body)) = (self.clone(), inner.clone(), request.into_parts());
+            let response = async move {
+                let (lane, body) = lane.of_batch(body).await;
+                pacer.call(lane).respond(inner.oneshot(Request::from_parts(head, body))).await
+            };
+            return Either::Left(response.boxed());
+        }
+        let call = self.call(lane);
+        if lane.is("Session") {
+            let call = call.clone();
+            request = request.map(|body| Body::new(body.inspect_frame(move |frame| call.note_frame(frame))));
+        }
+        Either::Left(call.respond(inner.call(request)).boxed())
+    }
+}
+
+/// A call or a stream.
+struct PacedCall {
+    pacer: Pacer,
+    lane: Lane,
+    /// `None` for a stream, which goes to the end of its lane for each poll.
+    arrived: Option<Instant>,
+    /// For a session stream: a moving average of the size of its request frames.
+    frame_bytes: AtomicUsize,
+}
+
+impl PacedCall {
+    fn lane(&self) -> Lane {
+        match self.frame_bytes.load(Ordering::Relaxed) {
+            0 => self.lane,
+            bytes => self.lane.with_size(bytes),
+        }
+    }
+
+    fn note_frame(&self, frame: &Frame<Bytes>) {
+        let Some(bytes) = frame.data_ref().map(Bytes::len) else { return };
+        let mean = self.frame_bytes.load(Ordering::Relaxed);
+        self.frame_bytes.store(if mean == 0 { bytes } else { (3 * mean + bytes) / 4 }, Ordering::Relaxed);
+    }
+
+    fn task(self: &Arc<Self>) -> PacedTask {
+        PacedTask { call: self.clone(), position: None, slice: None }
+    }
+
+    async fn respond(
+        self: Arc<Self>,
+        response: impl Future<Output = Result<Response<Body>, Infallible>>,
+    ) -> Result<Response<Body>, Infallible> {
+        let mut paced = self.task();
+        let response = paced.run(pin!(response)).await?;
+        Ok(response.map(|body| Body::new(PacedBody { body, paced })))
     }
 }
 
 /// Spawns a task on behalf of the current request. The task is paced like the request itself.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-    match CURRENT.try_with(PacedConnection::request) {
+    match CURRENT.try_with(PacedCall::task) {
         Ok(mut paced) => tokio::spawn(async move { paced.run(pin!(task)).await }),
         Err(_) => tokio::spawn(task),
     }
+}
+
+/// How long ago the current call arrived.
+pub fn age() -> Duration {
+    CURRENT.try_with(|call| call.arrived).ok().flatten().map_or(Duration::ZERO, |arrived| arrived.elapsed())
 }
 
 /// Makes a loop yield periodically even if its input is always ready, because the pacer cannot interrupt a poll.
@@ -186,17 +212,17 @@ impl Breaks {
     }
 }
 
-/// The state of one request or spawned task.
-struct PacedRequest {
-    connection: PacedConnection,
-    /// The request's key in `waiting`, while one of its polls is delayed. The dispatcher resumes the poll by removing that entry.
-    position: Option<LanePosition>,
-    /// The slice in which the request last ran. Within that slice, it may be polled again without queueing, for example to send
+/// The future or response body of a request, or a task that the request has spawned.
+struct PacedTask {
+    call: Arc<PacedCall>,
+    /// Where a delayed poll waits. The dispatcher resumes the poll by removing that entry.
+    position: Option<(Lane, LanePosition)>,
+    /// The slice in which the task last ran. Within that slice, it may be polled again without queueing, for example to send
     /// the body of its response.
     slice: Option<u64>,
 }
 
-impl PacedRequest {
+impl PacedTask {
     async fn run<F: Future>(&mut self, mut future: Pin<&mut F>) -> F::Output {
         poll_fn(|context| self.poll(context, |context| future.as_mut().poll(context))).await
     }
@@ -206,52 +232,58 @@ impl PacedRequest {
         context: &mut Context<'_>,
         poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        if !self.may_run(context.waker()) {
-            return Poll::Pending;
-        }
+        let backlog = std::task::ready!(self.poll_turn(context.waker()));
         let began = Instant::now();
-        let polled = CURRENT.sync_scope(self.connection.clone(), || poll(context));
-        self.connection.charge(began.elapsed());
+        let polled = CURRENT.sync_scope(self.call.clone(), || Backlog::scope(backlog, || poll(context)));
+        lock(&self.call.pacer.0).spent += began.elapsed();
         polled
     }
 
-    /// Whether the request may be polled now. If not, `waker` is woken when it is the request's turn.
-    fn may_run(&mut self, waker: &Waker) -> bool {
-        let pacer = &self.connection.0.pacer;
+    /// Ready if the task may be polled now, with the backlog of its lane, if any.
+    fn poll_turn(&mut self, waker: &Waker) -> Poll<Option<Arc<Backlog>>> {
+        let (pacer, lane) = (&self.call.pacer, self.call.lane());
         let mut state = lock(&pacer.0);
+        let was_dispatching = !state.lanes.is_empty();
         let has_turn = match self.position {
-            Some(position) => state.waiting.remove(&position).is_none(),
-            None => !state.is_dispatching || self.slice == Some(state.slice),
+            Some(position) => !state.remove(position),
+            None => !was_dispatching || self.slice == Some(state.slice),
         };
         if has_turn && state.spent < SLICE {
             (self.position, self.slice) = (None, Some(state.slice));
-            return true;
+            return Poll::Ready(state.lanes.get(&lane).map(|queue| queue.backlog.clone()));
         }
-        state.arrivals += 1;
-        let position = (self.connection.lane(), self.position.map_or(state.arrivals, |(_, arrival)| arrival));
-        state.waiting.insert(position, waker.clone());
-        self.position = Some(position);
-        let was_dispatching = std::mem::replace(&mut state.is_dispatching, true);
+        state.serial += 1;
+        let new = || (self.call.arrived.unwrap_or_else(Instant::now), state.serial);
+        let position = self.position.map_or_else(new, |(_, position)| position);
+        state.lanes.entry(lane).or_default().waiting.insert(position, waker.clone());
+        self.position = Some((lane, position));
         drop(state);
         if !was_dispatching {
             tokio::spawn(pacer.clone().dispatch());
         }
-        false
+        Poll::Pending
     }
 }
 
-impl Drop for PacedRequest {
+impl Drop for PacedTask {
     fn drop(&mut self) {
         if let Some(position) = self.position {
-            lock(&self.connection.0.pacer.0).waiting.remove(&position);
+            lock(&self.call.pacer.0).remove(position);
         }
+    }
+}
+
+impl PacerState {
+    /// Returns whether the poll was still waiting.
+    fn remove(&mut self, (lane, position): (Lane, LanePosition)) -> bool {
+        self.lanes.get_mut(&lane).and_then(|queue| queue.waiting.remove(&position)).is_some()
     }
 }
 
 /// A paced response body. Responses are encoded as the body is polled, so those polls use CPU time too.
 struct PacedBody {
     body: Body,
-    paced: PacedRequest,
+    paced: PacedTask,
 }
 
 impl HttpBody for PacedBody {
@@ -263,9 +295,7 @@ impl HttpBody for PacedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let PacedBody { body, paced } = self.get_mut();
-        let frame = ready!(paced.poll(context, |context| Pin::new(body).poll_frame(context)));
-        frame.iter().flatten().for_each(|frame| paced.connection.note_frame(frame));
-        Poll::Ready(frame)
+        paced.poll(context, |context| Pin::new(body).poll_frame(context))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -285,25 +315,18 @@ mod tests {
 
     type Events = Arc<Mutex<Vec<&'static str>>>;
 
-    /// A request with one poll, which is charged `cost` and records `name`.
-    fn request(
-        connection: &PacedConnection,
-        cost: Duration,
-        name: &'static str,
-        events: &Events,
-    ) -> JoinHandle<()> {
-        let (charged, events) = (connection.clone(), events.clone());
-        let poll = async move {
-            charged.charge(cost);
-            lock(&events).push(name);
-        };
-        CURRENT.sync_scope(connection.clone(), || spawn(poll))
+    fn call(pacer: &Pacer, method: &str) -> Arc<PacedCall> {
+        pacer.call(Lane::of_path(&format!("/raftlock.v1.RaftLock/{method}")))
     }
 
-    fn connection(pacer: &Pacer, frame_bytes: usize) -> PacedConnection {
-        let connection = pacer.connection();
-        connection.note_frame(&Frame::data(vec![0; frame_bytes].into()));
-        connection
+    /// A task of `call` with one poll, which is charged `cost` and records `name`.
+    fn request(call: Arc<PacedCall>, cost: Duration, name: &'static str, events: &Events) -> JoinHandle<()> {
+        let (pacer, events) = (call.pacer.clone(), events.clone());
+        let poll = async move {
+            lock(&pacer.0).spent += cost;
+            lock(&events).push(name);
+        };
+        CURRENT.sync_scope(call, || spawn(poll))
     }
 
     fn position(events: &Events, name: &str) -> usize {
@@ -321,33 +344,56 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn other_tasks_and_cheap_connections_do_not_wait_for_a_flood() {
+    async fn other_tasks_other_methods_and_older_calls_do_not_wait_for_a_flood() {
         let (pacer, events) = (Pacer::default(), Events::default());
-        let (flooder, holder) = (connection(&pacer, 60_000), connection(&pacer, 100));
-        let mut tasks: Vec<_> = (0..1_000).map(|_| request(&flooder, SLICE, "flood", &events)).collect();
-        tasks.push(request(&holder, Duration::ZERO, "renewal", &events));
+        let older = call(&pacer, "Lock");
+        tokio::time::advance(SLICE).await;
+        let mut tasks: Vec<_> =
+            (0..1_000).map(|_| request(call(&pacer, "Lock"), SLICE, "flood", &events)).collect();
+        tasks.push(request(call(&pacer, "Renew"), Duration::ZERO, "renewal", &events));
+        tasks.push(request(older, Duration::ZERO, "older", &events));
         let of_raft = events.clone();
         tasks.push(tokio::spawn(async move { lock(&of_raft).push("heartbeat") }));
         join_all(tasks).await;
-        assert_eq!(lock(&events).len(), 1_002);
+        assert_eq!(lock(&events).len(), 1_003);
         assert_eq!(position(&events, "heartbeat"), 1);
-        assert!(position(&events, "renewal") < 10, "{}", position(&events, "renewal"));
+        assert!(["renewal", "older"].iter().all(|name| position(&events, name) < 10), "{:?}", lock(&events));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cheap_requests_do_not_starve_an_expensive_one_and_canceled_ones_leave_the_queue() {
+    async fn renewals_do_not_starve_an_acquire_and_canceled_requests_leave_the_queue() {
         let (pacer, events) = (Pacer::default(), Events::default());
-        let (cheap, expensive) = (connection(&pacer, 100), connection(&pacer, 60_000));
-        expensive.charge(SLICE);
-        let mut tasks: Vec<_> =
-            (0..1_000).map(|_| request(&cheap, Duration::from_micros(3), "cheap", &events)).collect();
-        tasks.push(request(&expensive, SLICE, "expensive", &events));
-        tasks.push(request(&expensive, SLICE, "cancelled", &events));
-        let cancelled = tasks[1_001].abort_handle();
-        tokio::spawn(async move { cancelled.abort() });
+        lock(&pacer.0).spent = SLICE;
+        let renewal = |_| request(call(&pacer, "Renew"), Duration::from_micros(3), "renewal", &events);
+        let mut tasks: Vec<_> = (0..1_000).map(renewal).collect();
+        tasks.push(request(call(&pacer, "Lock"), SLICE, "acquire", &events));
+        tasks.push(request(call(&pacer, "Lock"), SLICE, "canceled", &events));
+        let canceled = tasks[1_001].abort_handle();
+        tokio::spawn(async move { canceled.abort() });
         join_all(tasks).await;
-        assert!(position(&events, "expensive") <= 2 * GROUP_MAX, "{}", position(&events, "expensive"));
-        assert!(!lock(&events).contains(&"cancelled"));
-        assert!(lock(&pacer.0).waiting.is_empty());
+        assert!(position(&events, "acquire") <= 2 * GROUP_MAX, "{}", position(&events, "acquire"));
+        assert!(!lock(&events).contains(&"canceled"));
+        assert!(lock(&pacer.0).lanes.values().all(|queue| queue.waiting.is_empty()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_drains_once_after_the_last_request_of_its_lane() {
+        let (pacer, events) = (Pacer::default(), Events::default());
+        lock(&pacer.0).spent = SLICE;
+        let acquire = |_| {
+            let (events, drained) = (events.clone(), events.clone());
+            let poll = async move {
+                assert!(Backlog::on_drain(|| Box::new(move || lock(&drained).push("drained"))));
+                lock(&events).push("acquire");
+            };
+            CURRENT.sync_scope(call(&pacer, "Lock"), || spawn(poll))
+        };
+        let mut tasks: Vec<_> = (0..200).map(acquire).collect();
+        tasks.extend((0..100).map(|_| request(call(&pacer, "ListLocks"), SLICE, "read", &events)));
+        join_all(tasks).await;
+        lock(&events).dedup();
+        let events = lock(&events);
+        let after: Vec<_> = events.iter().skip_while(|event| **event != "drained").collect();
+        assert_eq!(after, [&"drained", &"read"]);
     }
 }

@@ -54,7 +54,7 @@ async fn serve_peer(
     let noted = forwards.clone();
     // Each thread has a pacer, which limits how long client requests occupy it. With several threads, this connection's thread is
     // not known yet, so the connection gets a pacer of its own.
-    let service = Around(threads.only_pacer().unwrap_or_default().connection()).layer(service);
+    let service = Around(threads.only_pacer().unwrap_or_default()).layer(service);
     let service = service.map_request(move |request: Request<Body>| {
         if is_for_clients(request.uri().path()) {
             noted.notify_one();

@@ -101,7 +101,7 @@ async fn serve_client(
     let (used, usage) = watch::channel(Usage::Unused);
     let jwt = ConnectionJwt::default();
     let noted = jwt.clone();
-    let service = Around(thread.pacer.connection()).layer(service);
+    let service = Around(thread.pacer.clone()).layer(service);
     let service = service.map_request(move |mut request: Request<Body>| {
         noted.attach(&mut request);
         let now = if request.uri().path() == SESSION_PATH { Usage::Session } else { Usage::Calls };

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, ready};
-use futures_util::{FutureExt, TryFutureExt};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
@@ -96,10 +97,12 @@ pub async fn serve_connection(
         Either::Left(timeout(limit, response).map(move |response| response.unwrap_or_else(expired)).boxed())
     });
     let mut served = std::pin::pin!(server.serve_connection(TokioIo::new(connection), service));
+    // This polls `shutdown` only when it has been woken, and not with every request.
+    let mut shutdown = FuturesUnordered::from_iter([shutdown]);
     let result = tokio::select! {
         biased;
         result = served.as_mut() => result,
-        () = shutdown => {
+        _ = shutdown.next() => {
             served.as_mut().graceful_shutdown();
             served.await
         }

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{Stream, StreamExt};
+use lock_table::MidBatchView;
 use raftlock_proto::limits::BATCH_OPERATIONS_MAX;
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
-use raftlock_proto::v1::{BatchRequest, BatchResponse, BatchResult};
+use raftlock_proto::v1::{BatchOperation, BatchRequest, BatchResponse, BatchResult, LockRequest};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -41,6 +42,10 @@ const UNREAD_BYTES_MAX: usize = 256 * 1024;
 
 /// How long a client may stay at [`UNREAD_BYTES_MAX`] without reading. Equals the default timeout of a call without a deadline.
 const UNREAD_LIMIT: Duration = Duration::from_secs(10);
+
+/// New acquires are rejected if their call has waited this long for its turn: half the time after which clients give up an attempt.
+/// Rejecting them is so much cheaper than executing them that the queue then stays about this short.
+const AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Limits the concurrent operations of a port. Acquires can wait for minutes, so they have a separate limit and cannot crowd out
 /// renewals and releases.
@@ -79,12 +84,20 @@ impl BatchCall {
                 format!("operations: must contain 1 to {BATCH_OPERATIONS_MAX} operations, got {count}");
             return Err(status::invalid(problem));
         }
+        let shed = self.to_shed(&request);
+        if shed.len() == count && !shed.contains(&false) {
+            self.counts
+                .iter()
+                .for_each(|counts| (0..count).for_each(|_| counts.begin("Lock").code = Code::Unavailable));
+            return Err(status::busy());
+        }
         // A single operation is forwarded as the equivalent unary call.
         let (call, relay) = (Arc::new(self), (count > 1).then(Arc::<BatchRelay>::default));
         let running = (0..).zip(request.operations).map(|(index, operation)| {
             let (call, relay) = (call.clone(), relay.clone());
+            let is_shed = shed.get(index as usize) == Some(&true);
             async move {
-                let outcome = call.execute(operation.operation, index == 0, relay.as_deref()).await;
+                let outcome = call.execute(operation.operation, index == 0, is_shed, relay.as_deref()).await;
                 let outcome = outcome.unwrap_or_else(|status| Outcome::Error(json::as_batch_error(&status)));
                 BatchResult { index, outcome: Some(outcome) }
             }
@@ -97,10 +110,25 @@ impl BatchCall {
         Ok(stream::iter(first).chain(stream::iter(rest).flatten()).map(Ok).boxed())
     }
 
+    /// Returns which operations to reject, or an empty list if the call has not waited for [`AGE_MAX`]. Only acquires of free locks
+    /// are rejected, because any other acquire may be the retry of a holder or a waiter.
+    fn to_shed(&self, request: &BatchRequest) -> Vec<bool> {
+        let Some(raft) = self.calls.raft.get().filter(|_| pacing::age() > AGE_MAX) else { return Vec::new() };
+        let is_new = |table: MidBatchView<'_>, operation: &BatchOperation| match &operation.operation {
+            Some(Operation::Lock(LockRequest { resource_id: name, .. })) => {
+                table.names(name, None).next().is_none_or(|first| first.as_str() != name)
+            }
+            _ => false,
+        };
+        raft.machine()
+            .read_unsynchronized(|table| request.operations.iter().map(|it| is_new(table, it)).collect())
+    }
+
     async fn execute(
         &self,
         operation: Option<Operation>,
         is_first: bool,
+        is_shed: bool,
         batch: Option<&BatchRelay>,
     ) -> Result<Outcome, Status> {
         let operation =
@@ -115,6 +143,7 @@ impl BatchCall {
             (&self.calls, &self.requester, CallOptions { batch, ..self.options });
         let permit = (!is_first).then(|| room.try_acquire()).transpose();
         let outcome = match (&permit, operation) {
+            _ if is_shed => Err(status::busy()),
             (Err(_), _) => Err(status::busy()),
             (Ok(_), Operation::Lock(request)) => {
                 calls.lock(requester, request, options).await.map(Outcome::Lock)

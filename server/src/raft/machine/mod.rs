@@ -182,6 +182,11 @@ impl Machine {
         read(self.lock().table.mid_batch())
     }
 
+    /// See [`LockTable::name_principals`].
+    pub fn name_principals(&self, names: &Arc<std::collections::BTreeSet<String>>) {
+        self.lock().table.name_principals(names);
+    }
+
     /// Starts recording changes to `locks`. Returns `None` if there are too many watches.
     pub fn watch(&self, locks: &WatchedLocks) -> Option<Watcher> {
         let mut state = self.lock();

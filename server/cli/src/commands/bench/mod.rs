@@ -29,7 +29,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressStyle};
 use raftlock_server::clock::{Clock, SystemClock};
-use raftlock_server::host::usage_of;
+use raftlock_server::host::{raise_descriptors_max, usage_of};
 
 use self::cost::{Cost, CostReading};
 use self::load::Measured;
@@ -174,6 +174,8 @@ pub fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failur
     let are_named = target.as_ref().map_or(true, |target| target.is_named);
     let servers = args.local.unwrap_or(if are_named { 0 } else { 3 });
     check(&args, servers)?;
+    // The `connections` workload needs more than the usual soft limit. If this fails, that workload reports the error.
+    let _ = raise_descriptors_max();
     let rows = crate::os::runtime::block_on(async {
         let mut signals = Signals::listen()?;
         tokio::select! {

@@ -3,7 +3,7 @@
 //! The environment variable `DRIVER` is the command line of a driver: a small process that wraps the client under test, as
 //! specified in `README.md` in this directory. When a test needs a competing client, it uses the Rust SDK.
 
-mod driver;
+pub mod driver;
 
 mod contract;
 mod events;

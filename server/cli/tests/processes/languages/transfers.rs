@@ -79,7 +79,7 @@ mod long {
 
     use super::*;
     use crate::languages::driver::{Driver, SharedDriver};
-    use crate::support::{PATIENT, Processes};
+    use crate::support::{PATIENT, Processes, chosen_binary};
 
     fn two_accounts(count: usize, rng: &mut StdRng) -> [usize; 2] {
         let from = rng.random_range(0..count);
@@ -123,7 +123,8 @@ mod long {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs a client: tests/conformance/run"]
     async fn hot_transfers_reach_80_percent_of_sorted_nesting() {
-        let cluster = Processes::start(3, PATIENT).await;
+        // The ratio depends on the commit latency, so the servers must be optimized.
+        let cluster = Processes::start_binary(3, PATIENT, chosen_binary()).await;
         let driver = Driver::start(&cluster.endpoints()).await.share();
         let mut ratios = Vec::new();
         for round in ["1", "2", "3"] {

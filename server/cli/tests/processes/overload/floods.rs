@@ -43,6 +43,10 @@ pub enum FloodKind {
     LargeAcquires,
     /// JSON batches of 64 acquires without metadata.
     SmallAcquires,
+    /// JSON batches of 256 acquires without metadata.
+    FullBatches,
+    /// `ListLocks` by holder, which scans thousands of locks and finds none.
+    Reads,
     /// Stream messages of 15 acquires with 4 KB of metadata each.
     StreamAcquires,
     RedisAcquires,
@@ -60,6 +64,7 @@ pub struct Flood {
 }
 
 impl Flood {
+    /// The connections go to the comma-separated addresses in turn.
     pub fn start(kind: FloodKind, address: &str) -> Flood {
         Flood::expecting(&["unavailable"], kind, address)
     }
@@ -103,11 +108,12 @@ struct Load {
 impl Load {
     async fn run(self: Arc<Self>) {
         let mut connections = JoinSet::new();
-        for _ in 0..if matches!(self.kind, FloodKind::LargeResponses) { 32 } else { CONNECTIONS } {
+        let count = if matches!(self.kind, FloodKind::LargeResponses) { 32 } else { CONNECTIONS };
+        for address in self.address.split(',').map(str::to_owned).cycle().take(count) {
             let load = self.clone();
             connections.spawn(async move {
                 // A connection that overflows the listen backlog can be reset.
-                while load.connection().await.is_err() {
+                while load.connection(&address).await.is_err() {
                     sleep(RETRY_DELAY).await;
                 }
             });
@@ -115,17 +121,19 @@ impl Load {
         connections.join_all().await;
     }
 
-    async fn connection(&self) -> io::Result<()> {
+    async fn connection(&self, address: &str) -> io::Result<()> {
         let acquire = |at, more: &str| {
             format!(r#"{{"lock":{{"resourceId":"{UNIQUE}-{at}","clientId":"{OWNER}","ttlMs":1000{more}}}}}"#)
         };
         let operations: Vec<String> = match self.kind {
-            FloodKind::StreamAcquires => return self.stream().await.map_err(io::Error::other),
-            FloodKind::RedisAcquires => return self.redis().await,
+            FloodKind::StreamAcquires => return self.stream(address).await.map_err(io::Error::other),
+            FloodKind::RedisAcquires => return self.redis(address).await,
             FloodKind::LargeAcquires => (0..15)
                 .map(|at| acquire(at, &format!(r#","metadata":{{"k":"{}"}}"#, "v".repeat(4_000))))
                 .collect(),
             FloodKind::SmallAcquires => (0..64).map(|at| acquire(at, "")).collect(),
+            FloodKind::FullBatches => (0..256).map(|at| acquire(at, "")).collect(),
+            FloodKind::Reads => return self.calls(address, "ListLocks", r#"{"holder":"nobody"}"#).await,
             FloodKind::Renewals => {
                 vec![format!(r#"{{"renew":{{"resourceId":"{RENEWED}","clientId":"{OWNER}"}}}}"#); 64]
             }
@@ -133,7 +141,7 @@ impl Load {
                 vec![format!(r#"{{"lock":{{"resourceId":"{DONE}","clientId":"{OWNER}"}}}}"#); 256]
             }
         };
-        self.batches(&operations).await
+        self.calls(address, "Batch", &format!(r#"{{"operations":[{}]}}"#, operations.join(","))).await
     }
 
     fn unique(&self) -> String {
@@ -145,22 +153,17 @@ impl Load {
         sleep(RETRY_DELAY).await;
     }
 
-    /// Sends the same `Batch` in a loop. Speaks HTTP/1 by hand, because the test is a debug build, in which an HTTP library would
+    /// Makes the same call in a loop. Speaks HTTP/1 by hand, because the test is a debug build, in which an HTTP library would
     /// be too slow to saturate the optimized server.
-    async fn batches(&self, operations: &[String]) -> io::Result<()> {
-        let prefix = r#"{"operations":["#;
-        let body = format!("{prefix}{}]}}", operations.join(","));
-        let head = format!(
-            "POST /raftlock.v1.RaftLock/Batch HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n",
+    async fn calls(&self, address: &str, method: &str, body: &str) -> io::Result<()> {
+        let request = format!(
+            "POST /raftlock.v1.RaftLock/{method} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        let (mut unique_at, mut start) = (Vec::new(), head.len() + prefix.len());
-        for operation in operations {
-            unique_at.extend(operation.find('#').map(|at| start + at));
-            start += operation.len() + 1;
-        }
-        let mut request = (head + &body).into_bytes();
-        let mut stream = BufReader::new(TcpStream::connect(&self.address).await?);
+        let unique_at: Vec<usize> =
+            request.match_indices('#').map(|(at, _)| at).step_by(UNIQUE.len()).collect();
+        let mut request = request.into_bytes();
+        let mut stream = BufReader::new(TcpStream::connect(address).await?);
         loop {
             let unique = self.unique();
             unique_at.iter().for_each(|at| request[*at..][..UNIQUE.len()].copy_from_slice(unique.as_bytes()));
@@ -171,8 +174,8 @@ impl Load {
         }
     }
 
-    async fn redis(&self) -> io::Result<()> {
-        let (mut redis, value) = (RedisConnection::open(&self.address).await?, "v".repeat(3_000));
+    async fn redis(&self, address: &str) -> io::Result<()> {
+        let (mut redis, value) = (RedisConnection::open(address).await?, "v".repeat(3_000));
         loop {
             match redis.call(&["SET", &self.unique(), &value, "NX", "PX", "1000"]).await? {
                 Reply::Okay | Reply::Nil => {}
@@ -184,7 +187,7 @@ impl Load {
 
     /// Requests the same locks again and again on one session stream, so that the number of held locks stays small. This still
     /// loads the leader, because even a failed acquire goes through the Raft log.
-    async fn stream(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    async fn stream(&self, address: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         const ACQUIRES: u64 = 15;
         let (requests, receiver) = mpsc::channel(1);
         let send = async |ops: Vec<Op>| {
@@ -192,7 +195,7 @@ impl Load {
                 .send(SessionRequest { ops: ops.into_iter().map(|op| SessionOp { op: Some(op) }).collect() })
                 .await
         };
-        let mut client = RaftLockClient::connect(format!("http://{}", self.address)).await?;
+        let mut client = RaftLockClient::connect(format!("http://{address}")).await?;
         let mut responses = client.session(ReceiverStream::new(receiver)).await?.into_inner();
         let unique = self.unique();
         let secret = format!("{unique}....").into_bytes().into();
@@ -251,19 +254,20 @@ impl Load {
     }
 }
 
-/// Reads the response to a `Batch`, and returns whether one of its chunks begins with an error.
+/// Reads a response, and returns whether the call was rejected, or one of the chunks of a `Batch` begins with an error.
 async fn is_rejected(stream: &mut BufReader<TcpStream>, error_codes: &[&str]) -> io::Result<bool> {
     let mut line = String::new();
-    stream.read_line(&mut line).await?;
-    if !line.starts_with("HTTP/1.1 200") {
-        // The server cannot reach the leader, or has timed out reading the request.
-        assert!(["", "HTTP/1.1 503", "HTTP/1.1 408"].contains(&&line[..line.len().min(12)]), "{line}");
-        return Err(io::Error::other(line));
-    }
     while !line.ends_with("\r\n\r\n") {
         if stream.read_line(&mut line).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+    }
+    let status = &line["HTTP/1.1 ".len()..][..3];
+    // With 408, the server has timed out reading the request.
+    assert!(["200", "503", "408"].contains(&status), "{line}");
+    if let Some(length) = line.lines().find_map(|header| header.strip_prefix("content-length: ")) {
+        stream.read_exact(&mut vec![0; length.parse().map_err(io::Error::other)?]).await?;
+        return Ok(status != "200");
     }
     let mut is_rejected = false;
     loop {

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use raftlock_harness::cluster::eventually;
 use raftlock_harness::released;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
@@ -25,6 +26,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 
 use crate::cli_support::Running;
+use crate::languages::driver::Driver;
 use crate::support::{Processes, chosen_binary, largest_metadata, peak_memory};
 use floods::{DONE, Flood, FloodKind};
 
@@ -74,13 +76,17 @@ impl Deployment {
     /// Runs a flood, and checks that no lock is lost, no election happens, and memory stays bounded. Returns the number of
     /// rejections.
     async fn survives(&self, kind: FloodKind, address: &str) -> u64 {
+        self.survives_for(DURATION, kind, address).await
+    }
+
+    async fn survives_for(&self, duration: Duration, kind: FloodKind, address: &str) -> u64 {
         let holders = holders::acquire(self).await;
         let (before, flood) = (self.status().await.last_token, Flood::start(kind, address));
-        let slowest = holders.keep_until(Instant::now() + DURATION).await;
+        let slowest = holders.keep_until(Instant::now() + duration).await;
         let rejected = flood.stop();
         let after = self.status().await;
         let memory = (0..3).map(|at| peak_memory(self.cluster.pid(at))).max().expect("three servers");
-        let grants = (after.last_token - before) / DURATION.as_secs();
+        let grants = (after.last_token - before) / duration.as_secs();
         println!(
             "{kind:?}: {grants} grants/s, {rejected} rejections, slowest renewal {slowest:.0?}, peak memory {} MiB",
             memory >> 20
@@ -149,6 +155,35 @@ async fn acquires_on_streams_get_a_retryable_error() {
 async fn acquires_through_the_gateway() {
     let deployment = Deployment::start(chosen_binary()).await;
     deployment.survives(FloodKind::RedisAcquires, &deployment.gateway).await;
+}
+
+/// Floods the leader, a follower, and all servers as a load balancer would, while a Go client holds 200 locks through that follower.
+async fn flood_each_way(kind: FloodKind) {
+    for flooded in [&[0][..], &[1], &[0, 1, 2]] {
+        let deployment = Deployment::start(chosen_binary()).await;
+        let scanned = raftlock::Client::connect(deployment.address(0)).await.expect("it serves");
+        let _scanned = try_join_all((0..5_000).map(|at| scanned.lock(format!("scanned-{at}")).acquire()))
+            .await
+            .expect("granted");
+        let mut driver = Driver::start(deployment.address(1)).await;
+        let held = driver.hold(200, "ttl=5000").await;
+        let addresses: Vec<_> = flooded.iter().map(|at| deployment.address(*at)).collect();
+        print!("servers {flooded:?}, of which 0 leads: ");
+        deployment.survives_for(3 * DURATION, kind, &addresses.join(",")).await;
+        driver.still_holds(&held).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "saturates the machine, and needs a client: .ci/run overload"]
+async fn full_batches_with_a_go_client() {
+    flood_each_way(FloodKind::FullBatches).await;
+}
+
+#[tokio::test]
+#[ignore = "saturates the machine, and needs a client: .ci/run overload"]
+async fn reads_with_a_go_client() {
+    flood_each_way(FloodKind::Reads).await;
 }
 
 #[tokio::test]

@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raftlock_testing::wait::{at_most, soon};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::cli_redis::gateway;
-use crate::cli_support::Server;
+use crate::cli_support::{Running, Server, clean_command};
 use crate::redis_faults::redis::{RedisConnection, Reply};
-use crate::support::Processes;
+use crate::support::{Processes, chosen_binary};
 use crate::tls::{self, Dialer, client};
 use crate::{floods, http};
 
@@ -47,6 +48,28 @@ async fn a_burst_of_handshakes_causes_no_election() {
     assert!(connected.iter().any(Result::is_ok));
     assert_eq!(cluster.status(leader).await.expect("it serves").term, term);
     assert!(guard.is_held());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "performance suite"]
+async fn handshakes_succeed_on_a_busy_host() {
+    let mut cluster = Processes::of(1, &[]);
+    cluster.certify("");
+    cluster.use_tls(0, &[]);
+    cluster.servers[0].binary = Some(chosen_binary());
+    cluster.spawn(0);
+    cluster.ready().await;
+    let spin = |_| Running::start(clean_command("sh".as_ref(), ["-c", "while :; do :; done"]));
+    let _busy: Vec<Running> = (0..16).map(spin).collect();
+    let dialer = Dialer::new(&cluster.tls("client"), &cluster.servers[0].listen);
+    // The server's first frame shows that it has completed its part of the handshake too.
+    let connect = async |_| {
+        let mut connection = dialer.secure().await?;
+        connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await?;
+        connection.read_u8().await
+    };
+    let succeeded = join_all((0..200).map(connect)).await.iter().flatten().count();
+    assert!(succeeded >= 198, "{succeeded} of 200");
 }
 
 /// Endless Lua scripts whose individual instructions are slow. A limit on the instruction count would stop them too late, so they

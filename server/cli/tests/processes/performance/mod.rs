@@ -8,6 +8,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests measure real time")]
 
+mod acl_file;
 mod clients;
 mod cluster;
 mod connections;

@@ -75,8 +75,7 @@ async fn run_fleet(settings: &str) {
         panic!("wrong settings: {settings}")
     };
     raftlock_server::host::raise_descriptors_max().expect("within the hard limit");
-    // Lower this process to the priority of the servers' handshake threads, so that it does not starve them. Real clients run on
-    // other machines.
+    // Keep this process from starving the servers. Real clients run on other machines.
     rustix::process::setpriority_process(None, 10).expect("a lower priority is allowed");
     let source = Ipv4Addr::new(127, 0, 1, 1 + number.parse::<u8>().expect("a number"));
     let mut environment = ClientEnvironment::production();

@@ -1,5 +1,5 @@
-//! A fast path for converting common `Batch` requests and responses between JSON and protobuf. The general conversion
-//! (`codec.rs`) uses reflection, which takes about a quarter of the leader's CPU time under load.
+//! A fast path for converting common `Lock`, `Unlock`, `Renew` and `Batch` calls between JSON and protobuf. The general
+//! conversion (`codec.rs`) uses reflection, which takes about a quarter of the leader's CPU time under load.
 //!
 //! [`decode`] and [`encode`] return `None` for anything unusual, including errors. Reflection then handles the message, so
 //! omitting a field from this file only costs speed.
@@ -91,7 +91,24 @@ impl Visitor<'_> for JsonNumber {
 }
 
 /// Converts the JSON of a request to protobuf.
-pub fn decode(json: &[u8]) -> Option<Vec<u8>> {
+pub fn decode(method: &str, json: &[u8]) -> Option<Vec<u8>> {
+    let json = match method {
+        "Batch" => return decode_batch(json),
+        // serde would also accept an array for a struct.
+        _ if !json.starts_with(b"{") => return None,
+        "Lock" => serde_json::from_slice(json).map(OperationJson::Lock),
+        "Unlock" => serde_json::from_slice(json).map(OperationJson::Unlock),
+        "Renew" => serde_json::from_slice(json).map(OperationJson::Renew),
+        _ => return None,
+    };
+    Some(match operation(json.ok()?)? {
+        Operation::Lock(request) => request.encode_to_vec(),
+        Operation::Unlock(request) => request.encode_to_vec(),
+        Operation::Renew(request) => request.encode_to_vec(),
+    })
+}
+
+fn decode_batch(json: &[u8]) -> Option<Vec<u8>> {
     let batch: BatchJson<'_> = serde_json::from_slice(json).ok()?;
     let operations =
         batch.operations.into_iter().map(|json| Some(BatchOperation { operation: Some(operation(json)?) }));
@@ -131,7 +148,32 @@ fn operation(json: OperationJson<'_>) -> Option<Operation> {
 }
 
 /// Converts a response from protobuf to JSON, if all of its operations have succeeded.
-pub fn encode(message: &[u8]) -> Option<Vec<u8>> {
+pub fn encode(method: &str, message: &[u8]) -> Option<Vec<u8>> {
+    let (_, text, [token, remaining_ms, version]) = success(match method {
+        "Batch" => return encode_batch(message),
+        "Lock" => Outcome::Lock(Message::decode(message).ok()?),
+        "Unlock" => Outcome::Unlock(Message::decode(message).ok()?),
+        "Renew" => Outcome::Renew(Message::decode(message).ok()?),
+        _ => return None,
+    })?;
+    let mut json = Vec::with_capacity(256);
+    json.extend(br#"{"success":true,"message":"#);
+    serde_json::to_writer(&mut json, &text).ok()?;
+    let rest = match method {
+        "Lock" => write!(
+            json,
+            r#","fencingToken":"{token}","remainingMs":"{remaining_ms}","holder":"","holderCount":0,"queueLength":0,"done":false,"metadata":{{}},"queued":false,"leaseVersion":"{version}","lastRunMs":"0"}}"#
+        ),
+        "Renew" => write!(
+            json,
+            r#","remainingMs":"{remaining_ms}","revokedBy":"","revokedReason":"","leaseVersion":"{version}"}}"#
+        ),
+        _ => write!(json, "}}"),
+    };
+    rest.ok().map(|()| json)
+}
+
+fn encode_batch(message: &[u8]) -> Option<Vec<u8>> {
     let mut json = Vec::with_capacity(4 * message.len());
     json.extend(br#"{"results":["#);
     for (position, result) in BatchResponse::decode(message).ok()?.results.into_iter().enumerate() {
@@ -179,7 +221,7 @@ fn success(outcome: Outcome) -> Option<(&'static str, String, [u64; 3])> {
 
 #[cfg(test)]
 mod tests {
-    use prost_reflect::{DescriptorPool, DynamicMessage};
+    use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
     use serde_json::{Value, json};
 
     use super::*;
@@ -199,7 +241,7 @@ mod tests {
             "mode": "MODE_PERMITS", "permits": 1, "capacity": 4, "metadata": { "k": "v" },
         });
         let usual = json!({ "operations": [{ "lock": lock }, { "lock": {} }, { "unlock": hold }, { "renew": hold }] });
-        let fast = decode(usual.to_string().as_bytes()).expect("the fast path applies");
+        let fast = decode_batch(usual.to_string().as_bytes()).expect("the fast path applies");
         assert_eq!(BatchRequest::decode(&*fast), BatchRequest::decode(&*reflected("BatchRequest", &usual)));
         for unusual in [
             json!({ "lock": { "schedule": { "periodMs": 1 } } }),
@@ -210,7 +252,34 @@ mod tests {
             json!({ "renew": { "ttlMs": 1_000 } }),
             json!({ "lock": {}, "renew": {} }),
         ] {
-            assert_eq!(decode(json!({ "operations": [unusual] }).to_string().as_bytes()), None, "{unusual}");
+            assert_eq!(
+                decode_batch(json!({ "operations": [unusual] }).to_string().as_bytes()),
+                None,
+                "{unusual}"
+            );
+        }
+    }
+
+    #[test]
+    fn unary_calls_match_reflection() {
+        let hold = json!({ "resourceId": "a", "clientId": "ann", "fencingToken": "7" });
+        let lock = json!({ "resourceId": "a", "clientId": "ann", "ttlMs": 1_000 });
+        let granted = json!({ "success": true, "message": "a", "fencingToken": "7", "remainingMs": "8", "leaseVersion": "9" });
+        let renewed = json!({ "success": true, "message": "b", "remainingMs": "8", "leaseVersion": "9" });
+        let released = json!({ "success": true, "message": "c" });
+        for (method, request, response) in
+            [("Lock", &lock, granted), ("Renew", &hold, renewed), ("Unlock", &hold, released)]
+        {
+            let expected = reflected(&format!("{method}Request"), request);
+            assert_eq!(decode(method, request.to_string().as_bytes()), Some(expected));
+            assert_eq!(decode(method, b"[]"), None);
+            let pool = DescriptorPool::decode(raftlock_proto::DESCRIPTOR).expect("a descriptor");
+            let kind = pool.get_message_by_name(&format!("raftlock.v1.{method}Response")).expect("a message");
+            let response = DynamicMessage::deserialize(kind, response).expect("valid JSON");
+            let mut expected = serde_json::Serializer::new(Vec::new());
+            let options = SerializeOptions::new().skip_default_fields(false);
+            response.serialize_with_options(&mut expected, &options).expect("serialized");
+            assert_eq!(encode(method, &response.encode_to_vec()), Some(expected.into_inner()));
         }
     }
 
@@ -221,7 +290,7 @@ mod tests {
             { "index": 1, "unlock": { "success": true, "message": "c" } },
             { "index": 2, "renew": { "success": true, "message": "d", "remainingMs": "8" } },
         ] });
-        let fast = encode(&reflected("BatchResponse", &usual)).expect("the fast path applies");
+        let fast = encode_batch(&reflected("BatchResponse", &usual)).expect("the fast path applies");
         assert_eq!(serde_json::from_slice::<Value>(&fast).expect("JSON"), usual);
         for unusual in [
             json!({ "lock": { "queued": true } }),
@@ -231,7 +300,7 @@ mod tests {
             json!({ "error": { "code": "unavailable" } }),
         ] {
             assert_eq!(
-                encode(&reflected("BatchResponse", &json!({ "results": [unusual] }))),
+                encode_batch(&reflected("BatchResponse", &json!({ "results": [unusual] }))),
                 None,
                 "{unusual}"
             );
