@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The size limit for an auth token. It leaves room for the other headers, because servers discard a request with more than 16
-/// KiB of headers without saying why. A Microsoft Entra ID token that lists the maximum of 200 groups is about 13 KiB.
+/// The size limit for an auth token. It leaves room for the other headers, because servers reject a request with more than 16
+/// KiB of headers. A Microsoft Entra ID token that lists the maximum of 200 groups is about 13 KiB.
 pub const TOKEN_BYTES_MAX: usize = 15 * 1024;
 
 /// An auth token, and whether the client's connections are encrypted. Not part of the stable API.

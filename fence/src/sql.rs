@@ -31,6 +31,9 @@ INSERT INTO fences (resource, token) VALUES ($1, $2)
 ON CONFLICT (resource) DO UPDATE SET token = excluded.token WHERE fences.token <= excluded.token";
 
 /// Creates the token table in MySQL or MariaDB. The `utf8mb4_bin` collation keeps `Job` and `job` distinct.
+///
+/// It ignores trailing spaces, so `"job"` and `"job "` share a token. To keep them apart too, use `utf8mb4_nopad_bin` on MariaDB,
+/// or `utf8mb4_0900_bin` on MySQL.
 pub const MYSQL_TABLE: &str = "\
 CREATE TABLE fences (
     resource varchar(512) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin PRIMARY KEY,

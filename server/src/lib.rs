@@ -15,12 +15,14 @@ pub mod auth;
 mod cluster;
 pub mod config;
 mod leader;
+#[doc(hidden)]
 pub mod net;
 pub mod node;
 mod peers;
 mod proposer;
 mod raft;
 mod responses;
+#[doc(hidden)]
 pub mod store;
 mod system;
 
@@ -29,6 +31,7 @@ pub use auth as rights;
 pub use cluster::members;
 #[doc(hidden)]
 pub use net::dns_cache::cached_resolver;
+#[doc(hidden)]
 pub use system::clock;
 #[doc(hidden)]
 pub use system::host;

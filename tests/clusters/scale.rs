@@ -1,6 +1,7 @@
 //! Behavior at scale: a session with thousands of locks, thousands of waiting calls on a follower, and very large read responses.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::raw::{Stream, acquire, lock, patient, reason};
 use raftlock_harness::cluster::{TestCluster, eventually, soon};
@@ -59,39 +60,34 @@ async fn a_follower_limits_waiting_calls_so_that_other_calls_still_reach_the_lea
     // A follower forwards at most 3,072 concurrent waiting calls to the leader.
     const WAITS: usize = 3_072;
     const TOO_MANY: usize = 20;
-    let cluster = TestCluster::start(3).await;
+    // On a busy machine, this load can delay heartbeats for seconds.
+    let cluster = TestCluster::start_with(3, |config| {
+        (config.election_min, config.election_max) = (Duration::from_secs(20), Duration::from_secs(30));
+    })
+    .await;
     let follower = cluster.follower().await;
     let mut client = cluster.client(follower).await;
     assert!(client.lock(lock("busy", "a")).await.expect("granted").into_inner().success);
-    // On a busy machine the follower may drop its connection to the leader, which fails all waiting calls. The test then retries.
-    let mut tries = 0;
-    let waits = loop {
-        tries += 1;
-        let (responses, mut received) = mpsc::channel(WAITS + TOO_MANY);
-        let waits: Vec<_> = (0..WAITS + TOO_MANY)
-            .map(|at| {
-                let (mut client, responses) = (client.clone(), responses.clone());
-                let request = LockRequest { wait_ms: 600_000, ..lock("busy", &format!("w-{at}")) };
-                tokio::spawn(async move { responses.send(client.lock(patient(request)).await).await })
-            })
-            .collect();
-        let mut rejections = Vec::new();
-        for _ in 0..TOO_MANY {
-            let response = soon("rejected in time", received.recv()).await;
-            let status = response.expect("the channel is open").expect_err("no slot is left");
-            rejections.push((status.code(), reason(&status)));
+    let (responses, mut received) = mpsc::channel(WAITS + TOO_MANY);
+    let waits: Vec<_> = (0..WAITS + TOO_MANY)
+        .map(|at| {
+            let (mut client, responses) = (client.clone(), responses.clone());
+            let request = LockRequest { wait_ms: 600_000, ..lock("busy", &format!("w-{at}")) };
+            tokio::spawn(async move { responses.send(client.lock(patient(request)).await).await })
+        })
+        .collect();
+    for _ in 0..TOO_MANY {
+        let response = soon("rejected in time", received.recv()).await;
+        let status = response.expect("the channel is open").expect_err("no slot is left");
+        assert_eq!((status.code(), &*reason(&status)), (Code::Unavailable, "QUEUE_BUSY"));
+    }
+    // Calls and sessions that do not wait still succeed. The leader may reject them until it has queued the waiters.
+    let granted = eventually("a call that does not wait succeeds", async || {
+        match client.lock(lock("free", "a")).await {
+            Err(status) if reason(&status) == "QUEUE_BUSY" => None,
+            response => Some(response.expect("a response")),
         }
-        if rejections.iter().all(|rejection| *rejection == (Code::Unavailable, "QUEUE_BUSY".to_owned())) {
-            break waits;
-        }
-        assert!(tries < 5, "{rejections:?}");
-        waits.iter().for_each(|wait| wait.abort());
-        cluster.ready().await;
-    };
-    // Calls and sessions that do not wait still succeed. The call is retried, because this load can delay heartbeats enough to
-    // cause an election.
-    let granted =
-        eventually("a call that does not wait succeeds", async || client.lock(lock("free", "a")).await.ok());
+    });
     assert!(granted.await.into_inner().success);
     let mut stream = Stream::open(&cluster, follower).await;
     let session = stream.session().await;

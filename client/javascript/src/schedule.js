@@ -2,7 +2,7 @@
 "use strict";
 const { now } = require("./clock.js");
 
-/** The error with which servers running 0.1.0 or early 0.1.1 reject the `schedule` field. */
+/** The error with which servers without periodic jobs reject the `schedule` field. */
 const UNKNOWN_FIELD = "unrecognized field name 'schedule'";
 
 class ScheduledRun {

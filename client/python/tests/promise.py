@@ -1,7 +1,7 @@
 """
 What programs can use of the package: a line for each name.
 
-`tests/compat/COMMIT/python` of the repository has the lines of each released package.
+`tests/compat/pinned/python` of the repository has the lines of the released packages.
 """
 
 from __future__ import annotations

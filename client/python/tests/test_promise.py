@@ -7,12 +7,11 @@ from pathlib import Path
 import promise
 import pytest
 
-RELEASES = Path(__file__).parents[3] / "tests/compat"
+RELEASED = Path(__file__).parents[3] / "tests/compat/pinned/python"
 
 
-@pytest.mark.parametrize("commit", (RELEASES / "commits").read_text().split())
-def test_all_released_names_and_arguments_are_there(commit: str) -> None:
-    released = (RELEASES / commit / "python").read_text().splitlines()
+def test_all_released_names_and_arguments_are_there() -> None:
+    released = RELEASED.read_text().splitlines()
     today = [*promise.lines()]
     gone = [line for line in released if not any(promise.keeps(line, other) for other in today)]
     assert released and not gone, "taken away or changed:\n" + "\n".join(gone)

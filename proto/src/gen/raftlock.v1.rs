@@ -2020,7 +2020,7 @@ pub mod raft_lock_client {
             self.inner.unary(req, path, codec).await
         }
         /// Replaces the metadata of a lock that `client_id` acquired with `Lock`. Does not renew the lease. Rejected with `INVALID_ARGUMENT` before
-        /// state machine version 3. Servers running 0.1.0 or early 0.1.1 return `UNIMPLEMENTED`.
+        /// state machine version 3. Older servers that lack this method return `UNIMPLEMENTED`.
         ///
         /// Safe to retry with the same `sequence`.
         ///
@@ -2052,8 +2052,8 @@ pub mod raft_lock_client {
         /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
         /// unary call. The operations are not atomic, and run in no particular order. Canceling the call cancels only the operations without a result.
         ///
-        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Servers running 0.1.0
-        /// or early 0.1.1 return `UNIMPLEMENTED`.
+        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Older servers that
+        /// lack this method return `UNIMPLEMENTED`.
         ///
         /// Each operation requires the permission of its unary call.
         pub async fn batch(
@@ -2309,7 +2309,7 @@ pub mod raft_lock_server {
             request: tonic::Request<super::RenewRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
         /// Replaces the metadata of a lock that `client_id` acquired with `Lock`. Does not renew the lease. Rejected with `INVALID_ARGUMENT` before
-        /// state machine version 3. Servers running 0.1.0 or early 0.1.1 return `UNIMPLEMENTED`.
+        /// state machine version 3. Older servers that lack this method return `UNIMPLEMENTED`.
         ///
         /// Safe to retry with the same `sequence`.
         ///
@@ -2326,8 +2326,8 @@ pub mod raft_lock_server {
         /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
         /// unary call. The operations are not atomic, and run in no particular order. Canceling the call cancels only the operations without a result.
         ///
-        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Servers running 0.1.0
-        /// or early 0.1.1 return `UNIMPLEMENTED`.
+        /// If the call fails, operations without a result have an unknown outcome. Retry them as you would their unary calls. Older servers that
+        /// lack this method return `UNIMPLEMENTED`.
         ///
         /// Each operation requires the permission of its unary call.
         async fn batch(

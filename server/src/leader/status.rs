@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::auth::AccessDenied;
-use crate::raft::{ChangeRejected, Member, ReadError};
+use crate::raft::{ChangeRejected, Member, ReadError, WATCHERS_MAX};
 use crate::responses::convert;
 
 /// The `domain` of our `google.rpc.ErrorInfo`.
@@ -140,8 +140,8 @@ pub fn too_slow() -> Status {
     Status::deadline_exceeded("timed out waiting for the complete request")
 }
 
-pub fn too_many_headers(max: usize) -> Status {
-    let message = format!("the request exceeds the limit of {max} headers");
+pub fn too_many_headers(max: usize, bytes_max: u32) -> Status {
+    let message = format!("the request exceeds the limit of {max} headers or {bytes_max} bytes of headers");
     with_reason(Code::ResourceExhausted, reason::MESSAGE_TOO_LARGE, message, None)
 }
 
@@ -156,7 +156,7 @@ pub fn too_many_watches_of(error: &AccessDenied) -> Status {
 }
 
 pub fn too_many_watches() -> Status {
-    let message = "this server has reached its limit of watches; try another server";
+    let message = format!("this server has reached its limit of {WATCHERS_MAX} watches; try another server");
     with_reason(Code::Unavailable, reason::TOO_MANY_WATCHES, message, Some(BUSY_WAIT))
 }
 

@@ -56,6 +56,7 @@ use crate::net::{Listen, Net, TcpNet};
 use crate::proposer::Proposer;
 use crate::raft::Member;
 use crate::raft::rank::Ranks;
+#[doc(hidden)]
 pub use crate::raft::{Applied, Witness};
 use crate::store::{DiskSpace, FreeSpace, Store, StoreError, WriterMode};
 use crate::system::clock::{Clock, SystemClock};
@@ -71,22 +72,30 @@ use ports::{advertised, listen, serve_peers, serve_public};
 /// How long clients get to move their streams to other servers when the server stops.
 const DRAIN_LIMIT: Duration = Duration::from_secs(3);
 
-/// A server's external dependencies. Production uses the operating system; a simulation supplies its own.
+/// A server's external dependencies. Pass `Environment::default()`, which uses the operating system. Only simulations
+/// change it.
 #[derive(Clone, Debug)]
 pub struct Environment {
     /// The network.
+    #[doc(hidden)]
     pub net: Arc<dyn Net>,
     /// The clock.
+    #[doc(hidden)]
     pub clock: Arc<dyn Clock>,
     /// The name of a registered SQLite VFS to use instead of the operating system's file system.
+    #[doc(hidden)]
     pub vfs: Option<String>,
     /// Where the store's writers run.
+    #[doc(hidden)]
     pub writer: WriterMode,
     /// Measures free disk space.
+    #[doc(hidden)]
     pub space: Arc<dyn FreeSpace>,
     /// Observes log entries as they are applied.
+    #[doc(hidden)]
     pub witness: Option<Arc<dyn Witness>>,
     /// The newest state machine version that the server claims to support.
+    #[doc(hidden)]
     pub rules: u32,
 }
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::system::mutex::lock;
 
 /// The maximum number of watchers on one server. Each costs a gRPC stream.
-const WATCHERS_MAX: usize = 10_000;
+pub const WATCHERS_MAX: usize = 10_000;
 
 /// The maximum number of names in one list. A watcher that falls further behind must resynchronize: read all its locks again.
 const NAMES_MAX: usize = 65_536;

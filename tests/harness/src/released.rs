@@ -1,4 +1,4 @@
-//! Checks backward compatibility with every release. `tests/compat/COMMIT/` records a release's interfaces as lists, with one
+//! Checks backward compatibility with every release. `tests/compat/pinned/` lists the released interfaces, with one
 //! line for each field, flag or function, including its number, default or type. The tests generate the same lists from the
 //! current code. Every recorded line must still appear in them. Additions are allowed.
 //!
@@ -15,7 +15,7 @@ pub fn commits() -> impl Iterator<Item = &'static str> {
     include_str!("../../compat/commits").lines()
 }
 
-/// `tests/compat`, which has a subdirectory for each of [`commits`], with the release's interface lists and server data.
+/// `tests/compat`, which has a subdirectory for each of [`commits`], with the release's server data.
 pub fn compat_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("compat")
 }
@@ -31,30 +31,22 @@ pub fn program() -> PathBuf {
 }
 
 /// Asserts that an interface is backward compatible. `current` describes the interface as it is now, and must include every line
-/// that each release recorded in the file named `list`.
+/// of the file named `list`. Recording a release adds the new lines to that file.
 pub fn keeps(list: &str, current: impl IntoIterator<Item = impl Into<String>>) {
-    keeps_since("23e4108", list, current);
-}
-
-/// Like [`keeps`], for an interface that releases before `first` did not have.
-pub fn keeps_since(first: &str, list: &str, current: impl IntoIterator<Item = impl Into<String>>) {
-    assert!(commits().any(|commit| commit == first), "{first} is not in tests/compat/commits");
     let current: BTreeSet<String> = current.into_iter().map(Into::into).collect();
-    if let Some(commit) = being_recorded() {
+    let path = compat_dir().join("pinned").join(list);
+    let released =
+        std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    assert!(!released.is_empty(), "{} is empty", path.display());
+    let gone: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
+    assert!(
+        gone.is_empty(),
+        "released programs depend on this, but it was removed or changed. Keep it, and add the new form alongside:\n{}",
+        gone.join("\n")
+    );
+    if being_recorded().is_some() {
         let lines: String = current.iter().map(|line| format!("{line}\n")).collect();
-        std::fs::write(compat_dir().join(commit).join(list), lines).expect("a writable directory");
-    }
-    for commit in commits().skip_while(|commit| *commit != first) {
-        let path = compat_dir().join(commit).join(list);
-        let released =
-            std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        assert!(!released.is_empty(), "{} is empty", path.display());
-        let gone: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
-        assert!(
-            gone.is_empty(),
-            "programs written for {commit} depend on this, but it was removed or changed. Keep it, and add the new form alongside:\n{}",
-            gone.join("\n")
-        );
+        std::fs::write(path, lines).expect("a writable directory");
     }
 }
 

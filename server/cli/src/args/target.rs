@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
-use raftlock::auth_token::{AuthToken, TokenSource};
+use raftlock::auth_token::{AuthToken, TOKEN_BYTES_MAX, TokenSource};
 use raftlock::environment::ClientEnvironment;
 use raftlock::tls::{self, TlsDirectory, TlsFiles};
 use raftlock::{Client, ClientBuilder};
@@ -184,6 +184,7 @@ fn check_token(token: &str) -> Result<(), &'static str> {
         _ if token.contains(char::is_whitespace) => {
             Err("expected only the auth token, without `Bearer` or any other text")
         }
+        _ if token.len() > TOKEN_BYTES_MAX => Err("the auth token exceeds the limit of 15 KiB"),
         _ => Ok(()),
     }
 }
@@ -235,6 +236,8 @@ mod tests {
     #[test]
     fn an_auth_token_with_quotes_or_extra_text_is_rejected() {
         assert_eq!(check_token("rlk_1\n"), Ok(()));
+        assert_eq!(check_token(&"a".repeat(15 << 10)), Ok(()));
+        assert!(check_token(&"a".repeat((15 << 10) + 1)).is_err_and(|error| error.contains("15 KiB")));
         for wrong in ["", "\n", "\"rlk_1\"", "'rlk_1'", "\u{feff}rlk_1", "Bearer rlk_1", "rlk_1\nrlk_2"] {
             assert!(check_token(wrong).is_err(), "{wrong:?}");
         }

@@ -142,6 +142,36 @@ fn the_restore_script_keeps_done_marks_under_any_limits() {
     list_stopped(&old, &[]).complains(&["--grant-after 10s "]);
 }
 
+#[tokio::test]
+async fn the_restore_script_warns_about_what_it_cannot_restore() {
+    use raftlock_proto::v1::raft_lock_client::RaftLockClient;
+    use raftlock_proto::v1::{LockRequest, UnlockRequest};
+    let mut old = Server::start();
+    let mut client = RaftLockClient::connect(format!("http://{}", old.address)).await.expect("it serves");
+    let (resource_id, client_id) = ("job".to_owned(), "ann".to_owned());
+    let metadata =
+        [("", "1"), ("a=b", "2"), ("nul", "\0"), ("ok", "3")].map(|(key, value)| (key.into(), value.into()));
+    let unlock = UnlockRequest {
+        resource_id: resource_id.clone(),
+        client_id: client_id.clone(),
+        keep_ms: 600_000,
+        ..Default::default()
+    };
+    client
+        .lock(LockRequest { resource_id, client_id, metadata: metadata.into(), ..Default::default() })
+        .await
+        .expect("granted");
+    client.unlock(unlock).await.expect("marked done");
+    drop(client);
+    old.stop(libc::SIGKILL);
+    let listed = list_stopped(&old, &["--commands"]).complains(&[
+        r#"key "" of"#,
+        r#"key "a=b" of"#,
+        r#"key "nul" of"#,
+    ]);
+    assert!(listed.stdout.ends_with(" --id=ann --metadata='ok=3' -- job true\n"), "{}", listed.stdout);
+}
+
 #[test]
 fn the_longest_suggested_grant_after_is_a_valid_setting() {
     let mut old = Server::start();

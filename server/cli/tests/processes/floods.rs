@@ -202,7 +202,7 @@ async fn malformed_and_unsupported_requests_get_the_appropriate_status() {
     let headers: Vec<(&str, &str)> =
         GRPC.into_iter().chain(names.iter().map(|name| (name.as_str(), long.as_str()))).collect();
     let result = ask(LOCK, &headers, lock_message("k", false)).await;
-    assert!(result.is_err() || result.is_ok_and(|(http, _)| http == 431), "headers of 20 kB");
+    assert_eq!(result.expect("a response"), (200, Some("8".to_owned())), "headers of 20 kB");
 
     let result = ask("/raftlock.v1.RaftLock/Nothing", &GRPC, Bytes::new()).await;
     assert_eq!(result.expect("a response"), unimplemented, "no such method");

@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::{HeaderMap, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -73,7 +73,8 @@ pub fn builder(streams: u32) -> HttpServer {
         // long-lived connection of a follower or a proxy would eventually reach any limit.
         .max_local_error_reset_streams(None)
         .initial_connection_window_size(2 * 256 * streams)
-        .max_header_list_size(HEADER_BYTES_MAX);
+        // h2 rejects larger headers without an explanation, so leave room for `Corrected` to report the limit.
+        .max_header_list_size(2 * HEADER_BYTES_MAX);
     server
 }
 
@@ -165,8 +166,14 @@ impl Step for Corrected {
         if !is_grpc(request.headers()) {
             return Either::Left(ready(Ok(no_grpc())).boxed());
         }
-        if request.headers().len() > HEADERS_MAX {
-            return Either::Left(ready(Ok(status::too_many_headers(HEADERS_MAX).into_http())).boxed());
+        let bytes: usize =
+            request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        // HTTP/1 has only the limit on unanswered bytes in `connection_limits.rs`.
+        let is_large = request.version() == Version::HTTP_2 && bytes > HEADER_BYTES_MAX as usize;
+        if request.headers().len() > HEADERS_MAX || is_large {
+            return Either::Left(
+                ready(Ok(status::too_many_headers(HEADERS_MAX, HEADER_BYTES_MAX).into_http())).boxed(),
+            );
         }
         Either::Left(inner.call(request).map_ok(corrected).boxed())
     }

@@ -249,7 +249,7 @@ impl Bootstrap {
                     _ => None,
                 });
             } else if members > 1 && self.split_brain().is_some() {
-                // A cluster with several members needs no record of a split brain, but early 0.1.1 builds could leave one behind.
+                // A cluster with several members needs no record of a split brain, but an older release could leave one behind.
                 // The result can be ignored, because a disk error stops the server anyway.
                 let _ = self.forget_split_brain().await;
             }

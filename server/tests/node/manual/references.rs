@@ -87,9 +87,33 @@ fn the_limits_reference_is_current() {
         ("Revocation reason", size(REASON_BYTES_MAX)),
         ("Request message", size(raftlock_proto::SESSION_REQUEST_BYTES_MAX)),
         ("Response message on a session stream", size(raftlock_proto::SESSION_RESPONSE_BYTES_MAX)),
+        ("Request headers", "64, with 16 KiB in total over HTTP/2".to_owned()),
+        ("Auth token", size(raftlock::auth_token::TOKEN_BYTES_MAX)),
+        (
+            "Revoked holds that have not ended, per owner or principal",
+            constant("server/lock-table/src/table/revoke.rs", "REVOCATIONS_MAX"),
+        ),
+        ("Watches per server", constant("server/src/raft/watches.rs", "WATCHERS_MAX")),
+        (
+            "Holders, and waiters, in one `GetLock` response or `raftlock get`",
+            constant("server/src/leader/calls.rs", "VIEW_MAX"),
+        ),
+        (
+            "Configuration, ACL, JWKS, certificate or auth token file",
+            constant("client/src/small_file.rs", "SIZE_MAX_MIB") + " MiB",
+        ),
+        ("Keys in a JWKS file", constant("server/src/auth/jwt/jwks.rs", "KEYS_MAX")),
+        ("Reply of a script in the Redis gateway", "64 KiB, nested 8 levels deep".to_owned()),
     ];
     let fixed = table(["Limit", "Value"], fixed.map(|(what, value)| [what.to_owned(), value]));
     keep_current("limits.md", SOURCE, &format!("{LIMITS}{replicated}## Fixed limits\n\n{fixed}"));
+}
+
+/// The value of a private integer constant.
+fn constant(file: &str, name: &str) -> String {
+    let (source, start) = (read(file), format!("const {name}: "));
+    let value = source.lines().find_map(|line| line.split_once(&start)?.1.split_once(" = "));
+    value.expect("the constant exists").1.replace(['_', ';'], "")
 }
 
 /// Formats a value in the largest unit that divides it evenly. The limit's name determines the kind of unit.

@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-use super::{compat_dir, keeps_since};
+use super::{compat_dir, keeps};
 
 #[test]
 fn the_helm_values_are_backward_compatible() {
@@ -12,7 +12,7 @@ fn the_helm_values_are_backward_compatible() {
         |file| std::fs::read_to_string(compat_dir().join("../../deploy/helm").join(file)).expect("a file");
     let mut lines = defaults(&read("values.yaml"));
     accepted("", &serde_json::from_str(&read("values.schema.json")).expect("JSON"), &mut lines);
-    keeps_since("b0a9be4", "helm-values", lines);
+    keeps("helm-values", lines);
 }
 
 /// Adds a line for each type and enumerated value that the schema accepts at `path` and below, and for each optional key.

@@ -9,7 +9,7 @@ use raftlock_server::LastState;
 
 use crate::args::values::EVERY_MIN;
 use crate::output::durations::brief_word;
-use crate::output::shell;
+use crate::output::{print, shell};
 
 /// How many locks are read at a time.
 const PAGE_SIZE: usize = 1_000;
@@ -28,7 +28,7 @@ pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item
     let next_page =
         |page: &Vec<LockSummary>| Some(state.locks(prefix, Some(&page.last()?.resource_id), PAGE_SIZE));
     let locks = std::iter::successors(Some(state.locks(prefix, None, PAGE_SIZE)), next_page).flatten();
-    let marks = locks.filter(|lock| lock.done).map(|lock| done_mark(state, &lock));
+    let marks = locks.filter(|lock| lock.done).filter_map(|lock| done_mark(state, &lock));
     let voters = state.voters().filter(|voters| *voters != VOTERS_DEFAULT);
     // The voter count comes last, because that command fails if too few servers have joined the new cluster.
     limits(false)
@@ -55,13 +55,27 @@ fn retention(state: &LastState, lock: &LockSummary) -> String {
     }
 }
 
-fn done_mark(state: &LastState, lock: &LockSummary) -> String {
-    let mut command = format!("raftlock once {} --id={}", retention(state, lock), shell::word(&lock.owner));
-    // `--metadata` cannot express a key that is empty or contains `=`.
-    for (key, value) in
-        state.metadata(&lock.resource_id).iter().filter(|(key, _)| !key.is_empty() && !key.contains('='))
-    {
-        command += &format!(" --metadata={}", shell::word(&format!("{key}={value}")));
+/// Warns about what no command line can express: a NUL character, and a metadata key that is empty or contains `=`.
+fn done_mark(state: &LastState, lock: &LockSummary) -> Option<String> {
+    let name = &lock.resource_id;
+    let omit = |what: String| {
+        print::aside(format_args!("warning: the script cannot restore {what}; use the API for that"))
+    };
+    if name.contains('\0') {
+        omit(format!("the done mark of {name:?}"));
+        return None;
     }
-    format!("{command} -- {} true", shell::word(&lock.resource_id))
+    let mut command = format!("raftlock once {}", retention(state, lock));
+    match lock.owner.contains('\0') {
+        true => omit(format!("the owner {:?} of {name:?}", lock.owner)),
+        false => command += &format!(" --id={}", shell::word(&lock.owner)),
+    }
+    for (key, value) in state.metadata(name).iter() {
+        let entry = format!("{key}={value}");
+        match key.is_empty() || key.contains('=') || entry.contains('\0') {
+            true => omit(format!("the metadata key {key:?} of {name:?}")),
+            false => command += &format!(" --metadata={}", shell::word(&entry)),
+        }
+    }
+    Some(format!("{command} -- {} true", shell::word(name)))
 }

@@ -228,9 +228,25 @@ fn default_threads(cores: usize) -> usize {
     cores.saturating_sub(1).clamp(1, 16)
 }
 
+/// Parses a configuration file. The error quotes no long text, because a wrong file may be huge or contain a secret.
+pub fn parse(text: &str) -> Result<ServeSettings, String> {
+    const WORD_BYTES_MAX: usize = 40;
+    const WORDS_MAX: usize = 100;
+    toml::from_str(text).map_err(|error| {
+        let words =
+            error.message().split(' ').map(|word| if word.len() > WORD_BYTES_MAX { "…" } else { word });
+        let message = words.take(WORDS_MAX).collect::<Vec<_>>().join(" ");
+        let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return message };
+        let key = before.rsplit('\n').next().and_then(|line| line.split_once('=')).map(|(key, _)| key.trim());
+        let key =
+            key.filter(|key| key.len() <= WORD_BYTES_MAX).map(|key| format!("{key}: ")).unwrap_or_default();
+        format!("line {}: {key}{message}", before.matches('\n').count() + 1)
+    })
+}
+
 /// Validates a configuration file on its own, without flags or environment variables.
 pub fn check(text: &str) -> Result<(), String> {
-    let settings: ServeSettings = toml::from_str(text).map_err(|error| error.to_string())?;
+    let settings = parse(text)?;
     let mut config = Config::new("server", "raftlock-data");
     let extra = extra_config(&settings, &ServeSettings::default()).map_err(|error| error.to_string())?;
     settings.lay_over(&mut config);
@@ -377,9 +393,19 @@ mod tests {
     }
 
     #[test]
-    fn the_error_names_an_unknown_key_in_the_file() {
-        let error = toml::from_str::<ServeSettings>("data_dir = 'x'").expect_err("the key has a dash");
-        assert!(error.to_string().contains("data_dir"), "{error}");
+    fn an_error_names_the_line_and_key_and_quotes_no_long_text() {
+        let error = |text: &str| parse(text).expect_err("the file is invalid");
+        assert!(error("\ndata_dir = 'x'").starts_with("line 2: unknown field `data_dir`"));
+        assert!(error("voters = 'three'").starts_with("line 1: voters: invalid type: string \"three\""));
+        let secret = "eyJhbGciOiJSUzI1NiJ9".repeat(3);
+        for text in [
+            format!("{secret}.{secret}"),
+            format!("voters = '{secret}'"),
+            format!("{secret} = 1"),
+            "a,".repeat(1 << 16),
+        ] {
+            assert!(error(&text).len() < 1_000 && !error(&text).contains("eyJ"), "{}", error(&text));
+        }
     }
 
     #[test]

@@ -14,7 +14,6 @@ mod loggers;
 mod losses;
 mod schedulers;
 mod shortages;
-mod table;
 mod tokens;
 mod transfers;
 mod upgrade;

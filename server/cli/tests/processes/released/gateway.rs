@@ -8,15 +8,13 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::process::Command;
 
-use raftlock_harness::released::{being_recorded, keeps_since};
+use raftlock_harness::released::{being_recorded, keeps};
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{GetLockRequest, LockRequest};
 
 use crate::cli_redis::{connect, gateway, send};
 use crate::cli_support::Running;
 use crate::support::Processes;
-
-const FIRST_RELEASE: &str = "b0a9be4";
 
 /// Each case has its own connection and keys. `~` marks a command whose reply varies, so that only its type is recorded.
 const COMMANDS: &[&str] = &[
@@ -121,7 +119,7 @@ fn reply(redis: &mut BufReader<TcpStream>) -> String {
 async fn the_replies_match_every_release() {
     let (_cluster, _gateway, address) = start().await;
     let lines = COMMANDS.iter().map(|case| format!("{case} => {}", replies(&address, case)));
-    keeps_since(FIRST_RELEASE, "redis-commands", lines);
+    keeps("redis-commands", lines);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -161,5 +159,5 @@ async fn the_lock_metadata_matches_every_release() {
             replies(&address, &case)
         ));
     }
-    keeps_since(FIRST_RELEASE, "redis-metadata", lines);
+    keeps("redis-metadata", lines);
 }

@@ -45,7 +45,7 @@ final class LeaseUpdate extends Call {
         return super.isFinal(failure) || method.equals("Annotate") && failure.isUnknownMethod();
     }
 
-    /** Servers running 0.1.0 or early 0.1.1 reject atLeastMs. The retry is a plain renewal, which may still be long enough. */
+    /** Servers without lease versions reject atLeastMs. The retry is a plain renewal, which may still be long enough. */
     @Override
     boolean adapt(Server server, Map<String, ?> request, String refusal) {
         if (!request.containsKey("atLeastMs") || !refusal.contains("unrecognized field name")) return false;

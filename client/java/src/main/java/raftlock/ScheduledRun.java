@@ -5,7 +5,7 @@ import java.util.Map;
 
 /** One call of `every`: the schedule that it sends, and the retention period with which it finishes. */
 final class ScheduledRun {
-    /** The error with which servers running 0.1.0 or early 0.1.1 reject the `schedule` field. */
+    /** The error with which servers without periodic jobs reject the `schedule` field. */
     private static final String UNKNOWN_FIELD = "unrecognized field name 'schedule'";
 
     private final long period;
