@@ -12,31 +12,30 @@ permissions:
   contents: read
 
 jobs:
-  checks:
-    name: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'full run' || 'gate' }}
+  gate:
+    if: github.event_name == 'pull_request' || github.event_name == 'push'
+    uses: ./.github/workflows/debian.yml
+    with:
+      command: .ci/run
+
+  stages:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    outputs:
+      list: ${{ steps.list.outputs.list }}
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade tests build the released commits.
-          fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
-      - uses: actions/setup-node@v4
-        with:
-          node-version: "20"
-      - uses: actions/setup-java@v4
-        with:
-          distribution: temurin
-          java-version: "17"
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - run: rustup toolchain install 1.95 --component clippy,rustfmt && rustup default 1.95
-      # As root, because stages install Debian packages and create network namespaces.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run ${RUN:+"$RUN"}
-        env:
-          RUN: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'full' || '' }}
+      - id: list
+        run: echo "list=$(.ci/run list | cut -d ' ' -f 1 | jq -Rnc '[inputs]')" >> "$GITHUB_OUTPUT"
+
+  full:
+    needs: stages
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: ${{ fromJSON(needs.stages.outputs.list) }}
+    uses: ./.github/workflows/debian.yml
+    with:
+      command: .ci/run ${{ matrix.stage }}

@@ -1,6 +1,7 @@
 """What a scenario works with: an operator's commands, and checks of the lock and the quorum."""
 
 import json
+import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -55,7 +56,7 @@ class Lab:
         self.control_plane = ControlPlane(directory)
         self.control_plane.start(is_ipv6)
         self.kubelet = Kubelet(self.control_plane, network, Path(programs.images))
-        self.chart = CHART
+        self.chart = Path(os.environ.get("RAFTLOCK_CHART", CHART))
         #: The chart's values, in the syntax of `--set`.
         self.values = {"image.repository": REPOSITORY, "image.tag": "first"}
         self._holder: Driver | None = None
