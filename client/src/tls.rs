@@ -255,7 +255,7 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         Ok(Arc::new(TlsDirectory { path: path.to_owned(), make: Box::new(make), loaded: Mutex::new(loaded) }))
     }
 
-    /// Returns the configuration for a new connection, first reloading the files if [`READ_INTERVAL`] has elapsed. Inconsistent
+    /// Returns the configuration for a new connection, first reloading the files if `READ_INTERVAL` has elapsed. Inconsistent
     /// files are ignored, because they may be partially written.
     pub async fn current(self: &Arc<Self>) -> Arc<C> {
         let is_due = self.loaded().next_read.take_if(|at| *at <= Instant::now()).is_some();

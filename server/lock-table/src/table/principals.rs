@@ -512,9 +512,11 @@ mod tests {
         for (names, dt_ms) in [(["a", "d"], 0), (["b", "d"], 0), (["a", "b"], 10_000), (["c", "d"], 60_000)] {
             let names = Arc::new(names.map(str::to_owned).into());
             table.name_principals(&names);
-            let commands = vec![lock(&format!("d/{dt_ms}"), "m", 0), lock("none", "k", 1_000)];
-            table.begin(Batch { commands, ..Batch::new(dt_ms) }).expect("a supported version");
-            while !table.step(100, &mut Vec::new()) {}
+            let commands = vec![lock("d/1", &format!("m{dt_ms}"), 0), lock("none", "k", 1_000)];
+            for batch in [Batch::new(dt_ms), Batch { commands, ..Batch::new(0) }] {
+                table.begin(batch).expect("a supported version");
+                while !table.step(100, &mut Vec::new()) {}
+            }
             assert_eq!(table.all_but_named(&names), table.all_but(names.iter().map(String::as_str)));
             assert_ne!(table.all_but_named(&names), table.all_but(std::iter::empty()));
         }
