@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::raft::{Leadership, RaftHandle, ServingTerm};
 use crate::responses::streams::{CallResult, Origin, Streams};
-use crate::system::backlog::Backlog;
+use crate::system::backlog::RequestBacklog;
 use crate::system::clock::{Clock, TICK};
 use crate::system::connection_threads::notify_when_idle;
 use crate::system::histogram::Histogram;
@@ -164,7 +164,7 @@ impl Proposer {
         state.queue.push(command, origin, class);
         // A commit costs about as much CPU time as a hundred commands, so wait for the requests that are about to add theirs.
         let is_backlogged = || {
-            Backlog::on_drain(|| {
+            RequestBacklog::on_drain(|| {
                 let shared = self.0.clone();
                 Box::new(move || shared.end_lingering())
             })

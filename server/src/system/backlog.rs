@@ -3,30 +3,30 @@
 use std::sync::{Arc, OnceLock};
 
 tokio::task_local! {
-    static CURRENT: Option<Arc<Backlog>>;
+    static CURRENT: Option<Arc<RequestBacklog>>;
 }
 
 type OnDrain = Box<dyn Fn() + Send + Sync>;
 
 /// Exists while requests of one kind wait for their turn (`api/middleware/pacing.rs`).
 #[derive(Default)]
-pub struct Backlog(OnceLock<OnDrain>);
+pub struct RequestBacklog(OnceLock<OnDrain>);
 
-impl Backlog {
+impl RequestBacklog {
     /// Polls a request that belongs to `backlog`.
-    pub fn scope<T>(backlog: Option<Arc<Backlog>>, poll: impl FnOnce() -> T) -> T {
+    pub fn scope<T>(backlog: Option<Arc<RequestBacklog>>, poll: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(backlog, poll)
     }
 
     /// Returns whether the current request belongs to a backlog. If so, the first action that any of its requests passes here runs
     /// when the backlog has drained.
     pub fn on_drain(action: impl FnOnce() -> OnDrain) -> bool {
-        let register = |backlog: &Arc<Backlog>| _ = backlog.0.get_or_init(action);
+        let register = |backlog: &Arc<RequestBacklog>| _ = backlog.0.get_or_init(action);
         CURRENT.try_with(|backlog| backlog.as_ref().map(register).is_some()).unwrap_or(false)
     }
 }
 
-impl Drop for Backlog {
+impl Drop for RequestBacklog {
     fn drop(&mut self) {
         self.0.get().inspect(|action| action());
     }

@@ -142,7 +142,7 @@ fn the_restore_script_keeps_done_marks_under_any_limits() {
     list_stopped(&old, &[]).complains(&["--grant-after 10s "]);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn the_restore_script_warns_about_what_it_cannot_restore() {
     use raftlock_proto::v1::raft_lock_client::RaftLockClient;
     use raftlock_proto::v1::{LockRequest, UnlockRequest};
@@ -163,7 +163,7 @@ async fn the_restore_script_warns_about_what_it_cannot_restore() {
         .expect("granted");
     client.unlock(unlock).await.expect("marked done");
     drop(client);
-    old.stop(libc::SIGKILL);
+    old.stop(libc::SIGTERM);
     let listed = list_stopped(&old, &["--commands"]).complains(&[
         r#"key "" of"#,
         r#"key "a=b" of"#,

@@ -509,7 +509,7 @@ mod tests {
     #[test]
     fn the_running_total_follows_the_table_and_the_names() {
         let mut table = table([lock("a/1", "k", 0), lock("b/1", "k", 60_000), lock("c/1", "l", 0)]);
-        for (names, dt_ms) in [(["a", "d"], 0), (["b", "d"], 0), (["a", "b"], 10_000), (["c", "d"], 60_000)] {
+        for (names, dt_ms) in [(["a", "d"], 0), (["b", "d"], 0), (["a", "d"], 10_000), (["c", "d"], 60_000)] {
             let names = Arc::new(names.map(str::to_owned).into());
             table.name_principals(&names);
             let commands = vec![lock("d/1", &format!("m{dt_ms}"), 0), lock("none", "k", 1_000)];

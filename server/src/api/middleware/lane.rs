@@ -35,7 +35,7 @@ const READ_AHEAD_LIMIT: Duration = Duration::from_secs(1);
 
 /// Identifies requests of the same kind and similar cost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Lane {
+pub struct PacerLane {
     method: Option<&'static str>,
     /// For a `Batch`: which of the [`OPERATIONS`] it contains.
     operations: [bool; 3],
@@ -43,25 +43,25 @@ pub struct Lane {
     size: u32,
 }
 
-impl Lane {
-    pub fn of_path(path: &str) -> Lane {
+impl PacerLane {
+    pub fn of_path(path: &str) -> PacerLane {
         let name = path.strip_prefix("/raftlock.v1.RaftLock/");
-        Lane { method: METHODS.into_iter().find(|method| Some(*method) == name), ..Lane::default() }
+        PacerLane { method: METHODS.into_iter().find(|method| Some(*method) == name), ..PacerLane::default() }
     }
 
     pub fn is(self, method: &str) -> bool {
         self.method == Some(method)
     }
 
-    pub fn with_size(self, bytes: usize) -> Lane {
-        Lane { size: bytes.checked_ilog(4).unwrap_or(0), ..self }
+    pub fn with_size(self, bytes: usize) -> PacerLane {
+        PacerLane { size: bytes.checked_ilog(4).unwrap_or(0), ..self }
     }
 
     /// Reads the body of a `Batch` call, and returns its lane and the unchanged body.
     ///
     /// Reading all of the body also frees the connection's flow-control window. Otherwise a follower's waiting acquires would
     /// fill that window, and block its renewals.
-    pub async fn of_batch(self, mut body: Body) -> (Lane, Body) {
+    pub async fn of_batch(self, mut body: Body) -> (PacerLane, Body) {
         let (mut bytes, mut end) = (BytesMut::new(), None);
         let read = async {
             while end.is_none() && bytes.len() <= SESSION_REQUEST_BYTES_MAX {
@@ -72,7 +72,7 @@ impl Lane {
             }
         };
         let _ = timeout(READ_AHEAD_LIMIT, read).await;
-        let lane = Lane { operations: operations(&bytes), ..self.with_size(bytes.len()) };
+        let lane = PacerLane { operations: operations(&bytes), ..self.with_size(bytes.len()) };
         let unread = stream::iter(end.is_none().then(|| BodyStream::new(body))).flatten();
         let read = [Ok(Frame::<Bytes>::data(bytes.freeze()))].into_iter().chain(end.flatten());
         (lane, Body::new(StreamBody::new(stream::iter(read).chain(unread))))
@@ -139,7 +139,7 @@ mod tests {
             tokio::time::sleep(READ_AHEAD_LIMIT * 2 / 3).await;
             Ok::<_, Status>(Frame::data(Bytes::from(part)))
         });
-        let (lane, body) = Lane::default().of_batch(Body::new(StreamBody::new(parts))).await;
+        let (lane, body) = PacerLane::default().of_batch(Body::new(StreamBody::new(parts))).await;
         assert_eq!(lane.operations, [false, false, true]);
         assert_eq!(body.collect().await.expect("no error").to_bytes(), r#"{"operations":[{"renew":{}}]}"#);
     }

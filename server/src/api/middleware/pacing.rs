@@ -29,9 +29,9 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tower::ServiceExt;
 
-use crate::api::middleware::lane::Lane;
+use crate::api::middleware::lane::PacerLane;
 use crate::api::middleware::{Inner, Step, StepFuture};
-use crate::system::backlog::Backlog;
+use crate::system::backlog::RequestBacklog;
 use crate::system::mutex::lock;
 
 /// How long client requests may run before they yield to Raft. Raft's tasks must be scheduled about ten times per commit, and may
@@ -64,7 +64,7 @@ struct PacerState {
     /// How long requests have run in this slice.
     spent: Duration,
     /// The lanes in which polls wait. [`Pacer::dispatch`] runs while there are any, and until it ends, only resumed polls run.
-    lanes: BTreeMap<Lane, LaneQueue>,
+    lanes: BTreeMap<PacerLane, LaneQueue>,
     serial: u64,
 }
 
@@ -72,7 +72,7 @@ struct PacerState {
 struct LaneQueue {
     /// There is at most one poll per task, so the limits on connections and streams bound this map.
     waiting: BTreeMap<LanePosition, Waker>,
-    backlog: Arc<Backlog>,
+    backlog: Arc<RequestBacklog>,
 }
 
 impl Pacer {
@@ -99,7 +99,7 @@ impl Pacer {
         }
     }
 
-    fn call(&self, lane: Lane) -> Arc<PacedCall> {
+    fn call(&self, lane: PacerLane) -> Arc<PacedCall> {
         let arrived = (!lane.is("Session") && !lane.is("Watch")).then(Instant::now);
         Arc::new(PacedCall { pacer: self.clone(), lane, arrived, frame_bytes: AtomicUsize::new(0) })
     }
@@ -110,7 +110,7 @@ impl Step for Pacer {
         if request.uri().path().starts_with(PEER_PATHS) {
             return Either::Right(inner.call(request));
         }
-        let lane = Lane::of_path(request.uri().path());
+        let lane = PacerLane::of_path(request.uri().path());
         if lane.is("Batch") {
             let (pacer, inner, (head, body)) = (self.clone(), inner.clone(), request.into_parts());
             let response = async move {
@@ -131,7 +131,7 @@ impl Step for Pacer {
 /// A call or a stream.
 struct PacedCall {
     pacer: Pacer,
-    lane: Lane,
+    lane: PacerLane,
     /// `None` for a stream, which goes to the end of its lane for each poll.
     arrived: Option<Instant>,
     /// For a session stream: a moving average of the size of its request frames.
@@ -139,7 +139,7 @@ struct PacedCall {
 }
 
 impl PacedCall {
-    fn lane(&self) -> Lane {
+    fn lane(&self) -> PacerLane {
         match self.frame_bytes.load(Ordering::Relaxed) {
             0 => self.lane,
             bytes => self.lane.with_size(bytes),
@@ -216,7 +216,7 @@ impl Breaks {
 struct PacedTask {
     call: Arc<PacedCall>,
     /// Where a delayed poll waits. The dispatcher resumes the poll by removing that entry.
-    position: Option<(Lane, LanePosition)>,
+    position: Option<(PacerLane, LanePosition)>,
     /// The slice in which the task last ran. Within that slice, it may be polled again without queueing, for example to send
     /// the body of its response.
     slice: Option<u64>,
@@ -234,13 +234,14 @@ impl PacedTask {
     ) -> Poll<T> {
         let backlog = std::task::ready!(self.poll_turn(context.waker()));
         let began = Instant::now();
-        let polled = CURRENT.sync_scope(self.call.clone(), || Backlog::scope(backlog, || poll(context)));
+        let polled =
+            CURRENT.sync_scope(self.call.clone(), || RequestBacklog::scope(backlog, || poll(context)));
         lock(&self.call.pacer.0).spent += began.elapsed();
         polled
     }
 
     /// Ready if the task may be polled now, with the backlog of its lane, if any.
-    fn poll_turn(&mut self, waker: &Waker) -> Poll<Option<Arc<Backlog>>> {
+    fn poll_turn(&mut self, waker: &Waker) -> Poll<Option<Arc<RequestBacklog>>> {
         let (pacer, lane) = (&self.call.pacer, self.call.lane());
         let mut state = lock(&pacer.0);
         let was_dispatching = !state.lanes.is_empty();
@@ -275,7 +276,7 @@ impl Drop for PacedTask {
 
 impl PacerState {
     /// Returns whether the poll was still waiting.
-    fn remove(&mut self, (lane, position): (Lane, LanePosition)) -> bool {
+    fn remove(&mut self, (lane, position): (PacerLane, LanePosition)) -> bool {
         self.lanes.get_mut(&lane).and_then(|queue| queue.waiting.remove(&position)).is_some()
     }
 }
@@ -316,7 +317,7 @@ mod tests {
     type Events = Arc<Mutex<Vec<&'static str>>>;
 
     fn call(pacer: &Pacer, method: &str) -> Arc<PacedCall> {
-        pacer.call(Lane::of_path(&format!("/raftlock.v1.RaftLock/{method}")))
+        pacer.call(PacerLane::of_path(&format!("/raftlock.v1.RaftLock/{method}")))
     }
 
     /// A task of `call` with one poll, which is charged `cost` and records `name`.
@@ -383,7 +384,7 @@ mod tests {
         let acquire = |_| {
             let (events, drained) = (events.clone(), events.clone());
             let poll = async move {
-                assert!(Backlog::on_drain(|| Box::new(move || lock(&drained).push("drained"))));
+                assert!(RequestBacklog::on_drain(|| Box::new(move || lock(&drained).push("drained"))));
                 lock(&events).push("acquire");
             };
             CURRENT.sync_scope(call(&pacer, "Lock"), || spawn(poll))

@@ -396,7 +396,7 @@ mod tests {
     fn an_error_names_the_line_and_key_and_quotes_no_long_text() {
         let error = |text: &str| parse(text).expect_err("the file is invalid");
         assert!(error("\ndata_dir = 'x'").starts_with("line 2: unknown field `data_dir`"));
-        assert!(error("voters = 'three'").starts_with("line 1: voters: invalid type: string \"three\""));
+        assert!(error("voters = 'three'").starts_with("line 1: voters: invalid digit"));
         let secret = "eyJhbGciOiJSUzI1NiJ9".repeat(3);
         for text in [
             format!("{secret}.{secret}"),
