@@ -41,6 +41,8 @@ pub struct PacerLane {
     operations: [bool; 3],
     /// For a `Batch` or a session stream: the size of its messages, which quadruples from one lane to the next.
     size: u32,
+    /// The session stream has sent only its first message, which is small even in a flood of large messages.
+    is_new_stream: bool,
 }
 
 impl PacerLane {
@@ -55,6 +57,10 @@ impl PacerLane {
 
     pub fn with_size(self, bytes: usize) -> PacerLane {
         PacerLane { size: bytes.checked_ilog(4).unwrap_or(0), ..self }
+    }
+
+    pub fn with_new_stream(self, is_new_stream: bool) -> PacerLane {
+        PacerLane { is_new_stream, ..self }
     }
 
     /// Reads the body of a `Batch` call, and returns its lane and the unchanged body.

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -101,7 +101,8 @@ impl Pacer {
 
     fn call(&self, lane: PacerLane) -> Arc<PacedCall> {
         let arrived = (!lane.is("Session") && !lane.is("Watch")).then(Instant::now);
-        Arc::new(PacedCall { pacer: self.clone(), lane, arrived, frame_bytes: AtomicUsize::new(0) })
+        let (is_new, frame_bytes) = (AtomicBool::new(true), AtomicUsize::new(0));
+        Arc::new(PacedCall { pacer: self.clone(), lane, arrived, is_new, frame_bytes })
     }
 }
 
@@ -134,6 +135,8 @@ struct PacedCall {
     lane: PacerLane,
     /// `None` for a stream, which goes to the end of its lane for each poll.
     arrived: Option<Instant>,
+    /// For a session stream: whether at most one request frame has arrived.
+    is_new: AtomicBool,
     /// For a session stream: a moving average of the size of its request frames.
     frame_bytes: AtomicUsize,
 }
@@ -142,13 +145,14 @@ impl PacedCall {
     fn lane(&self) -> PacerLane {
         match self.frame_bytes.load(Ordering::Relaxed) {
             0 => self.lane,
-            bytes => self.lane.with_size(bytes),
+            bytes => self.lane.with_size(bytes).with_new_stream(self.is_new.load(Ordering::Relaxed)),
         }
     }
 
     fn note_frame(&self, frame: &Frame<Bytes>) {
         let Some(bytes) = frame.data_ref().map(Bytes::len) else { return };
         let mean = self.frame_bytes.load(Ordering::Relaxed);
+        self.is_new.store(mean == 0, Ordering::Relaxed);
         self.frame_bytes.store(if mean == 0 { bytes } else { (3 * mean + bytes) / 4 }, Ordering::Relaxed);
     }
 
@@ -359,6 +363,23 @@ mod tests {
         assert_eq!(lock(&events).len(), 1_003);
         assert_eq!(position(&events, "heartbeat"), 1);
         assert!(["renewal", "older"].iter().all(|name| position(&events, name) < 10), "{:?}", lock(&events));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_holders_stream_does_not_wait_for_a_flood_of_new_streams() {
+        let (pacer, events) = (Pacer::default(), Events::default());
+        let stream = |small_messages| {
+            let stream = call(&pacer, "Session");
+            (0..small_messages).for_each(|_| stream.note_frame(&Frame::data(Bytes::from_static(&[0; 40]))));
+            stream
+        };
+        let mut tasks: Vec<_> = (0..1_000).map(|_| request(stream(1), SLICE, "flood", &events)).collect();
+        tasks.push(request(stream(2), Duration::ZERO, "renewal", &events));
+        tasks.push(request(stream(0), Duration::ZERO, "resume", &events));
+        join_all(tasks).await;
+        for name in ["renewal", "resume"] {
+            assert!(position(&events, name) < 10, "{name}: {}", position(&events, name));
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,7 +11,7 @@ use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{LockRequest, RenewRequest};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Deployment;
 use crate::redis_faults::redis::{EXTEND, RedisConnection, Reply};
@@ -77,15 +77,23 @@ impl Holders {
     /// Renews all locks until `end`, and returns the duration of the slowest renewal. Panics if a lock is lost or a renewal is
     /// rejected.
     pub async fn keep_until(self, end: Instant) -> Duration {
-        let (slowest, ()) = tokio::join!(
+        let (manual, automatic) = tokio::join!(
             join_all(self.manual.into_iter().map(|holder| holder.keep_until(end))),
-            sleep_until(end)
+            join_all(self.guards.iter().map(|(_, guard)| watch_until(guard, end)))
         );
-        for (_, guard) in &self.guards {
-            assert!(guard.is_held(), "{}: {:?}", guard.name(), guard.loss_detail());
-        }
-        slowest.into_iter().max().expect("there are holders")
+        manual.into_iter().chain(automatic).max().expect("there are holders")
     }
+}
+
+/// Returns about how long the guard's slowest renewal took. Panics if the lock is lost.
+async fn watch_until(guard: &LockGuard, end: Instant) -> Duration {
+    let mut shortest = TTL;
+    while Instant::now() < end {
+        sleep(Duration::from_millis(20)).await;
+        shortest = shortest.min(guard.remaining());
+        assert!(guard.is_held(), "{}: {:?}", guard.name(), guard.loss_detail());
+    }
+    (TTL - TTL / 3).saturating_sub(shortest)
 }
 
 impl ManualHolder {
