@@ -356,6 +356,10 @@ mod tests {
         assert_eq!(search(recent.clone()), (vec![50_000, 49_999], false));
         assert_eq!(search(HoldFilter { holder: "nobody".to_owned(), ..recent }), (vec![], false));
         assert_eq!(search(HoldFilter { prefix: "lo".to_owned(), ..all(100) }), (vec![50_000], false));
+        let common_prefix = HoldFilter { prefix: "job:".to_owned(), ..all(2) };
+        assert_eq!(search(common_prefix), (vec![49_999, 49_998], false));
+        let common_holder = HoldFilter { holder: "team/".to_owned(), ..all(2) };
+        assert_eq!(search(common_holder), (vec![50_000, 49_999], false));
         let at = HoldFilter { since_ms: 100_500, until_ms: 100_500, ..all(100) };
         assert_eq!(search(at), (vec![50_000, 105, 104, 103, 102, 101], false));
         assert_eq!(search(HoldFilter { holder: "nobody".to_owned(), ..all(100) }), (vec![], true));

@@ -15,6 +15,9 @@ const SHORT_HOLD_MS: i64 = 10_000;
 /// The number of SQLite VM steps between checks of whether a query may continue: a few tens of microseconds.
 const STEPS_PER_CHECK: i32 = 10_000;
 
+/// How many of a part's newest holds [`search_newest`] reads. Sorting this many takes a few milliseconds.
+const NEWEST_HOLDS: u32 = 2_000;
+
 /// A hold that has ended. Timestamps are Unix time in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PastHold {
@@ -185,37 +188,62 @@ fn search(
     found: &mut PastHolds,
 ) -> rusqlite::Result<()> {
     // Once the result is full, only holds that ended after its oldest one can still be included.
-    let oldest = found.holds.last().filter(|_| found.holds.len() >= filter.most);
-    let since_ms = oldest.map_or(filter.since_ms, |hold| hold.to_ms);
+    let since_ms = |found: &PastHolds| {
+        let oldest = found.holds.last().filter(|_| found.holds.len() >= filter.most);
+        oldest.map_or(filter.since_ms, |hold| hold.to_ms)
+    };
     let has_indexes = has_object(db, &HoldClass::Short.index(part.number))?;
     // Skipping a part that ended before the search range is safe only if the part's and the holds' timestamps are comparable.
     // Older releases, whose parts have no indexes, took both from one clock. This release timestamps parts with the local clock
     // and holds with the leader's, so its parts are never skipped. Their indexes keep the search cheap.
-    if !has_indexes && part.ends_ms.is_some_and(|ends_ms| ends_ms < since_ms) {
+    if !has_indexes && part.ends_ms.is_some_and(|ends_ms| ends_ms < since_ms(found)) {
         return Ok(());
     }
     // If the whole part is within the time range, the time index excludes no rows. A filter by name prefix is then faster with
     // the primary key, which starts with the name. A filter by holder is faster with a table scan.
     let is_selective = !filter.prefix.is_empty() || !filter.holder.is_empty();
-    let is_in_range = since_ms <= part.begins_ms && filter.until_ms == i64::MAX;
-    let by_time = has_indexes && filter.name.is_none() && !(is_selective && is_in_range);
+    let is_in_range = |found: &PastHolds| since_ms(found) <= part.begins_ms && filter.until_ms == i64::MAX;
+    let can_use_time = has_indexes && filter.name.is_none();
+    if can_use_time && is_selective && is_in_range(found) {
+        search_newest(db, part.number, filter, found)?;
+    }
+    let by_time = can_use_time && !(is_selective && is_in_range(found));
     let classes = if by_time { HoldClass::ALL.map(Some).to_vec() } else { vec![None] };
-    for class in classes {
-        let mut holds = Vec::new();
-        let result = select(db, part.number, class, &HoldFilter { since_ms, ..filter.clone() }, &mut holds);
-        found.merge(holds, filter.most);
-        result?;
+    let filter = HoldFilter { since_ms: since_ms(found), ..filter.clone() };
+    classes.into_iter().try_for_each(|class| select(db, part.number, class, &filter, found))
+}
+
+/// Adds the matches among a part's newest holds, unless few holds have the filter's prefix. A filter that matches most holds fills
+/// the result this way, which narrows the time range. Otherwise the search would sort the whole part.
+fn search_newest(
+    db: &Connection,
+    part: i64,
+    filter: &HoldFilter,
+    found: &mut PastHolds,
+) -> rusqlite::Result<()> {
+    let next_one = format!("LIMIT 1 OFFSET {NEWEST_HOLDS}");
+    // SQLite sorts a blob after all text.
+    let names = format!("SELECT 1 FROM hold{part} WHERE name >= ?1 AND name < coalesce(?2, x'') {next_one}");
+    if !db.prepare(&names)?.exists((&filter.prefix, after_all_with(&filter.prefix)))? {
+        return Ok(());
+    }
+    for class in HoldClass::ALL {
+        let source = format!("hold{part} INDEXED BY {} WHERE {}", class.index(part), class.condition());
+        let times = format!("SELECT to_ms FROM {source} ORDER BY to_ms DESC {next_one}");
+        let next_ms: Option<i64> = db.query_row(&times, [], |row| row.get(0)).optional()?;
+        let since_ms = next_ms.unwrap_or(i64::MIN).max(filter.since_ms);
+        select(db, part, Some(class), &HoldFilter { since_ms, ..filter.clone() }, found)?;
     }
     Ok(())
 }
 
-/// Reads the newest matching holds of one class by its index, or of all classes by the primary key.
+/// Adds the newest matching holds of one class by its index, or of all classes by the primary key.
 fn select(
     db: &Connection,
     part: i64,
     class: Option<HoldClass>,
     filter: &HoldFilter,
-    holds: &mut Vec<PastHold>,
+    found: &mut PastHolds,
 ) -> rusqlite::Result<()> {
     // Write both an exact name and a prefix as conditions that can use the primary key.
     let from = filter.name.as_deref().unwrap_or(&filter.prefix);
@@ -257,10 +285,10 @@ fn select(
         ":name": from, ":below": below, ":since": filter.since_ms, ":last": last_ms, ":until": filter.until_ms,
         ":holder": filter.holder, ":most": i64::try_from(filter.most).unwrap_or(i64::MAX),
     };
-    for hold in rows.query_map(arguments, hold_of)? {
-        holds.push(hold?);
-    }
-    Ok(())
+    let mut holds = Vec::new();
+    let result = rows.query_map(arguments, hold_of)?.try_for_each(|hold| hold.map(|hold| holds.push(hold)));
+    found.merge(holds, filter.most);
+    result
 }
 
 /// Whether the file has a table or index with this name.
