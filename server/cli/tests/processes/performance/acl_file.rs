@@ -41,16 +41,18 @@ async fn cost(server: &Processes) -> Duration {
 async fn forty_thousand_principals_slow_down_neither_acquires_nor_an_idle_server() {
     let ((few, _few), (many, _many)) = (server_with(1_000).await, server_with(40_000).await);
     let (with_few, with_many) = (cost(&few).await, cost(&many).await);
-    let before = cpu_seconds(many.pid(0));
+    // The difference, because the timers of any idle server cost about as much on a slow machine.
+    let extra_seconds = || cpu_seconds(many.pid(0)) - cpu_seconds(few.pid(0));
+    let before = extra_seconds();
     // Long enough to reload the file twice.
     tokio::time::sleep(Duration::from_secs(11)).await;
-    let idle = Duration::from_secs_f64(cpu_seconds(many.pid(0)) - before);
+    let idle = Duration::from_secs_f64((extra_seconds() - before).max(0.0));
     println!(
-        "{with_few:?} and {with_many:?} per pair; idle: {idle:?}; {} MiB",
+        "{with_few:?} and {with_many:?} per pair; idle: {idle:?} more; {} MiB",
         peak_memory(many.pid(0)) >> 20
     );
     at_most("a pair", with_many, 2 * with_few);
-    at_most("the idle server", idle, Duration::from_millis(100));
+    at_most("the large file in an idle server", idle, Duration::from_millis(100));
 }
 
 #[tokio::test]
