@@ -102,15 +102,15 @@ class Service(HAProxy):
 
 
 class Nginx(Balancer):
-    """Has no health checks: it only avoids a server for 10 s after that server has refused a connection."""
+    """Has no health checks: it only avoids a server for `fail_timeout` after that server has refused a connection."""
 
     async def route_to(self, servers: Sequence[Host]) -> None:
-        backends = " ".join(f"server {host.ip}:{CLIENT_PORT};" for host in servers)
+        backends = " ".join(f"server {host.ip}:{CLIENT_PORT} fail_timeout=1s;" for host in servers)
         self.config.write_text(
             f"include /etc/nginx/modules-enabled/*stream.conf;\ndaemon off;\npid {self.network.scratch}/nginx.pid;\n"
             "error_log stderr info;\nevents {}\n"
             f"stream {{\n    upstream raftlock {{ {backends} }}\n"
-            f"    server {{ listen {self.host.ip}:{CLIENT_PORT}; proxy_pass raftlock; }}\n}}\n"
+            f"    server {{ listen {self.host.ip}:{CLIENT_PORT}; proxy_connect_timeout 2s; proxy_pass raftlock; }}\n}}\n"
         )
         if self.process:
             self.process.send_signal(signal.SIGHUP)
