@@ -44,8 +44,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let graph = WaitGraph::read(args.prefix, target).await?;
     let named = match args.resource {
         Some(name) => {
-            get::print_lock(&get::shown(name.clone(), target).await?)?;
-            let lock = get::whole(name, target).await?;
+            let (shown, lock) = tokio::try_join!(get::shown(name.clone(), target), get::whole(name, target))?;
+            get::print_lock(&shown)?;
             explain(&lock, &graph)?;
             Some([lock])
         }
