@@ -85,7 +85,7 @@ impl Holders {
     }
 }
 
-/// Returns about how long the guard's slowest renewal took. Panics if the lock is lost.
+/// Estimates the duration of the guard's slowest renewal by sampling its remaining lease. Panics if the lock is lost.
 async fn watch_until(guard: &LockGuard, end: Instant) -> Duration {
     let mut shortest = TTL;
     while Instant::now() < end {
