@@ -288,10 +288,13 @@ impl Machine {
     /// Panics if the table broke an invariant. This reads the whole table, so a large table is checked only at some entries.
     #[cfg(debug_assertions)]
     fn check(&self, id: LogId) {
-        const SMALL_LOCKS: u64 = 200;
+        const SMALL: u64 = 200;
         const CHECK_EVERY: u64 = 64;
         let state = self.lock();
-        if (state.table.counts().locks <= SMALL_LOCKS || id.index.is_multiple_of(CHECK_EVERY))
+        let counts = state.table.counts();
+        // A single lock can have thousands of holders or waiters.
+        let size = counts.locks.max(counts.sessions).max(counts.held + counts.waiters);
+        if (size <= SMALL || id.index.is_multiple_of(CHECK_EVERY))
             && let Err(broken) = state.table.check()
         {
             panic!("lock table invariant violated at log entry {id}: {broken}");
