@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::OptionFuture;
 use raftlock_proto::v1::GetLockResponse;
 
 use super::get;
@@ -41,10 +42,13 @@ pub struct Args {
 }
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let graph = WaitGraph::read(args.prefix, target).await?;
-    let named = match args.resource {
-        Some(name) => {
-            let (shown, lock) = tokio::try_join!(get::shown(name.clone(), target), get::whole(name, target))?;
+    let read =
+        async |name: String| tokio::try_join!(get::shown(name.clone(), target), get::whole(name, target));
+    let (graph, named) =
+        tokio::join!(WaitGraph::read(args.prefix, target), OptionFuture::from(args.resource.map(read)));
+    let graph = graph?;
+    let named = match named.transpose()? {
+        Some((shown, lock)) => {
             get::print_lock(&shown)?;
             explain(&lock, &graph)?;
             Some([lock])
