@@ -60,7 +60,11 @@ async fn health_names_a_hung_disk_in_an_idle_cluster() {
         .await;
     health(&["--before-restart"]).exits(69).complains(&["voter n3"]);
     health(&["--before-restart", "--restart-first=n3"]).exits(0);
-    assert!(get(&cluster.http(0), "/metrics").await.1.contains("\nraftlock_failures_tolerated 0\n"));
+    // `health` asks n3 directly, whereas n1 learns of the stall from a later ping.
+    eventually("n1 counts n3 as failed", async || {
+        get(&cluster.http(0), "/metrics").await.1.find("\nraftlock_failures_tolerated 0\n")
+    })
+    .await;
     let page = get(&cluster.http(2), "/metrics").await.1;
     let waited =
         page.lines().find_map(|line| line.strip_prefix("raftlock_disk_wait_seconds ")?.parse::<f64>().ok());
