@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use crate::cli_support::{Running, Server, until, with_default_signals};
 
-/// A command in its own PID namespace. `start` returns `None` if the user may not create one, except in CI, where it panics.
+/// A command in its own PID namespace. `start` returns `None` if the user may not create one. `.ci/run test` checks that its user may.
 struct Container {
     unshare: Running,
     /// The command's PID in the test's namespace.
@@ -19,7 +19,6 @@ impl Container {
     fn start(command: &Command) -> Option<Container> {
         let flags = ["--pid", "--fork", "--kill-child", "--mount-proc"];
         if !Command::new("unshare").args(flags).arg("true").status().is_ok_and(|status| status.success()) {
-            assert!(std::env::var_os("CI").is_none(), "CI must be allowed to create PID namespaces");
             eprintln!("skipped: this user may not create PID namespaces");
             return None;
         }
