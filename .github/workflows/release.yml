@@ -12,7 +12,11 @@ jobs:
     uses: ./.github/workflows/debian.yml
     with:
       # The first two commands fail unless every file already has the tag's version.
-      command: deploy/set-version "$GITHUB_REF_NAME"; git diff --exit-code; deploy/release
+      command: |
+        deploy/set-version "$GITHUB_REF_NAME"
+        git diff --exit-code
+        .ci/setup-release
+        PYTHON_MUSL=python-musl deploy/release
       artifacts: |
         target/packages/*.*
         target/packages/SHA256SUMS
