@@ -20,6 +20,7 @@ impl Ended {
 
 /// Runs the example until it exits.
 pub fn example(name: &str, arguments: &[&str]) -> Ended {
+    raftlock_harness::cpu::reserve();
     let output = Command::new(built(name)).args(arguments).output().expect("the example starts");
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     Ended { code: output.status.code(), output: text(&output.stderr) + &text(&output.stdout) }
@@ -39,7 +40,8 @@ fn in_target_directory(path: PathBuf) -> PathBuf {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["metadata", "--no-deps", "--offline", "--format-version=1"]);
     // Relative directories in Cargo's environment variables refer to the workspace, where the README's command runs.
-    let output = cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).output().expect("Cargo starts");
+    let output =
+        cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).output().expect("Cargo starts");
     assert!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
     let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let directory = |key: &str| std::fs::canonicalize(metadata[key].as_str()?).ok();

@@ -34,6 +34,7 @@ impl TestCluster {
         change: impl Fn(&mut Config),
         environment: impl Fn(usize, Environment) -> Environment + Send + Sync + 'static,
     ) -> TestCluster {
+        crate::cpu::reserve();
         let change = |config: &mut Config| {
             calm(config);
             change(config);
@@ -54,6 +55,7 @@ impl TestCluster {
         configs: Vec<Config>,
         environment: impl Fn(usize, Environment) -> Environment + Send + Sync + 'static,
     ) -> TestCluster {
+        crate::cpu::reserve();
         let mut cluster = Cluster::start_on(0, |_| {}, environment).await;
         cluster.nodes.resize_with(configs.len(), || None);
         cluster.configs = configs;

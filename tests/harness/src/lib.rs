@@ -3,6 +3,7 @@
 //! - [`cluster`]: starts servers in the test's process, on real ports, and kills, restarts and partitions them. It wraps the
 //!   published test kit, `raftlock_testing`.
 //! - [`batch`]: sends unary operations through `Batch`.
+//! - [`cpu`]: limits how many tests run servers concurrently.
 //! - [`http`]: plain HTTP, for the port with probes and metrics.
 //! - [`issuer`]: signs JWTs and publishes their keys.
 //! - [`proxy`]: a link between a client and a server that a test can cut.
@@ -13,6 +14,7 @@
 
 pub mod batch;
 pub mod cluster;
+pub mod cpu;
 pub mod http;
 pub mod issuer;
 pub mod manual;

@@ -23,6 +23,7 @@ pub fn raftlock<I: AsRef<OsStr>>(arguments: impl IntoIterator<Item = I>) -> Comm
 
 /// A command that inherits neither RaftLock's environment variables nor ignored signals from the test run.
 pub fn clean_command<I: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterator<Item = I>) -> Command {
+    raftlock_harness::cpu::reserve();
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();

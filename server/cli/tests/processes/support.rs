@@ -115,6 +115,7 @@ impl Processes {
 
     /// Configures a cluster without starting its servers.
     pub fn of(count: usize, flags: &[&str]) -> Processes {
+        raftlock_harness::cpu::reserve();
         let dir = tempfile::tempdir().expect("a temporary directory");
         let ports = FreePorts::take(count * 2);
         let (peers, listens) = ports.addresses.split_at(count);
