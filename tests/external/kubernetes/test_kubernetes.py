@@ -67,7 +67,15 @@ def prepare(names: list[str], config: pytest.Config, directory: Path) -> tools.P
     # The Rust client holds the lock in every scenario.
     languages = ["rust", *(config.getoption("--clients") if {"clients", "key-rotation"} & set(names) else [])]
     clients = {client: build_driver(client, directory) for client in dict.fromkeys(languages)}
-    return tools.Programs(str(directory / "images"), str(tools.HELMS[config.getoption("--helm")]), clients)
+    suite = str(shutil.copy(process_tests(), directory)) if "key-rotation" in names else ""
+    return tools.Programs(str(directory / "images"), str(tools.HELMS[config.getoption("--helm")]), clients, suite)
+
+
+def process_tests() -> str:
+    """Asks Cargo for the test binary's path, which depends on the layout of the build directory."""
+    build = ["cargo", "test", "--workspace", "--locked", "--test=processes", "--no-run", "--message-format=json"]
+    artifacts = map(json.loads, subprocess.check_output(build, cwd=ROOT).splitlines())
+    return next(str(built["executable"]) for built in artifacts if built.get("executable") and built["target"]["name"] == "processes")
 
 
 def run_scenario(directory: Path, name: str) -> str | None:

@@ -29,6 +29,8 @@ class Programs:
     helm: str
     #: The command of each client's driver.
     clients: dict[str, list[str]] = field(default_factory=dict)
+    #: The binary of `server/cli/tests/processes`, if a selected scenario runs it.
+    process_tests: str = ""
 
     @property
     def raftlock(self) -> Path:

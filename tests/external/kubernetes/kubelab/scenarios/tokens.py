@@ -7,8 +7,6 @@ import shutil
 import time
 from pathlib import Path
 
-from raftlock_harness import ROOT
-
 from ..api import NAMESPACE
 from ..control_plane import ISSUER
 from ..driver import SERVICE, Driver
@@ -87,8 +85,7 @@ def in_every_client(lab: Lab) -> None:
 
 def expiry_and_rotation(lab: Lab) -> None:
     """Runs the clients' common test, which starts its own servers, with the API server's signing key."""
-    builds = [path for path in (ROOT / "target/debug/deps").glob("processes-*") if not path.suffix]
-    suite = shutil.copy(max(builds, key=lambda path: path.stat().st_mtime), lab.directory)
+    suite = lab.programs.process_tests
     for language, command in lab.programs.clients.items():
         lab.step(language)
         env = {"DRIVER": shlex.join(command), "JWT_SIGNING_KEY": str(lab.control_plane.signing_key), "JWT_ISSUER": ISSUER}
