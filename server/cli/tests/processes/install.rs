@@ -59,6 +59,7 @@ fn no_dependency_is_a_prerelease_or_patched() {
 /// A failed debug assertion in openraft aborts the server, so production builds must disable these assertions. The simulation
 /// enables them to find bugs.
 #[test]
+#[ignore = "uses an unstable feature of Cargo; `.ci/run publishable` runs it"]
 fn only_the_simulation_has_debug_assertions() {
     let with_assertions = |profile: &str| {
         let graph = cargo(&format!("build --profile {profile} -Zunstable-options --unit-graph"));
