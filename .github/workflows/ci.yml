@@ -39,3 +39,16 @@ jobs:
     uses: ./.github/workflows/debian.yml
     with:
       command: .ci/run ${{ matrix.stage }}
+
+  # The README's two commands, without root and outside our container.
+  stable-rust:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup update stable && rustup default stable
+      - run: cargo run -- demo
+      - run: cargo test --workspace
