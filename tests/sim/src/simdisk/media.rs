@@ -138,13 +138,11 @@ impl Media {
 
 /// Writes `bytes` at `offset`; a gap before them reads as zeros.
 pub(super) fn write(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
-    let end = offset + bytes.len();
-    if file.len() < end {
-        file.resize(end, 0);
-    }
-    if let Some(target) = file.get_mut(offset..end) {
-        target.copy_from_slice(bytes);
-    }
+    // Avoids `resize`, which writes one byte at a time in an unoptimized build.
+    file.append(&mut vec![0; offset.saturating_sub(file.len())]);
+    let (overwritten, appended) = bytes.split_at(bytes.len().min(file.len() - offset));
+    file[offset..][..overwritten.len()].copy_from_slice(overwritten);
+    file.extend_from_slice(appended);
 }
 
 fn touches(event: &DiskEvent, inode: Inode) -> bool {
