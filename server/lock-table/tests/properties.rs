@@ -18,7 +18,8 @@ use support::{apply, through_snapshot};
 fn config() -> ProptestConfig {
     match std::env::var_os("PROPTEST_CASES") {
         Some(_) => ProptestConfig::default(),
-        None => ProptestConfig::with_cases(1000),
+        None if std::env::var_os("FULL_SWEEPS").is_some() => ProptestConfig::with_cases(1000),
+        None => ProptestConfig::with_cases(250),
     }
 }
 

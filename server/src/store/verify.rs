@@ -72,7 +72,8 @@ mod tests {
         now(compact(&store, "old", 0)).unwrap();
         now(store.close()).unwrap();
         let (healthy, mut found) = (disk.lock().unwrap().crash(0, 100), 0);
-        for seed in 0..1_500 {
+        let seeds = raftlock_harness::sweep_size(300, 1_500);
+        for seed in 0..seeds {
             let (disk, mut random) = (simdisk::mount(DISK, Disk::boot(healthy.clone())), SplitMix(seed));
             let store = Store::open(options.clone()).unwrap();
             // In `raft.db`, the first page and the third, which holds the vote, are needed for every write.
@@ -87,13 +88,13 @@ mod tests {
                 false => bytes[at] ^= 1 << bit,
             });
             now(store.verify(|_| async {}));
-            found += u32::from(store.damage().is_some());
+            found += u64::from(store.damage().is_some());
             let compacted = now(compact(&store, "new", 238));
             let stopped = store.poisoned().borrow().clone();
             assert!(stopped.is_none(), "seed {seed}, byte {at} of {file}: {stopped:?}");
             assert!(compacted.is_ok() || store.damage().is_some(), "seed {seed}: {compacted:?}");
         }
-        assert!(found > 500, "{found}");
+        assert!(found > seeds / 3, "{found}");
         simdisk::unmount(DISK);
     }
 }

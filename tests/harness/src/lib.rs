@@ -24,3 +24,8 @@ pub mod raw_codec;
 pub mod released;
 
 pub use raftlock_testing::wires;
+
+/// The size of an expensive sweep: `full` if `FULL_SWEEPS` is set, as in `.ci/run`, and otherwise `quick`.
+pub fn sweep_size<T>(quick: T, full: T) -> T {
+    if std::env::var_os("FULL_SWEEPS").is_some() { full } else { quick }
+}

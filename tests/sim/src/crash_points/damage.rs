@@ -143,9 +143,10 @@ mod tests {
     #[test]
     fn a_corrupt_store_has_everything_that_it_acknowledged_or_does_not_open() {
         let mut tally = Tally::default();
-        (0..40).for_each(|seed| tally.merge(&check_corruptions(seed, STEPS)));
+        let seeds = raftlock_harness::sweep_size(10, 40);
+        (0..seeds).for_each(|seed| tally.merge(&check_corruptions(seed, STEPS)));
         println!("{tally}");
-        assert!(tally.get("bits flipped") + tally.get("blocks zeroed") > 2_000);
+        assert!(tally.get("bits flipped") + tally.get("blocks zeroed") > 50 * seeds);
     }
 
     /// A store with log entries and a snapshot. After a crash, its WAL has more than three commits.

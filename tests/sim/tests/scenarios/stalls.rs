@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftlock_harness::sweep_size;
 use raftlock_sim::world::scenario::{Cluster, Server, assert_elapsed, now, scenario};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
@@ -11,14 +12,23 @@ use crate::transfers::transfer_to;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Injects `fault`, and then acquires locks for 60 s. The cluster may pause once, for up to 12 s, and a holder with the default TTL
-/// must keep its lock. The requests are too large for one packet.
+/// How long a cluster is observed after a fault: at least one default TTL.
+fn observation() -> Duration {
+    sweep_size(30, 60) * SECOND
+}
+
 async fn assert_survives(cluster: &Cluster, fault: impl AsyncFnOnce()) {
+    assert_survives_for(observation(), cluster, fault).await;
+}
+
+/// Injects `fault`, and then acquires locks for `time`. The cluster may pause once, for up to 12 s, and a holder with the default TTL
+/// must keep its lock. The requests are too large for one packet.
+async fn assert_survives_for(time: Duration, cluster: &Cluster, fault: impl AsyncFnOnce()) {
     let client = cluster.client("holder");
     let held = client.lock("held").await.expect("granted");
     fault().await;
     let (began, mut pauses) = (now(), Vec::new());
-    while now() - began < 60 * SECOND {
+    while now() - began < time {
         let asked = now();
         let pair = async {
             let guard = client.lock("k").metadata("note", "x".repeat(4_000)).await.expect("granted");
@@ -122,7 +132,7 @@ fn any_one_connection_may_go_silent() {
                 sleep(4 * SECOND).await;
             }
         };
-        assert_survives(cluster, async || drop(spawn_local(silence))).await;
+        assert_survives_for(60 * SECOND, cluster, async || drop(spawn_local(silence))).await;
         assert_eq!(cluster.status(leader).term, term);
     });
 }
@@ -216,7 +226,7 @@ fn equally_slow_disks_cause_no_election_with_the_suggested_timeouts() {
         let leader = cluster.leader().await;
         let (term, client, began) = (cluster.status(leader).term, cluster.client("a"), now());
         let held = client.lock("held").await.expect("granted");
-        while now() - began < 60 * SECOND {
+        while now() - began < observation() {
             drop(client.lock("k").await.expect("granted"));
             let members = cluster.status(leader).members;
             assert!(
