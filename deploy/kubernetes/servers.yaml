@@ -60,7 +60,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: raftlock
-          image: "raftlock:0.1.3"
+          image: "raftlock:0.1.4"
           args:
             - serve
             - --seeds=raftlock-peers
