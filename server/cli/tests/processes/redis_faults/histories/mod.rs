@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use raftlock::Client;
 use raftlock_harness::cluster::eventually;
 use rand::rngs::StdRng;
@@ -26,6 +27,9 @@ use super::redis::Reply;
 use crate::support::{Processes, chosen_binary};
 
 const CLIENTS: usize = 120;
+
+/// Concurrent reads share a round of heartbeats, so they cost far less than sequential ones.
+const READERS: usize = 32;
 
 /// The fault starts this long after the first commands, and lasts for [`FAULT`].
 const CALM: Duration = Duration::from_millis(1_000);
@@ -143,13 +147,17 @@ impl Lab {
 
     /// Waits until each gateway can read every lock, which it does only after the earlier commands on that lock.
     async fn drain(&self, histories: &[(Fault, History)]) {
-        for gateway in &self.gateways {
+        let read = async |gateway, histories: &[(Fault, History)]| {
             let mut connection = connect(gateway).await;
             for (_, history) in histories {
                 let mut is_read =
                     async || !matches!(connection.call(&["GET", &history.key]).await, Ok(Reply::Error(_)));
                 eventually("the gateway reads the lock", async || is_read().await.then_some(())).await;
             }
+        };
+        for gateway in &self.gateways {
+            join_all(histories.chunks(histories.len().div_ceil(READERS)).map(|part| read(gateway, part)))
+                .await;
         }
     }
 }
@@ -164,8 +172,9 @@ async fn run(seed: u64, faults: impl Iterator<Item = Fault>) {
     lab.drain(&histories).await;
     let observer = Client::connect(lab.cluster.endpoints()).await.expect("the cluster is up");
     let (mut counts, mut violations) = (BTreeMap::<_, usize>::new(), Vec::new());
-    for (fault, history) in &histories {
-        let holder = observer.get(&history.key).await.expect("the cluster is up").holders.into_iter().next();
+    let locks = stream::iter(&histories).map(|(_, history)| observer.get(&history.key)).buffered(READERS);
+    for ((fault, history), lock) in histories.iter().zip(locks.collect::<Vec<_>>().await) {
+        let holder = lock.expect("the cluster is up").holders.into_iter().next();
         for (property, is_kept) in check::properties(history, holder.as_ref()) {
             *counts.entry(property).or_default() += 1;
             violations.extend((!is_kept).then(|| format!("{property:?} with {fault:?}: {history}")));
