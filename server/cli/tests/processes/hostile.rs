@@ -33,7 +33,6 @@ use crate::support::{CALM, Processes, chosen_binary, largest_metadata, peak_memo
 
 const ACL: &str = "[anonymous]\nlock = [\"*\"]\nforce = [\"*\"]\nobserve = true\nlocks = 100_000\nmemory = \"256MiB\"\nstreams = 1_000\n";
 const CALLERS: u64 = 32;
-const ROUNDS: u8 = 6;
 
 /// The number of acquires in the large session. Each has 64 lock names, so the lock table needs several steps to close the
 /// session.
@@ -298,7 +297,7 @@ async fn no_sequence_of_valid_calls_stops_the_leader_or_gets_an_unbounded_respon
     let callers =
         join_all((0..CALLERS).map(|caller| call_forever(client.clone(), seed * CALLERS + caller, &holds)));
     let rounds = async {
-        for round in 0..ROUNDS {
+        for round in 0..raftlock_harness::sweep_size(3, 6) {
             large_session(&mut client, round, &holds).await;
         }
     };

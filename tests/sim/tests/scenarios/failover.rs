@@ -42,6 +42,7 @@ fn a_cluster_stays_available_at_a_round_trip_of_100_ms() {
 }
 
 #[test]
+#[ignore = "a second, expensive seed of its suite; `.ci/run simulation` runs it"]
 fn a_cluster_stays_available_at_a_round_trip_of_200_ms() {
     stays_available(Setup { voters: 5, round_trip_ms: 200, fsync_ms: 0 });
 }
@@ -62,6 +63,7 @@ fn leadership_leaves_a_last_resort_server_without_flapping_with_three_voters() {
 }
 
 #[test]
+#[ignore = "a second, expensive seed of its suite; `.ci/run simulation` runs it"]
 fn leadership_leaves_a_last_resort_server_without_flapping_with_five_voters() {
     run_seeds(Mode::Placement, &[4]);
 }
