@@ -3,7 +3,7 @@ use std::time::Duration;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let client = raftlock::Client::connect("127.0.0.1:50051").await?; // or a comma-separated list of servers
-    let guard = client.lock("payment:42").wait(Duration::from_secs(5)).await?;
+    let guard = client.lock("document:42").wait(Duration::from_secs(5)).await?;
     println!("acquired with fencing token {}", guard.token());
     guard.run(tokio::time::sleep(Duration::from_secs(10))).await?; // your work, canceled if the lock is lost
     guard.release().await?; // or drop the guard
