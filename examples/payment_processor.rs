@@ -1,5 +1,5 @@
-//! Three payment processors receive the same payments, and each payment is charged only once. They also
-//! transfer money between the same accounts.
+//! Charges each payment once, although processors compete, pause and retry. Copy `pay`, `claim` and `record`.
+//! `docs/guides/payments.md` explains what each step prevents.
 //!
 //! ```sh
 //! cargo run --example payment_processor                                      # starts a local cluster
@@ -8,80 +8,93 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
-use raftlock::{Client, FencingToken};
-use rusqlite::Connection;
+use anyhow::{Result, ensure};
+use raftlock::Client;
+use rusqlite::{Connection, OptionalExtension};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
 
-const PAYMENTS: u32 = 20;
-const ACCOUNTS: u32 = 3;
-
-/// Settles all payments, concurrently with the other processors.
-async fn process(name: &str, endpoints: &str, database: &Connection) -> Result<()> {
-    let client = Client::builder().endpoints(endpoints).owner(name).connect().await?;
-    for payment in 1..=PAYMENTS {
-        while !settle(name, &client, database, payment).await? {}
-        transfer(&client, database, payment % ACCOUNTS, (payment + 1) % ACCOUNTS, 100).await?;
+/// Charges a payment unless it is finished, and returns its state. After an error, the customer may have been
+/// charged: call `pay` again, before the provider forgets the idempotency key.
+pub async fn pay(locks: &Client, db: &Mutex<Connection>, provider: &Provider, id: i64) -> Result<String> {
+    let key = format!("payment:{id}"); // the lock name, and the provider's idempotency key
+    let guard = locks.lock(&key).wait(Duration::from_secs(5)).await?;
+    let token = i64::from(guard.token());
+    let claimed = claim(&*db.lock().await, id, token)?;
+    if let Some(cents) = claimed {
+        let charge = timeout(Duration::from_secs(10), provider.charge(&key, cents));
+        // A lost lock, a timeout or a network error leaves the payment `charging`: the outcome is unknown.
+        let is_approved = guard.run(charge).await???;
+        record(&mut *db.lock().await, id, token, is_approved)?;
     }
-    client.close().await; // waits for the cluster to confirm all releases
-    Ok(())
+    let state: String =
+        db.lock().await.query_row("SELECT state FROM payments WHERE id = ?1", [id], |row| row.get(0))?;
+    ensure!(state != "open" && state != "charging", "payment {id} has a newer fencing token");
+    Ok(state) // drops the guard, which releases the lock
 }
 
-/// Charges a payment unless it is already charged. Returns false if the lock was lost: the caller retries.
-async fn settle(name: &str, client: &Client, database: &Connection, payment: u32) -> Result<bool> {
-    let guard = client.lock(format!("payment:{payment}")).await?;
-    // Check only after acquiring the lock: the previous holder may have charged the payment.
-    let is_charged = "SELECT state = 'charged' FROM payments WHERE id = ?1";
-    if database.query_row(is_charged, [payment], |row| row.get(0))? {
-        return Ok(true); // drops the guard, which releases the lock
-    }
-    println!("{name} is charging payment {payment}, with fencing token {}", guard.token());
-    match guard.run(charge(database, payment, guard.token())).await {
-        Ok(charged) => charged,
-        Err(lost) => {
-            println!("{name} abandoned payment {payment}: {lost}");
-            Ok(false)
-        }
-    }
+/// Commits a claim, and returns the amount. Returns `None` if the payment is finished or the token is stale.
+pub fn claim(db: &Connection, id: i64, token: i64) -> Result<Option<i64>> {
+    let claim = "UPDATE payments SET state = 'charging', token = ?2
+                 WHERE id = ?1 AND token <= ?2 AND state IN ('open', 'charging') RETURNING cents";
+    Ok(db.query_one(claim, (id, token), |row| row.get(0)).optional()?)
 }
 
-/// Returns false if this process was paused and another has acquired the lock since.
-async fn charge(database: &Connection, payment: u32, token: FencingToken) -> Result<bool> {
-    // Call your payment provider here. It cannot check fencing tokens, so send the payment ID as the
-    // idempotency key.
-    tokio::time::sleep(Duration::from_millis(10)).await;
-    // The database rejects a fencing token lower than the highest it has seen.
-    let update = "UPDATE payments SET state = 'charged', token = ?1 WHERE id = ?2 AND token <= ?1";
-    Ok(database.execute(update, (i64::from(token), payment))? == 1)
+/// Records the provider's decision and the ledger entry atomically, if the claim is still this holder's.
+pub fn record(db: &mut Connection, id: i64, token: i64, is_approved: bool) -> Result<()> {
+    let state = if is_approved { "charged" } else { "declined" };
+    let update = "UPDATE payments SET state = ?3 WHERE id = ?1 AND token = ?2 AND state = 'charging'";
+    let transaction = db.transaction()?; // rolls back on an error
+    ensure!(transaction.execute(update, (id, token, state))? == 1, "the claim on payment {id} is stale");
+    if is_approved {
+        transaction.execute("INSERT INTO ledger SELECT id, cents FROM payments WHERE id = ?1", [id])?;
+    }
+    Ok(transaction.commit()?)
 }
 
-/// Locks both accounts in one request, which cannot deadlock with a transfer in the other direction.
-async fn transfer(client: &Client, database: &Connection, from: u32, to: u32, cents: i64) -> Result<()> {
-    let guard = client.lock_all([format!("account:{from}"), format!("account:{to}")]).await?;
+/// Moves money once per transfer ID, so retry with the same ID after an error. Locks both accounts in one
+/// request, which cannot deadlock with a transfer in the other direction.
+pub async fn transfer(
+    locks: &Client,
+    db: &Mutex<Connection>,
+    id: &str,
+    (from, to): (i64, i64),
+    cents: i64,
+) -> Result<()> {
+    let accounts = [format!("account:{from}"), format!("account:{to}")];
+    let guard = locks.lock_all(accounts).wait(Duration::from_secs(5)).await?;
+    let mut db = db.lock().await;
+    let transaction = db.transaction()?; // rolls back on an error
+    if transaction.execute("INSERT INTO transfers (id) VALUES (?1) ON CONFLICT (id) DO NOTHING", [id])? == 0 {
+        return Ok(()); // an earlier attempt has committed
+    }
     let update = "UPDATE accounts SET balance = balance + ?1, token = ?2 WHERE id = ?3 AND token <= ?2";
-    let transaction = database.unchecked_transaction()?; // rolls back on an error
-    for (id, change) in [(from, -cents), (to, cents)] {
-        let rows = transaction.execute(update, (change, i64::from(guard.token()), id))?;
-        anyhow::ensure!(rows == 1, "a newer holder has written account {id}");
+    for (account, change) in [(from, -cents), (to, cents)] {
+        let rows = transaction.execute(update, (change, i64::from(guard.token()), account))?;
+        ensure!(rows == 1, "account {account} is missing, or a newer holder has written it");
     }
     Ok(transaction.commit()?) // and then drops the guard
 }
 
+pub const TABLES: &str = "
+CREATE TABLE payments (
+    id BIGINT PRIMARY KEY,
+    cents BIGINT NOT NULL,
+    state TEXT NOT NULL DEFAULT 'open', -- open, charging, charged, declined or canceled
+    token BIGINT NOT NULL DEFAULT 0
+);
+CREATE TABLE ledger (payment BIGINT PRIMARY KEY, cents BIGINT NOT NULL);
+CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL, token BIGINT NOT NULL DEFAULT 0);
+CREATE TABLE transfers (id TEXT PRIMARY KEY);";
+
+// Your application needs nothing below this line: a fake provider, and a run with staged failures.
+#[path = "payment_demo/provider.rs"]
+pub mod provider;
+#[path = "payment_demo/scenes.rs"]
+mod scenes;
+use provider::Provider;
+
 #[tokio::main]
 async fn main() -> Result<()> {
-    let servers = raftlock_examples::Servers::find().await;
-    let database = Connection::open_in_memory()?;
-    database.execute_batch(
-        "CREATE TABLE payments (id INTEGER, state TEXT DEFAULT 'open', token BIGINT DEFAULT 0);
-         CREATE TABLE accounts (id INTEGER, balance BIGINT DEFAULT 1000, token BIGINT DEFAULT 0);
-         INSERT INTO accounts (id) VALUES (0), (1), (2)",
-    )?;
-    for payment in 1..=PAYMENTS {
-        database.execute("INSERT INTO payments (id) VALUES (?1)", [payment])?;
-    }
-    let process = |name| process(name, &servers.endpoints, &database);
-    tokio::try_join!(process("processor 1"), process("processor 2"), process("processor 3"))?;
-    let balances = "SELECT group_concat(balance, ', ') FROM accounts";
-    println!("the balances are {}", database.query_row(balances, [], |row| row.get::<_, String>(0))?);
-    servers.stop().await;
-    Ok(())
+    scenes::run().await
 }

@@ -36,6 +36,11 @@ impl Servers {
         Servers { endpoints, own: Some(own) }
     }
 
+    /// The in-process cluster, whose servers an example may kill. `None` with `--endpoints`.
+    pub fn local(&mut self) -> Option<&mut Cluster> {
+        self.own.as_mut()
+    }
+
     /// Stops the in-process servers, if any.
     pub async fn stop(self) {
         if let Some(own) = self.own {

@@ -3,6 +3,7 @@
 mod run;
 mod sigterm;
 
+mod payments;
 mod readme;
 mod sdk_docs;
 mod simultaneous;

@@ -15,11 +15,18 @@ fn run_successfully(name: &str) -> Ended {
 #[test]
 fn each_payment_is_charged_once() {
     let ended = run_successfully("payment_processor");
-    let mut charged = ended.all(" is charging payment ");
-    charged.sort_by_key(|payment| payment.parse::<u32>().expect("a number"));
-    let all: Vec<String> = (1..=20).map(|payment| payment.to_string()).collect();
-    assert_eq!(charged, all, "{}", ended.output);
-    assert!(ended.output.contains("the balances are 1300, 700, 1000"), "{}", ended.output);
+    for line in [
+        "the provider got 20 calls, and the balances are 1010, 990, 1000",
+        "its write is rejected: the claim on payment 22 is stale",
+        "The ledger matches the provider: 23 payments",
+    ] {
+        assert!(ended.output.contains(line), "{}", ended.output);
+    }
+    let tokens = ended.all("the fencing token was ");
+    assert_eq!(tokens.len(), 2, "{}", ended.output);
+    for token in tokens {
+        assert!(ended.output.contains(&token.replace("before", "after")), "{}", ended.output);
+    }
 }
 
 #[test]
@@ -52,6 +59,7 @@ async fn an_example_uses_the_servers_given_with_endpoints() {
     guard.release().await.expect("released");
     let ended = running.await.expect("no panic");
     assert_eq!(ended.code, Some(0), "{}", ended.output);
+    assert!(ended.output.contains("this example stops no server"), "{}", ended.output);
     cluster.end().await;
 }
 
