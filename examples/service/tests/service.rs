@@ -39,12 +39,20 @@ impl Drop for Service {
     }
 }
 
+async fn until(database: &PgPool, condition: &str) {
+    let is_true = async || sqlx::query_scalar::<_, bool>(condition).fetch_one(database).await.expect("read");
+    raftlock_testing::wait::eventually(condition, async || is_true().await.then_some(())).await;
+}
+
 #[tokio::test]
 async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
     let database =
         PgPool::connect(&std::env::var("DATABASE_URL").expect("a database")).await.expect("it responds");
     sqlx::raw_sql(include_str!("../tables.sql")).execute(&database).await.expect("the database is empty");
-    sqlx::query("INSERT INTO payments SELECT generate_series(1, 20)").execute(&database).await.expect("done");
+    sqlx::query("INSERT INTO payments SELECT generate_series(1, 22), 500")
+        .execute(&database)
+        .await
+        .expect("done");
     let mut locks = Servers::start(3).await;
     let mut services =
         [Service::start(&locks).await, Service::start(&locks).await, Service::start(&locks).await];
@@ -61,6 +69,42 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
         statuses.sort();
         assert_eq!(statuses, [200, 409, 409], "payment {payment}");
     }
+
+    // The provider's responses are delayed while one holder loses its lock, and another's caller disconnects. Neither caller
+    // retries, so the sweep must finish both payments.
+    let mut delay = database.begin().await.expect("a transaction");
+    let in_flight = "INSERT INTO provider VALUES ('payment:21', 500), ('payment:22', 500)";
+    sqlx::query(in_flight).execute(&mut *delay).await.expect("done");
+    let revoke = async {
+        until(&database, "SELECT state = 'charging' FROM payments WHERE id = 21").await;
+        let mut raftlock = Command::new(std::env::var("RAFTLOCK_PROGRAM").unwrap_or("raftlock".into()));
+        raftlock.args(["revoke", "payment:21", "--now", "--endpoints", &locks.endpoints()]);
+        assert!(raftlock.status().expect("it starts").success());
+    };
+    assert_eq!(tokio::join!(services[0].charge(21), revoke).0.expect("it responds"), 503);
+    tokio::select! {
+        response = services[1].charge(22) => panic!("{response:?}"),
+        () = until(&database, "SELECT state = 'charging' FROM payments WHERE id = 22") => {}
+    }
+    delay.commit().await.expect("done");
+
+    // A holder that has not noticed its successor's claim records nothing.
+    sqlx::query("INSERT INTO payments VALUES (23, 500)").execute(&database).await.expect("done");
+    let mut delay = database.begin().await.expect("a transaction");
+    sqlx::query("INSERT INTO provider VALUES ('payment:23', 500)").execute(&mut *delay).await.expect("done");
+    let overtake = async {
+        until(&database, "SELECT state = 'charging' FROM payments WHERE id = 23").await;
+        sqlx::query("UPDATE payments SET token = token + 1 WHERE id = 23")
+            .execute(&mut *delay)
+            .await
+            .expect("done");
+        delay.commit().await.expect("done");
+    };
+    assert_eq!(tokio::join!(services[2].charge(23), overtake).0.expect("it responds"), 503);
+
+    until(&database, "SELECT count(settlement) = 23 FROM ledger").await;
+    until(&database, "SELECT sum(cents) = 0 AND count(*) FILTER (WHERE cents > 0) = 23 FROM provider").await;
+    until(&database, "SELECT count(*) = 20 FROM provider WHERE cents > 0 AND calls = 1").await;
 
     // Shut down the instances gracefully, one at a time, while a settlement is in progress.
     for service in &mut services {
