@@ -4,6 +4,7 @@ A payment service that charges each payment once, no matter how many processes a
     python payments.py payments.db
 
 Set RAFTLOCK_ENDPOINTS and start any number of instances. If you `kill -9` one, the others take over its payments when its lease expires.
+docs/guides/payments.md explains what each step of `pay` prevents.
 """
 
 from __future__ import annotations
@@ -17,40 +18,60 @@ import raftlock
 WORKERS = 8
 
 SCHEMA = """
-CREATE TABLE IF NOT EXISTS payments (id INTEGER PRIMARY KEY, state TEXT NOT NULL DEFAULT 'open', token INTEGER NOT NULL DEFAULT 0);
-INSERT OR IGNORE INTO payments (id) WITH RECURSIVE ids(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < 40) SELECT id FROM ids;
+CREATE TABLE IF NOT EXISTS payments (
+    id INTEGER PRIMARY KEY, cents INTEGER NOT NULL, state TEXT NOT NULL DEFAULT 'open', token INTEGER NOT NULL DEFAULT 0
+);
+CREATE TABLE IF NOT EXISTS ledger (payment INTEGER PRIMARY KEY, cents INTEGER NOT NULL);
+WITH RECURSIVE ids(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < 40)
+INSERT OR IGNORE INTO payments (id, cents) SELECT id, 500 FROM ids;
 """
 
 
-async def charge(payment: int, token: int) -> None:
-    """A stand-in for your payment provider. Send the payment ID as the idempotency key."""
+async def charge(idempotency_key: str, cents: int) -> bool:
+    """A stand-in for your payment provider. Return `False` only for a definite decline, and raise if the outcome is unknown."""
     await asyncio.sleep(0.01)
+    return True
 
 
 async def pay(client: raftlock.AsyncClient, database: sqlite3.Connection, payment: int) -> bool:
-    """Charge one payment. Return `False` if another holder of the lock got there first."""
-    async with client.lock(f"payment:{payment}", ttl=10) as guard:
-        [state] = database.execute("SELECT state FROM payments WHERE id = ?", [payment]).fetchone()
-        if state == "charged":
-            return False
-        await charge(payment, guard.token)
-        # The fencing token check rejects a holder that was paused while another process acquired the lock.
+    """Return whether this call recorded a charge. After an exception, call again before the provider forgets the idempotency key."""
+    key = f"payment:{payment}"
+    async with client.lock(key, ttl=10, wait=5) as guard:
+        row = {"id": payment, "token": guard.token}
+        with database:  # commits the claim before the provider is called
+            claim = """UPDATE payments SET state = 'charging', token = :token
+                       WHERE id = :id AND token <= :token AND state IN ('open', 'charging')"""
+            if database.execute(claim, row).rowcount == 0:
+                return False  # finished, or claimed by a newer holder
+            [cents] = database.execute("SELECT cents FROM payments WHERE id = :id", row).fetchone()
+        # A lost lock, a timeout or a network error leaves the payment `charging`: the outcome is unknown.
+        approved = await asyncio.wait_for(charge(key, cents), timeout=10)
         with database:
-            sql = "UPDATE payments SET state = 'charged', token = ? WHERE id = ? AND token < ?"
-            return database.execute(sql, [guard.token, payment, guard.token]).rowcount == 1
+            record = "UPDATE payments SET state = :state WHERE id = :id AND token = :token AND state = 'charging'"
+            if database.execute(record, {**row, "state": "charged" if approved else "declined"}).rowcount == 0:
+                return False  # this process was paused, and a newer holder has taken over
+            if approved:
+                database.execute("INSERT INTO ledger VALUES (?, ?)", [payment, cents])
+        return approved
 
 
 async def main(file: str) -> None:
     database = sqlite3.connect(file, timeout=30)
     database.executescript(SCHEMA)
+    unfinished = "SELECT id FROM payments WHERE state IN ('open', 'charging') ORDER BY random() LIMIT 1"
     charged = 0
     async with raftlock.AsyncClient() as client:
 
         async def worker() -> None:
             nonlocal charged
-            while payment := database.execute("SELECT id FROM payments WHERE state = 'open' ORDER BY random()").fetchone():
-                if await pay(client, database, payment[0]):
-                    charged += 1
+            while payment := database.execute(unfinished).fetchone():
+                try:
+                    if await pay(client, database, payment[0]):
+                        charged += 1
+                        continue
+                except (raftlock.NotAcquired, raftlock.LockLost, raftlock.Unavailable, OSError) as error:
+                    print(f"payment {payment[0]} will be retried: {error!r}", file=sys.stderr)
+                await asyncio.sleep(1)
 
         async with asyncio.TaskGroup() as workers:
             for _ in range(WORKERS):

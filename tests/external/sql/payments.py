@@ -2,11 +2,12 @@
 
 import re
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 readme, socket_directory, count = sys.argv[1:]
 database = {"ENGINE": "django.db.backends.postgresql", "HOST": socket_directory, "USER": "raftlock", "NAME": "postgres"}
@@ -14,24 +15,51 @@ import_module("django.conf").settings.configure(DATABASES={"default": {**databas
 import_module("django").setup()
 db, models = import_module("django.db"), import_module("django.db.models")
 
-fields = {"charged": models.BooleanField(default=False), "token": models.BigIntegerField(default=0)}
-Payment: Any = type("Payment", (models.Model,), {**fields, "__module__": __name__, "Meta": type("Meta", (), {"app_label": "shop"})})
-with db.connection.schema_editor() as schema:
-    schema.create_model(Payment)
-Payment.objects.bulk_create(Payment(id=number) for number in range(int(count)))
 
+def model(name: str, **fields: object) -> Any:
+    created = type(name, (models.Model,), {**fields, "__module__": __name__, "Meta": type("Meta", (), {"app_label": "shop"})})
+    with db.connection.schema_editor() as schema:
+        schema.create_model(created)
+    return created
+
+
+Payment = model("Payment", cents=models.IntegerField(), state=models.TextField(default="open"), token=models.BigIntegerField(default=0))
+Ledger = model("Ledger", payment=models.IntegerField(), cents=models.IntegerField())
+Payment.objects.bulk_create(Payment(id=number, cents=500) for number in range(int(count)))
 charges: list[int] = []
-names = {"client": import_module("raftlock").Client(), "Payment": Payment, "charge": lambda payment, token: charges.append(payment)}
+
+
+def charge(cents: int, idempotency_key: str, timeout: float) -> bool:
+    charges.append(int(idempotency_key.removeprefix("payment:")))
+    return True
+
+
+def time_out(cents: int, **options: object) -> bool:
+    raise TimeoutError
+
+
+def pause_until_a_successor_has_claimed(cents: int, **options: object) -> bool:
+    Payment.objects.filter(id=0).update(token=models.F("token") + 1)
+    return True
+
+
+names = {"client": import_module("raftlock").Client(), "Payment": Payment, "Ledger": Ledger}
 [recipe] = [code for code in re.findall(r"```python\n(.*?)```", Path(readme).read_text(), re.DOTALL) if "def pay(" in code]
 exec(recipe, names)  # noqa: S102
-
-
-def view(payment: int) -> None:
-    names["pay"](payment)
-    time.sleep(0.01)  # The rest of the view, which widens the gap between the release and the commit.
-
-
 handler = import_module("django.core.handlers.base").BaseHandler()
+with pytest.raises(RuntimeError, match="durable"):
+    handler.make_view_atomic(names["pay"])(0)
+view = handler.make_view_atomic(db.transaction.non_atomic_requests(names["pay"]))
+
+names["charge"] = time_out
+with pytest.raises(TimeoutError):
+    view(0)
+assert Payment.objects.get(id=0).state == "charging"
+names["charge"] = pause_until_a_successor_has_claimed
+assert (view(0), Ledger.objects.count()) == ("charging", 0)
+
+names["charge"] = charge
 with ThreadPoolExecutor(4) as workers:
-    list(workers.map(handler.make_view_atomic(view), sorted([*range(int(count))] * 4)))
+    assert set(workers.map(view, sorted([*range(int(count))] * 4))) == {"charged"}
+assert sorted(Ledger.objects.values_list("payment", flat=True)) == sorted(charges)
 print(*charges)

@@ -78,7 +78,7 @@ def test_the_example_service(rig: Rig) -> None:
         run(*command.split(), env=env, cwd=ROOT / "examples/service", limit=SLOW_SECONDS)
 
 
-def test_the_python_recipe_charges_once_inside_a_request_transaction(rig: Rig) -> None:
+def test_the_python_recipe_charges_once_with_atomic_requests(rig: Rig) -> None:
     postgresql(rig)
     package = shutil.copytree(ROOT / "client/python/raftlock", rig.dir / "package/raftlock")
     run("cargo", "build", "--workspace", "--locked", "--lib", "--tests", cwd=ROOT, limit=SLOW_SECONDS)
