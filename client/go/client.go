@@ -7,8 +7,8 @@
 //		return err
 //	}
 //	defer client.Close()
-//	return client.Do(ctx, "payment:42", func(ctx context.Context, lock *raftlock.Lock) error {
-//		return charge(ctx, 42, lock.Token())
+//	return client.Do(ctx, "document:42", func(ctx context.Context, lock *raftlock.Lock) error {
+//		return save(ctx, 42, lock.Token())
 //	}, raftlock.Wait(5*time.Second))
 //
 // A paused process cannot notice that its lease has expired, so pass the fencing token from [Lock.Token] to the resource

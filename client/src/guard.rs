@@ -61,15 +61,12 @@ pub enum GuardState {
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
-/// # async fn charge(_: raftlock::FencingToken) {}
-/// let guard = client.lock("payment:42").await?;
-/// tokio::select! {
-///     () = charge(guard.token()) => println!("charged"),
-///     why = guard.lost() => println!("somebody else may charge it: {why}"),
-/// }
+/// # async fn save(_: raftlock::FencingToken) {}
+/// let guard = client.lock("document:42").await?;
+/// guard.run(save(guard.token())).await?; // canceled if the lock is lost
 /// let token = guard.token();
 /// drop(guard);
-/// assert!(client.lock("payment:42").await?.token() > token);
+/// assert!(client.lock("document:42").await?.token() > token);
 /// # Ok(()) }
 /// ```
 ///

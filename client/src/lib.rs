@@ -10,17 +10,17 @@
 //! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let cluster = raftlock_testing::Cluster::start(1).await;
 //! # let servers = cluster.endpoints();
-//! # async fn charge(_: raftlock::FencingToken) -> std::io::Result<()> { Ok(()) }
+//! # async fn save(_: raftlock::FencingToken) -> std::io::Result<()> { Ok(()) }
 //! use std::time::Duration;
 //!
 //! let client = raftlock::Client::connect(servers).await?; // "n1:50051,n2:50051,n3:50051"
-//! let guard = client.lock("payment:42").wait(Duration::from_secs(5)).await?;
+//! let guard = client.lock("document:42").wait(Duration::from_secs(5)).await?;
 //! tokio::select! {
-//!     charged = charge(guard.token()) => charged?,
+//!     saved = save(guard.token()) => saved?,
 //!     why = guard.lost() => return Err(why.into()),
 //! }
 //! guard.release().await?; // or drop the guard
-//! # assert!(client.get("payment:42").await?.is_free());
+//! # assert!(client.get("document:42").await?.is_free());
 //! client.close().await; // or return from `main`, which also waits for pending releases
 //! # Ok(()) }
 //! ```

@@ -50,4 +50,6 @@ pub const MYSQL_HIGHEST: &str = "SELECT token FROM fences WHERE resource = ? FOR
 
 /// An example of a write guarded by a token column: charges payment `$2` with token `$1`. **If no row is affected, the token is
 /// stale.** MySQL and MariaDB also report no affected rows when the same holder writes identical values again.
+///
+/// This statement alone does not prevent a double charge. See `docs/guides/payments.md` for the whole recipe.
 pub const ROW: &str = "UPDATE payments SET state = 'charged', token = $1 WHERE id = $2 AND token <= $1";

@@ -7,9 +7,9 @@ import raftlock.RaftLock;
 public class Service {
     public static void main(String[] arguments) throws InterruptedException {
         try (var client = RaftLock.fromEnvironment()) {
-            // An earlier holder may already have charged the payment: check first, and pass the fencing token to your database.
-            try (var guard = client.lock("payment:42").waitAtMost(Duration.ofSeconds(5)).acquire()) {
-                System.out.println("locked payment 42 with fencing token " + guard.token());
+            // Pass the fencing token to your database with every write.
+            try (var guard = client.lock("document:42").waitAtMost(Duration.ofSeconds(5)).acquire()) {
+                System.out.println("locked document 42 with fencing token " + guard.token());
             }
 
             // Start this on every host; only one runs the job.

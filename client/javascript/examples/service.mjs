@@ -4,9 +4,9 @@ import { Client } from "raftlock";
 
 const client = new Client();
 
-await client.using("payment:42", { wait: 5000 }, async (signal, lock) => {
+await client.using("document:42", { wait: 5000 }, async (signal, lock) => {
   await sleep(100, undefined, { signal }); // aborts if the lock is lost
-  console.log(`charged payment 42 with fencing token ${lock.token}`);
+  console.log(`saved document 42 with fencing token ${lock.token}`);
 });
 
 const day = new Date().toISOString().slice(0, 10);

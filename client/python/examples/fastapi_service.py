@@ -16,12 +16,12 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 app = FastAPI(lifespan=lifespan)
 
 
-@app.post("/payments/{payment}/charge")
-async def charge(payment: int, request: Request) -> dict[str, int]:
+@app.post("/documents/{document}/save")
+async def save(document: int, request: Request) -> dict[str, int]:
     locks: raftlock.AsyncClient = request.app.state.locks
     try:
-        async with locks.lock(f"payment:{payment}", wait=5) as guard:
-            return {"token": guard.token}  # charge the payment here, and have your database check the fencing token
+        async with locks.lock(f"document:{document}", wait=5) as guard:
+            return {"token": guard.token}  # save the document here, and have your database check the fencing token
     except raftlock.NotAcquired as busy:
         raise HTTPException(409, str(busy)) from busy
     except (raftlock.Unavailable, raftlock.LockLost) as error:

@@ -2,8 +2,8 @@
 The Python client for RaftLock: distributed locks with automatic lease renewal, failover and loss detection.
 
     client = raftlock.Client("n1:50051,n2:50051,n3:50051")
-    with client.lock("payment:42", wait=5) as guard:
-        charge(token=guard.token)
+    with client.lock("document:42", wait=5) as guard:
+        save(token=guard.token)
 
 For asyncio, use `AsyncClient`. A paused process cannot notice that its lease has expired, so send the fencing token, `guard.token`, with
 every write, and have the protected resource reject tokens lower than the highest it has seen.

@@ -157,8 +157,8 @@ class AsyncClient(ClientBase["AsyncLock"]):
     An asyncio client for a RaftLock cluster.
 
     >>> client = AsyncClient("n1:50051,n2:50051,n3:50051")
-    >>> async with client.lock("payment:42", wait=5) as guard:
-    ...     await charge(token=guard.token)
+    >>> async with client.lock("document:42", wait=5) as guard:
+    ...     await save(token=guard.token)
     """
 
     def _make_lock(self, names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any], background_release: bool) -> AsyncLock:

@@ -89,8 +89,8 @@ class Client(ClientBase["Lock"]):
     A blocking, thread-safe client for a RaftLock cluster. For asyncio, use `AsyncClient`.
 
     >>> client = Client("n1:50051,n2:50051,n3:50051")
-    >>> with client.lock("payment:42", wait=5) as guard:
-    ...     charge(token=guard.token)
+    >>> with client.lock("document:42", wait=5) as guard:
+    ...     save(token=guard.token)
     """
 
     def _make_lock(self, names: tuple[str, ...], wait: Seconds | None, options: dict[str, Any], background_release: bool) -> Lock:

@@ -21,9 +21,9 @@ def test_fastapi() -> None:
     from fastapi.testclient import TestClient
 
     with TestClient(fastapi_service.app) as web:
-        tokens = [web.post("/payments/7/charge").json()["token"] for _ in range(2)]
-        with raftlock.Client() as other, other.lock("payment:7"):
-            assert web.post("/payments/7/charge").status_code == 409
+        tokens = [web.post("/documents/7/save").json()["token"] for _ in range(2)]
+        with raftlock.Client() as other, other.lock("document:7"):
+            assert web.post("/documents/7/save").status_code == 409
     assert 0 < tokens[0] < tokens[1]
 
 
@@ -34,9 +34,9 @@ def test_django() -> None:
     settings.configure()
     import django_view
 
-    assert django_view.charge(RequestFactory().post("/"), 8).status_code == 200
-    with raftlock.Client() as other, other.lock("payment:8"):
-        assert django_view.charge(RequestFactory().post("/"), 8).status_code == 409
+    assert django_view.save(RequestFactory().post("/"), 8).status_code == 200
+    with raftlock.Client() as other, other.lock("document:8"):
+        assert django_view.save(RequestFactory().post("/"), 8).status_code == 409
 
 
 def test_celery() -> None:

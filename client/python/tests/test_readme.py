@@ -12,14 +12,14 @@ import pytest
 import raftlock
 
 
-async def charge_async(payment: int, token: int) -> None:
-    assert payment == 43 and token
+async def save_async(document: int, token: int) -> None:
+    assert document == 43 and token
 
 
 def test_the_code_of_the_readme(client: raftlock.Client) -> None:
     done: list[Any] = []
     names: dict[str, Any] = {
-        "charge_async": charge_async,
+        "save_async": save_async,
         "send_report": lambda: done.append("report"),
         "sync": lambda: done.append("sync"),
         "jobs": lambda: "job" not in done,

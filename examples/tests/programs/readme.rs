@@ -83,7 +83,7 @@ fn the_transfer_in_the_sdks_readme_is_that_of_the_example() {
 fn the_fencing_guide_contains_the_tested_sql_statements() {
     let table = [sql::TABLE, sql::RAISE];
     let mysql_table = [sql::MYSQL_TABLE, sql::MYSQL_RAISE, sql::MYSQL_HIGHEST];
-    for statement in [&table[..], &mysql_table, &[sql::ROW]].concat() {
+    for statement in [&table[..], &mysql_table].concat() {
         assert!(
             FENCING.contains(&format!("\n{statement};\n")),
             "not in docs/guides/fencing.md:\n{statement}"
@@ -100,13 +100,14 @@ async fn the_per_row_fencing_sql_rejects_an_earlier_holder() {
 
     let database = rusqlite::Connection::open_in_memory().expect("SQLite");
     database
-        .execute_batch("CREATE TABLE payments (id INTEGER, state TEXT)")
-        .and_then(|()| database.execute_batch("INSERT INTO payments (id) VALUES (42)"))
+        .execute_batch("CREATE TABLE documents (id INTEGER, body TEXT)")
+        .and_then(|()| database.execute_batch("INSERT INTO documents (id) VALUES (42)"))
         .expect("a table");
     let statements = &blocks(FENCING, "sql")[0];
     let (column, update) = statements.split_once("\n\n").expect("two statements");
     database.execute_batch(column).expect("it is SQL");
-    let write = |token: FencingToken| database.execute(update, (i64::from(token), 42)).expect("it is SQL");
+    let write =
+        |token: FencingToken| database.execute(update, (i64::from(token), "text", 42)).expect("it is SQL");
     assert_eq!(write(late), 1);
     assert_eq!(write(early), 0, "a later holder has already written");
     cluster.end().await;

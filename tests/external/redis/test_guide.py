@@ -15,28 +15,28 @@ def list_command(cluster: Cluster) -> list[str]:
     return [str(RAFTLOCK), "list", "--json", "--endpoints", cluster[0].address]
 
 
-def payment_locks(listing: str) -> list[str]:
+def document_locks(listing: str) -> list[str]:
     names = [lock["name"] for lock in json.loads(listing)]
-    return [name for name in names if "payment:42" in name]
+    return [name for name in names if "document:42" in name]
 
 
 def check_example(heading: str, command: Sequence[object], cluster: Cluster) -> None:
-    """Runs an example whose `charge()` prints the output of `raftlock list`."""
-    [name] = payment_locks(run(*command))
+    """Runs an example whose `save()` prints the output of `raftlock list`."""
+    [name] = document_locks(run(*command))
     assert f"`{name}`" in section(heading)
-    assert payment_locks(run(*list_command(cluster))) == []
+    assert document_locks(run(*list_command(cluster))) == []
 
 
 def test_quick_start(cluster: Cluster, gateway: Service) -> None:
     [example] = snippets("Quick start", "python", gateway)
-    charge = f"import subprocess\ndef charge(): subprocess.run({list_command(cluster)})\n"
-    check_example("Quick start", [sys.executable, "-c", charge + example], cluster)
+    save = f"import subprocess\ndef save(): subprocess.run({list_command(cluster)})\n"
+    check_example("Quick start", [sys.executable, "-c", save + example], cluster)
 
 
 def test_django_lock_survives_clearing_the_cache(cluster: Cluster, gateway: Service, real_redis: Service, tmp_path: Path) -> None:
     _, example = snippets("Django", "python", gateway)
-    charge = f"""
-def charge():
+    save = f"""
+def save():
     import subprocess
     from django.core.cache import cache
 
@@ -45,7 +45,7 @@ def charge():
     cache.clear()
     subprocess.run({list_command(cluster)})
 """
-    check_example("Django", [*django_app(tmp_path / "app", real_redis, gateway), charge + example], cluster)
+    check_example("Django", [*django_app(tmp_path / "app", real_redis, gateway), save + example], cluster)
 
 
 @pytest.mark.parametrize("client", ["phpredis", "predis"])
@@ -53,15 +53,15 @@ def test_laravel_lock_survives_clearing_the_cache(
     client: str, cluster: Cluster, gateway: Service, real_redis: Service, tmp_path: Path
 ) -> None:
     *_, example = snippets("Laravel", "php", gateway)
-    charge = f"""
-function charge() {{
+    save = f"""
+function save() {{
     Cache::put('page', 'cached');
     Cache::get('page') === 'cached' or exit(1);
     Cache::flush();
     proc_close(proc_open({list_command(cluster)}, [], $pipes));
 }}
 """
-    check_example("Laravel", [*laravel_app(tmp_path, client, real_redis, gateway), charge + example], cluster)
+    check_example("Laravel", [*laravel_app(tmp_path, client, real_redis, gateway), save + example], cluster)
 
 
 @pytest.mark.parametrize("client", ["phpredis", "predis"])

@@ -24,8 +24,8 @@ func serve(ctx context.Context) error {
 	}
 	defer client.Close()
 
-	paymentErr := client.Do(ctx, "payment:42", func(ctx context.Context, lock *raftlock.Lock) error {
-		fmt.Println("payment: charged with fencing token", lock.Token())
+	documentErr := client.Do(ctx, "document:42", func(ctx context.Context, lock *raftlock.Lock) error {
+		fmt.Println("document: locked with fencing token", lock.Token())
 		return nil
 	}, raftlock.Wait(5*time.Second))
 
@@ -42,5 +42,5 @@ func serve(ctx context.Context) error {
 		fmt.Println("leader: elected with fencing token", lock.Token()) // a real leader would work until ctx is done
 		return nil
 	}, raftlock.TTL(10*time.Second))
-	return errors.Join(paymentErr, reportErr, leaderErr)
+	return errors.Join(documentErr, reportErr, leaderErr)
 }
