@@ -18,6 +18,7 @@ use lock_table::{ClusterTime, EndCause, EndedHold, Event, HoldEnd, Output, Token
 use raftlock_proto::v1::past_hold::End;
 use tokio::sync::Semaphore;
 
+use super::clock_offsets::{ClockOffset, ClockOffsets};
 use crate::store::{HistoryFile, HoldFilter, HoldFlags, PastHold, PastHolds};
 use crate::system::clock::Clock;
 use crate::system::mutex::lock;
@@ -33,13 +34,6 @@ const READERS_MAX: usize = 1;
 
 /// The time limit for a search, including the wait for other searches. The CLI waits twice as long for a response.
 const SEARCH_LIMIT: Duration = Duration::from_secs(1);
-
-/// The maximum number of [`ClockOffset`]s to keep. Each outage adds one, because cluster time falls further behind the wall
-/// clock.
-const OFFSETS_MAX: usize = 1_000;
-
-/// A change in the offset between cluster time and the wall clock is ignored up to this size.
-const OFFSET_TOLERANCE_MS: u64 = 250;
 
 /// If a lagging server's last batch is older than this, the server reports the time since that batch as a gap.
 const LAG_MS: i64 = 2_000;
@@ -92,21 +86,11 @@ struct PastState {
     committed: u64,
     /// Writing to the file is paused because disk space is low.
     is_paused: bool,
-    /// Ordered by fencing token, which identifies a grant. Cluster time would be an ambiguous key: grants just before and after
-    /// an outage can have the same cluster time, but need different offsets.
-    offsets: VecDeque<ClockOffset>,
+    offsets: ClockOffsets,
     /// The last fencing token that `offsets` covers.
     last_token: u64,
     /// No batch was applied since the table was restored from a snapshot.
     is_after_snapshot: bool,
-}
-
-/// How far the wall clock was ahead of cluster time, for grants with a fencing token of `first_token` or higher.
-#[derive(Clone, Copy, Debug)]
-struct ClockOffset {
-    first_token: u64,
-    ahead_ms: i64,
-    is_estimated: bool,
 }
 
 impl PastState {
@@ -116,36 +100,16 @@ impl PastState {
         // This server did not see the grants up to `before`, because they came in a snapshot. The current offset is only an
         // estimate for them: there may have been an outage since they were made.
         if before > self.last_token {
-            self.push_offset(ClockOffset { first_token: self.last_token + 1, ahead_ms, is_estimated: true });
+            self.offsets.push(ClockOffset { first_token: self.last_token + 1, ahead_ms, is_estimated: true });
         }
         if after > before {
-            self.push_offset(ClockOffset {
+            self.offsets.push(ClockOffset {
                 first_token: before + 1,
                 ahead_ms,
                 is_estimated: batch.wall_ms == 0,
             });
         }
         self.last_token = after;
-    }
-
-    fn push_offset(&mut self, offset: ClockOffset) {
-        let is_same = |last: &ClockOffset| {
-            last.is_estimated == offset.is_estimated
-                && last.ahead_ms.abs_diff(offset.ahead_ms) <= OFFSET_TOLERANCE_MS
-        };
-        if !self.offsets.back().is_some_and(is_same) {
-            self.offsets.push_back(offset);
-        }
-        if self.offsets.len() > OFFSETS_MAX {
-            self.offsets.pop_front();
-        }
-    }
-
-    /// Converts the cluster time `at` of a grant to Unix time. Also returns whether the result is only an estimate.
-    fn granted_ms(&self, token: Token, at: u64) -> (i64, bool) {
-        let later = self.offsets.partition_point(|offset| offset.first_token <= token.get());
-        let Some(offset) = self.offsets.get(later.saturating_sub(1)) else { return (i64::MAX, true) };
-        (at.cast_signed().saturating_add(offset.ahead_ms), offset.is_estimated || later == 0)
     }
 
     fn add_gap(&mut self, to_ms: i64) {
@@ -335,7 +299,7 @@ fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i
     let (from_ms, start_estimated) = match done_mark {
         // The lock was not held while it was marked done, so this row has no duration.
         true => (to_ms, end_estimated),
-        false => state.granted_ms(*token, batch.now.get().saturating_sub(*held_ms)),
+        false => state.offsets.granted_ms(*token, batch.now.get().saturating_sub(*held_ms)),
     };
     PastHold {
         name: name.to_string(),

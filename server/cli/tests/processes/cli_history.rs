@@ -4,15 +4,18 @@
 #![cfg(target_os = "linux")]
 
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raftlock_harness::cluster::{PATIENCE, eventually};
+use raftlock_harness::raw;
+use raftlock_proto::v1::UnlockRequest;
+use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use rusqlite::Connection;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::cli_support::{Done, Server, finish, raftlock, until};
-use crate::support::Processes;
+use crate::support::{Processes, chosen_binary};
 
 #[allow(clippy::disallowed_methods, reason = "the history has wall clock times")]
 pub fn unix_ms() -> i64 {
@@ -175,4 +178,31 @@ fn a_full_history_needs_no_temporary_directory() {
     let (server, _) = server_with_full_history(1, 800);
     let found = server.run(["history", "--since=1m", "--limit=1", "--json"]).exits(0).json();
     assert_eq!(found["holds"][0]["name"], "job");
+}
+
+#[tokio::test]
+async fn successive_holds_do_not_overlap_after_idle_periods() {
+    let cluster = Processes::start_binary(1, &["--history=16MiB"], chosen_binary()).await;
+    let mut client = RaftLockClient::new(cluster.channel(0).await.expect("it serves"));
+    for hold in 0..1_000 {
+        // A batch adds at most 400 ms, so cluster time falls slightly behind in each of these idle periods.
+        if hold % 200 == 100 {
+            tokio::time::sleep(Duration::from_millis(450 + hold / 10)).await;
+        }
+        assert!(client.lock(raw::lock("job", "ann")).await.unwrap().into_inner().success);
+        let unlock =
+            UnlockRequest { resource_id: "job".into(), client_id: "ann".into(), ..Default::default() };
+        assert!(client.unlock(unlock).await.unwrap().into_inner().success);
+    }
+    let all = async || {
+        let history = ask(&cluster, 0, "history job --limit 1000 --json").exits(0).json();
+        history["holds"].as_array().filter(|holds| holds.len() == 1_000).cloned()
+    };
+    let mut holds = eventually("all holds are recorded", all).await;
+    holds.sort_by_key(|hold| hold["fencing_token"].as_u64());
+    for pair in holds.windows(2) {
+        let overlap_ms =
+            pair[0]["held"]["to_ms"].as_i64().unwrap() - pair[1]["held"]["from_ms"].as_i64().unwrap();
+        assert!(overlap_ms <= 2, "{overlap_ms} ms: {pair:?}");
+    }
 }
