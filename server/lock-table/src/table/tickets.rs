@@ -248,13 +248,16 @@ impl LockTable {
     /// A client must confirm a grant that followed a wait, because it may have died while waiting. Called at the deadline for
     /// that confirmation, this releases the locks unless the client has renewed its session in time.
     pub(crate) fn end_unconfirmed(&mut self, sequence: Sequence, out: &mut Vec<Output>) {
-        let request = self.request(sequence);
-        let confirm_by = request.state.due().expect("a due request has a deadline");
-        let silence = confirm_by.since(self.session(request.session).heard_at());
-        if silence <= UNCONFIRMED_MS {
+        if self.is_confirmed(self.request(sequence)) {
             return self.confirm_grant(sequence);
         }
         self.take_back(sequence, ReleaseCause::Unconfirmed, out);
+    }
+
+    /// Whether a held request will survive its confirmation deadline, if it has one.
+    pub(crate) fn is_confirmed(&self, request: &Request) -> bool {
+        let heard_at = self.session(request.session).heard_at();
+        request.state.due().is_none_or(|confirm_by| confirm_by.since(heard_at) <= UNCONFIRMED_MS)
     }
 
     /// Forcibly ends a hold of a stream session, and notifies the client.

@@ -293,7 +293,7 @@ impl LockTable {
         Some(HolderView {
             owner: session.owner.clone(),
             token: request.token()?,
-            remaining_ms: self.held_for_ms(request),
+            remaining_ms: self.lease_left_ms(sequence),
             ttl: session.ttl,
             held_ms: self.now().since(request.state.since()),
             mode: request.mode,
@@ -302,6 +302,17 @@ impl LockTable {
             is_done: matches!(session.kind, SessionKind::Done),
             revocation: self.revocations.get(sequence).map(|revoked| revoked.revocation.clone()),
         })
+    }
+
+    /// Like `held_for_ms`, but ignores a confirmation deadline that the client has met. Outcomes must keep using `held_for_ms`,
+    /// because they are part of the fingerprint.
+    fn lease_left_ms(&self, sequence: Sequence) -> u64 {
+        let request = self.request(sequence);
+        if !self.is_confirmed(request) {
+            return self.held_for_ms(request);
+        }
+        let left = self.remaining_ms(request.session);
+        self.revocations.get(sequence).map_or(left, |revoked| left.min(revoked.ends.since(self.now())))
     }
 
     fn waiter_view(&self, sequence: Sequence, ahead: usize) -> Option<WaiterView> {

@@ -145,7 +145,11 @@ impl Model {
     pub fn view(&self, name: &Name) -> (Vec<(Owner, Token, u64)>, Vec<Owner>) {
         let holders = self.holders(name).into_iter().map(|request| {
             let owner = self.session(request.session).owner.clone();
-            (owner, request.token().expect("a held request"), self.held_for(request))
+            // Unlike an outcome, a read ignores a confirmation deadline that the client has met.
+            let heard = self.session(request.session).heard;
+            let confirm_by = request.confirm_by.filter(|confirm_by| heard + WAIT_LEASE_MS < *confirm_by);
+            let left = self.held_for(&Request { confirm_by, ..request.clone() });
+            (owner, request.token().expect("a held request"), left)
         });
         let waiters = self.queue(name).into_iter().map(|at| &self.requests[at]);
         let owners = waiters.map(|request| self.session(request.session).owner.clone());
