@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::edge::{Edge, Route};
 use crate::api::history;
+use crate::api::middleware::call_metrics::CallSubject;
 use crate::api::relay::{CallKind, RelayLink};
 use crate::api::unary::batch::{BatchCall, BatchRoom};
 use crate::api::unary::call_options::CallOptions;
@@ -87,6 +88,11 @@ pub(super) fn requester<Q>(request: &Request<Q>) -> Result<Requester, Status> {
 #[tonic::async_trait]
 impl RaftLock for LockService {
     async fn lock(&self, request: Request<v1::LockRequest>) -> Result<Response<v1::LockResponse>, Status> {
+        CallSubject::set(
+            request.extensions().get(),
+            &request.get_ref().resource_id,
+            &request.get_ref().client_id,
+        );
         let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
         self.respond(self.unary().lock(&requester, request.into_inner(), options).await)
     }
@@ -95,11 +101,21 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::UnlockRequest>,
     ) -> Result<Response<v1::UnlockResponse>, Status> {
+        CallSubject::set(
+            request.extensions().get(),
+            &request.get_ref().resource_id,
+            &request.get_ref().client_id,
+        );
         let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
         self.respond(self.unary().unlock(&requester, request.into_inner(), options).await)
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
+        CallSubject::set(
+            request.extensions().get(),
+            &request.get_ref().resource_id,
+            &request.get_ref().client_id,
+        );
         let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
         self.respond(self.unary().renew(&requester, request.into_inner(), options).await)
     }
@@ -108,6 +124,11 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::AnnotateRequest>,
     ) -> Result<Response<v1::AnnotateResponse>, Status> {
+        CallSubject::set(
+            request.extensions().get(),
+            &request.get_ref().resource_id,
+            &request.get_ref().client_id,
+        );
         // Check that the cluster's state machine version supports this method before forwarding. If it does not, the leader may
         // run an older release and respond with UNIMPLEMENTED, which `relay.rs` would mistake for a broken connection.
         let check = |table: MidBatchView<'_>| table.settings().map(|_| table.check_unary_annotations());
@@ -138,6 +159,11 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::RevokeResponse>, Status> {
+        CallSubject::set(
+            request.extensions().get(),
+            &request.get_ref().resource_id,
+            &request.get_ref().client_id,
+        );
         let remote = async |leader, request| RaftLockClient::new(leader).revoke(request).await;
         execute(&self.edge, CallKind::Write, request, LocalLeader::revoke, remote).await
     }
@@ -146,6 +172,7 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::GetLockRequest>,
     ) -> Result<Response<v1::GetLockResponse>, Status> {
+        CallSubject::set(request.extensions().get(), &request.get_ref().resource_id, "");
         let local = async |leader: &LocalLeader, request, _| leader.get(request).await;
         let remote = async |leader, request| RaftLockClient::new(leader).get_lock(request).await;
         execute(&self.edge, CallKind::Read, request, local, remote).await

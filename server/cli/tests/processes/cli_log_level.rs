@@ -1,6 +1,6 @@
 //! `raftlock log-level` temporarily changes the log level of running servers.
 
-use crate::cli_support::{Server, dead_endpoint, finish, raftlock};
+use crate::cli_support::{Server, dead_endpoint, finish, raftlock, until};
 
 #[test]
 fn debug_logging_starts_and_stops_without_a_restart() {
@@ -9,6 +9,10 @@ fn debug_logging_starts_and_stops_without_a_restart() {
     assert!(server.run(["log-level", "DEBUG"]).exits(0).stdout.contains("log level is debug for 15m"));
     server.run(["get", "a"]);
     server.logs("GetLock");
+    server.run(["lock", "payment:1", "--id", "ann"]).exits(0);
+    let is_traced =
+        |line: &str| line.contains("call finished") && line.ends_with(r#"name="payment:1" owner="ann""#);
+    until("the call is logged with its lock name and owner", || server.logs("").lines().any(is_traced));
 
     server.run(["log-level", "reset"]).exits(0);
     server.run(["list"]).exits(0);

@@ -1,11 +1,12 @@
 //! Metrics of unary calls: counts by method and status code, and latency.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use futures_util::FutureExt;
 use futures_util::future::Either;
 use http::{Request, Response, StatusCode};
+use raftlock_proto::limits::{NAME_BYTES_MAX, OWNER_BYTES_MAX};
 use tokio::time::Instant;
 use tonic::Code;
 use tonic::body::Body;
@@ -52,7 +53,8 @@ impl CallCounts {
     /// Starts timing a call. The call counts as canceled unless its `code` is set.
     pub(crate) fn begin(self: &Arc<Self>, method: &str) -> RunningCall {
         let method = METHODS.iter().position(|known| *known == method).unwrap_or(METHODS.len() - 1);
-        RunningCall { counts: self.clone(), method, began: Instant::now(), code: Code::Cancelled }
+        let subject = tracing::enabled!(tracing::Level::DEBUG).then(CallSubject::default);
+        RunningCall { counts: self.clone(), method, subject, began: Instant::now(), code: Code::Cancelled }
     }
 
     /// The latency histogram of each method.
@@ -86,6 +88,9 @@ impl Step for CountCalls {
             return Either::Right(inner.call(request));
         }
         let mut call = self.0.begin(name.unwrap_or_default());
+        if let Some(subject) = &call.subject {
+            request.extensions_mut().insert(subject.clone());
+        }
         let response = inner.call(request);
         Either::Left(
             async move {
@@ -98,12 +103,27 @@ impl Step for CountCalls {
     }
 }
 
+/// A call's lock name and owner, for its log line. The handler sets them, because the middleware does not decode requests.
+#[derive(Clone, Default)]
+pub(crate) struct CallSubject(Arc<OnceLock<[String; 2]>>);
+
+impl CallSubject {
+    /// The values have not been validated yet, so this truncates them.
+    pub fn set(subject: Option<&CallSubject>, name: &str, owner: &str) {
+        let Some(CallSubject(subject)) = subject else { return };
+        let truncated = |text: &str, max| text[..text.floor_char_boundary(max)].to_owned();
+        subject.get_or_init(|| [truncated(name, NAME_BYTES_MAX), truncated(owner, OWNER_BYTES_MAX)]);
+    }
+}
+
 /// A call in progress. It is recorded on drop, when the call completes or its client disconnects.
 pub(crate) struct RunningCall {
     counts: Arc<CallCounts>,
     method: usize,
     began: Instant,
     pub code: Code,
+    /// `None` unless calls are logged.
+    pub subject: Option<CallSubject>,
 }
 
 impl RunningCall {
@@ -121,10 +141,13 @@ impl Drop for RunningCall {
     fn drop(&mut self) {
         let counts = &self.counts.0[self.method];
         let elapsed = self.began.elapsed();
+        let subject = self.subject.as_ref().and_then(|subject| subject.0.get());
         tracing::debug!(
             method = METHODS[self.method],
             code = CODES[self.code as usize],
             ?elapsed,
+            name = subject.map(|[name, _]| name),
+            owner = subject.map(|[_, owner]| owner).filter(|owner| !owner.is_empty()),
             "call finished"
         );
         counts.times.record(elapsed);

@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use crate::api::json;
-use crate::api::middleware::call_metrics::CallCounts;
+use crate::api::middleware::call_metrics::{CallCounts, CallSubject};
 use crate::api::middleware::pacing;
 use crate::api::unary::UnaryCalls;
 use crate::api::unary::call_options::CallOptions;
@@ -133,12 +133,15 @@ impl BatchCall {
     ) -> Result<Outcome, Status> {
         let operation =
             operation.ok_or_else(|| status::invalid("operations: each must have lock, unlock or renew"))?;
-        let (method, room) = match operation {
-            Operation::Lock(_) => ("Lock", &self.room.acquires),
-            Operation::Unlock(_) => ("Unlock", &self.room.others),
-            Operation::Renew(_) => ("Renew", &self.room.others),
+        let (method, room, name, owner) = match &operation {
+            Operation::Lock(lock) => ("Lock", &self.room.acquires, &lock.resource_id, &lock.client_id),
+            Operation::Unlock(unlock) => {
+                ("Unlock", &self.room.others, &unlock.resource_id, &unlock.client_id)
+            }
+            Operation::Renew(renew) => ("Renew", &self.room.others, &renew.resource_id, &renew.client_id),
         };
         let counted = self.counts.as_ref().map(|counts| counts.begin(method));
+        CallSubject::set(counted.as_ref().and_then(|call| call.subject.as_ref()), name, owner);
         let (calls, requester, options) =
             (&self.calls, &self.requester, CallOptions { batch, ..self.options });
         let permit = (!is_first).then(|| room.try_acquire()).transpose();
