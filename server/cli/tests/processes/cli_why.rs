@@ -36,7 +36,7 @@ fn deadlocks_are_listed_and_the_suggested_commands_break_them() {
     // With a lock name, `why` shows only the deadlock that involves this lock.
     let chain = server.run(["why", "x"]).exits(0).stdout;
     for link in ["a has waited ", " for y, which b has held for ", "b has waited ", "c has waited "] {
-        assert!(chain.contains(link), "{link}: {chain}");
+        assert_eq!(chain.matches(link).count(), 1, "{link}: {chain}");
     }
     assert!(!chain.contains("ledger"), "{chain}");
 
@@ -55,4 +55,21 @@ fn deadlocks_are_listed_and_the_suggested_commands_break_them() {
     codes.iter_mut().for_each(|codes| codes.sort_unstable());
     assert_eq!(codes, [vec![Some(0), Some(76)], vec![Some(0), Some(0), Some(76)]]);
     assert!(server.run(["why"]).exits(0).stdout.starts_with("No deadlocks found"));
+}
+
+#[test]
+fn a_principal_finds_and_frees_a_stuck_lock_under_its_own_prefix() {
+    let acl = tempfile::NamedTempFile::new().expect("a file");
+    let permissions = ["lock", "read", "force"].map(|permission| format!("{permission} = ['payment:*']\n"));
+    std::fs::write(acl.path(), format!("[anonymous]\nobserve = true\n{}", permissions.concat()))
+        .expect("written");
+    let server = Server::with(|serve| _ = serve.arg("--auth").arg(acl.path()));
+    let mut stuck = Held::start(server.command(["run", "payment:1", "--id=hung", "--", "sleep", "600"]));
+    until("it holds the lock", || server.run(["list", "payment:"]).stdout.contains("hung"));
+
+    let why = server.run(["why", "payment:1"]).exits(0).complains(&["--prefix"]).stdout;
+    let (_, revoke) = why.split_once("If it is stuck: raftlock ").expect("a next step");
+    server.run(revoke.split_whitespace()).exits(0);
+    assert_eq!(stuck.run.wait().code(), Some(76));
+    server.run(["why", "other"]).exits(77);
 }

@@ -75,7 +75,7 @@ impl WaitGraph {
         Ok(WaitGraph::of(locks.try_collect().await?))
     }
 
-    fn of(locks: Vec<GetLockResponse>) -> WaitGraph {
+    pub fn of(locks: Vec<GetLockResponse>) -> WaitGraph {
         let mut waits: BTreeMap<String, BTreeMap<usize, usize>> = BTreeMap::new();
         for (at, lock) in locks.iter().enumerate() {
             for (ahead, waiter) in lock.waiters.iter().enumerate() {

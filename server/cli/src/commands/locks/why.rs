@@ -46,16 +46,25 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         async |name: String| tokio::try_join!(get::shown(name.clone(), target), get::whole(name, target));
     let (graph, named) =
         tokio::join!(WaitGraph::read(args.prefix, target), OptionFuture::from(args.resource.map(read)));
-    let graph = graph?;
-    let named = match named.transpose()? {
-        Some((shown, lock)) => {
-            get::print_lock(&shown)?;
-            explain(&lock, &graph)?;
-            Some([lock])
+    let named = named.transpose()?;
+    let graph = match graph {
+        Err(Failure::NotAllowed(_)) if named.is_some() => {
+            print::aside(
+                "note: you may not list other locks, so deadlocks are not shown; pass a --prefix that you may read",
+            );
+            WaitGraph::of(Vec::new())
         }
-        None => None,
+        graph => graph?,
     };
-    let deadlocks = graph.deadlocks(named.as_ref().map_or(&graph.locks[..], |lock| lock), target).await?;
+    let roots = named.as_ref().map_or(&graph.locks[..], |(_, lock)| std::slice::from_ref(lock));
+    let deadlocks = graph.deadlocks(roots, target).await?;
+    if let Some((shown, lock)) = &named {
+        get::print_lock(shown)?;
+        let waits = explain(lock, &graph, &deadlocks.cycles)?;
+        if deadlocks.cycles.is_empty() {
+            suggest(waits.last().map_or(lock, |link| link.lock))?;
+        }
+    }
     for (at, cycle) in deadlocks.cycles.iter().enumerate() {
         if named.is_some() || at > 0 {
             print::line("")?;
@@ -73,31 +82,51 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// Prints the tree of clients that a lock's holders wait for, directly or indirectly.
-fn explain(lock: &GetLockResponse, graph: &WaitGraph) -> Result<(), Failure> {
+/// Prints the tree of clients that a lock's holders wait for, directly or indirectly, and returns its edges. Omits the edges of
+/// `deadlocks`, which are printed separately.
+fn explain<'a>(
+    lock: &'a GetLockResponse,
+    graph: &'a WaitGraph,
+    deadlocks: &[Vec<WaitLink<'a>>],
+) -> Result<Vec<WaitLink<'a>>, Failure> {
+    let key = |link: &WaitLink<'a>| (&link.waiter.owner, &link.lock.resource_id, link.blocker.owner());
+    let deadlocked: BTreeSet<_> = deadlocks.iter().flatten().map(key).collect();
     let mut visited = BTreeSet::new();
     let roots = blockers(lock).map(|blocker| blocker.owner()).filter(|owner| visited.insert(*owner));
     let roots: Vec<&str> = roots.collect();
     let mut stack: Vec<Box<dyn Iterator<Item = WaitLink<'_>>>> =
         vec![Box::new(roots.into_iter().flat_map(|owner| graph.links(owner)))];
-    let mut lines = 0;
+    let mut printed = Vec::new();
     while let Some(links) = stack.last_mut() {
-        let Some(link) = links.next() else {
+        let Some(link) = links.find(|link| !deadlocked.contains(&key(link))) else {
             stack.pop();
             continue;
         };
-        match lines {
+        match printed.len() {
             0 => print::line("")?,
-            LINES_MAX => return print::line(format_args!("Showing only the first {LINES_MAX} waits.")),
+            LINES_MAX => {
+                print::line(format_args!("Showing only the first {LINES_MAX} waits."))?;
+                break;
+            }
             _ => {}
         }
-        lines += 1;
+        printed.push(link);
         print::line(format_args!("{:indent$}{link}", "", indent = 2 * (stack.len() - 1)))?;
         if visited.insert(link.blocker.owner()) {
             stack.push(Box::new(graph.links(link.blocker.owner())));
         }
     }
-    Ok(())
+    Ok(printed)
+}
+
+/// Prints the next step for the lock at the end of a chain of waits.
+fn suggest(lock: &GetLockResponse) -> Result<(), Failure> {
+    let oldest = lock.holders.iter().find(|holder| !holder.done && holder.revoked_by.is_empty());
+    let Some(holder) = oldest else { return Ok(()) };
+    let flags = format!("--token {} --reason stuck", holder.fencing_token);
+    let revoke = shell::command("revoke", &lock.resource_id, &flags);
+    print::line("")?;
+    print::line(format_args!("Check whether {} is making progress. If it is stuck: {revoke}", holder.owner))
 }
 
 fn print_deadlock(cycle: &[WaitLink<'_>]) -> Result<(), Failure> {
