@@ -510,7 +510,7 @@ function ask(holder, reason) {
     sure.disabled = !current || state.asking;
     say(what, visible(!current ? "This holder no longer holds the lock. There is nothing to revoke." : holder.done ? "Clears the done mark immediately. The next client to acquire the lock runs the job again."
       : now.checked ? `Frees the lock immediately. If ${holder.owner} is still running, two clients may act as the holder. This can corrupt data unless your database checks fencing tokens.`
-      : `${holder.owner} will be asked to release the lock. Otherwise its lease expires in ${brief(holder.remaining_ms)} at the latest.` + (next ? ` ${next} is next in the queue.` : "")));
+      : `${holder.owner} will be asked to release the lock, and a command under raftlock run, once or elect will be terminated. The hold ends in ${brief(holder.remaining_ms)} at the latest.` + (next ? ` ${next} is next in the queue.` : "")));
     const { endpoints } = state.view;
     const flags = ` --token ${token}` + (typed() && ` --reason=${quoted(typed())}`) + (now.checked ? " --now" : "") + (endpoints ? ` --endpoints ${quoted(endpoints)}` : "");
     say(shell, `raftlock revoke${resource.startsWith("-") ? `${flags} -- ${quoted(resource)}` : ` ${quoted(resource)}${flags}`}`);
