@@ -109,6 +109,11 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "The done marks of {{ $labels.job }} use at least 80% of their limit. At 100%, new jobs are rejected"}
 
+      - alert: RaftLockLeasesExpiring
+        expr: sum by (job) (increase(raftlock_session_ends_total{cause="expired"}[10m])) > 5
+        labels: {severity: warning}
+        annotations: {summary: "More than 5 leases of {{ $labels.job }} have expired in 10 minutes. Clients are crashing, pausing or partitioned"}
+
       - alert: RaftLockNoNewLocks
         expr: sum by (job, reason) (increase(raftlock_refused_total{reason=~"disk|table"}[2m])) > 0
         labels: {severity: critical}

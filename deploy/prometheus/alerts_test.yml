@@ -3,6 +3,19 @@ rule_files: [alerts.yml]
 evaluation_interval: 30s
 
 tests:
+  - name: leases keep expiring in one cluster, and a single client crashes in another
+    interval: 1m
+    input_series:
+      - {series: 'raftlock_session_ends_total{job="a", instance="n1", cause="expired"}', values: "0+1x10"}
+      - {series: 'raftlock_session_ends_total{job="b", instance="n2", cause="expired"}', values: "0x4 1x5"}
+      - {series: 'raftlock_session_ends_total{job="b", instance="n2", cause="closed"}', values: "0+100x10"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RaftLockLeasesExpiring
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations: {summary: "More than 5 leases of a have expired in 10 minutes. Clients are crashing, pausing or partitioned"}
+
   - name: a cluster that has lost its leader for good
     interval: 30s
     input_series:

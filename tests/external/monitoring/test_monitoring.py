@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from raftlock_harness import ROOT, Rig, attempt, run
+from raftlock_harness import PATIENT_ELECTIONS, ROOT, Rig, attempt, run, until
 from raftlock_harness.namespaces import private_loopback
 
 DEPLOY = ROOT / "deploy"
@@ -41,6 +41,22 @@ def test_a_server_with_the_systemd_configuration_has_valid_metrics(rig: Rig) -> 
     status, metrics = server.request(server.http_port, "/metrics")
     assert status == 200 and "raftlock_ready 1" in metrics
     run("promtool", "check", "metrics", stdin=metrics)
+
+
+def test_the_check_for_stuck_locks(rig: Rig) -> None:
+    [check] = re.findall(r"(?m)^raftlock list .* jq .*", (ROOT / "docs/operations/monitoring.md").read_text())
+    env = {"RAFTLOCK_ENDPOINTS": rig.cluster(*PATIENT_ELECTIONS).endpoints}
+
+    def passes(limit_ms: int, endpoints: str = env["RAFTLOCK_ENDPOINTS"]) -> bool:
+        return attempt("sh", "-c", check.replace("60000", str(limit_ms)), env={"RAFTLOCK_ENDPOINTS": endpoints}).returncode == 0
+
+    run("raftlock", "lock", "leader", "--ttl=1h", env=env)
+    run("raftlock", "once", "payment:done", "--keep=1h", "--", "true", env=env)
+    assert passes(0)
+    run("raftlock", "lock", "payment:1", "--ttl=1h", env=env)
+    assert passes(60000)
+    until("the hold is too long", lambda: not passes(1000))
+    assert not passes(60000, endpoints="invalid:port"), "the check must fail when raftlock prints nothing"
 
 
 def query(expression: str) -> float | None:
