@@ -524,6 +524,9 @@ pub struct ListLocksRequest {
     /// Cannot be combined with `waited_for`.
     #[prost(string, tag = "5")]
     pub holder: ::prost::alloc::string::String,
+    /// Whether to return the `mark` of each lock that is marked done. Servers before 0.1.4 ignore this field in gRPC, and reject it in JSON.
+    #[prost(bool, tag = "6")]
+    pub with_marks: bool,
 }
 /// One page of `ListLocks` results.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -577,6 +580,28 @@ pub struct LockSummary {
     /// If the request set `waited_for`: the first 16 waiters, as in `GetLock`.
     #[prost(message, repeated, tag = "13")]
     pub waiters: ::prost::alloc::vec::Vec<LockWaiter>,
+    /// If the request set `with_marks` and `done` is true: the details of the done mark.
+    #[prost(message, optional, tag = "14")]
+    pub mark: ::core::option::Option<DoneMark>,
+}
+/// What a backup needs to recreate a done mark, in addition to its `LockSummary`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DoneMark {
+    /// The metadata of the holder that completed the work.
+    #[prost(btree_map = "string, string", tag = "1")]
+    pub metadata: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The period of the job's `Schedule`, or 0 if the job is not periodic.
+    #[prost(uint64, tag = "2")]
+    pub period_ms: u64,
+    /// For a periodic job: the minimum gap of its `Schedule`.
+    #[prost(uint64, tag = "3")]
+    pub min_gap_ms: u64,
+    /// For a periodic job: when the completed run started, in Unix milliseconds by the leader's clock.
+    #[prost(uint64, tag = "4")]
+    pub started_ms: u64,
 }
 /// The request for `History`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -178,6 +178,8 @@ impl LocalLeader {
         if request.waited_for {
             return self.list_waited_for(request, size as usize).await;
         }
+        let summary =
+            if request.with_marks { convert::lock_summary_with_mark } else { convert::lock_summary };
         let after = Some(request.page_token.as_str()).filter(|token| !token.is_empty());
         self.read_point().await?;
         if !request.holder.is_empty() {
@@ -190,10 +192,7 @@ impl LocalLeader {
                 }
                 None => (&found[..], last),
             };
-            let locks = convert::that_fit(
-                found.iter().cloned().map(convert::lock_summary),
-                convert::RESPONSE_BYTES_MAX,
-            );
+            let locks = convert::that_fit(found.iter().cloned().map(summary), convert::RESPONSE_BYTES_MAX);
             let next_page_token = match locks.last() {
                 Some(last) if locks.len() < found.len() => last.resource_id.clone(),
                 _ => last.map(|name| name.to_string()).unwrap_or_default(),
@@ -204,7 +203,7 @@ impl LocalLeader {
             .large_read(&self.listings, |table| table.list(&request.prefix, after, size as usize))
             .await?;
         let found = page.len();
-        let summaries = page.into_iter().map(convert::lock_summary);
+        let summaries = page.into_iter().map(summary);
         let locks = convert::that_fit(summaries, convert::RESPONSE_BYTES_MAX);
         let more = found == size as usize || locks.len() < found;
         let next_page_token = locks.last().filter(|_| more).map(|last| last.resource_id.clone());

@@ -68,6 +68,18 @@ impl LastState {
         lines.into_iter().map(convert::lock_summary).collect()
     }
 
+    /// Like [`locks`](LastState::locks) without a prefix, and with the details of each done mark.
+    pub fn locks_with_marks(&self, after: Option<&str>, max: usize) -> Vec<LockSummary> {
+        let lines = self.table(|table| table.list("", after, max));
+        lines.into_iter().map(convert::lock_summary_with_mark).collect()
+    }
+
+    /// The leader's Unix time in the last applied batch, if known. A server that outlives its quorum keeps writing to its disk, so
+    /// `written` can be much later.
+    pub fn as_of(&self) -> Option<Duration> {
+        Some(Duration::from_millis(self.table(LockTable::wall_ms))).filter(|time| !time.is_zero())
+    }
+
     /// The longest time for which a client may still believe that it holds a lock, after its last renewal.
     pub fn longest_ttl(&self) -> Duration {
         self.table(|table| Duration::from_millis(table.longest_ttl().get()))

@@ -365,6 +365,16 @@ pub fn lock_summary(summary: lock_table::LockLine) -> v1::LockSummary {
     }
 }
 
+/// Like [`lock_summary`], with the details of a done mark.
+pub fn lock_summary_with_mark(summary: lock_table::LockLine) -> v1::LockSummary {
+    let mark = summary.holder.as_ref().filter(|holder| holder.is_done).map(|holder| {
+        let run = holder.run.map(|run| (run.period_ms, run.min_gap_ms, run.started_ms));
+        let (period_ms, min_gap_ms, started_ms) = run.unwrap_or_default();
+        v1::DoneMark { metadata: entries(&holder.metadata), period_ms, min_gap_ms, started_ms }
+    });
+    v1::LockSummary { mark, ..lock_summary(summary) }
+}
+
 fn wire_mode(mode: LockMode) -> (v1::Mode, u32, u32) {
     match mode {
         LockMode::Exclusive => (v1::Mode::Exclusive, 0, 0),

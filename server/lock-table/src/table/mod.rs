@@ -240,6 +240,11 @@ impl LockTable {
         self.deadlines.first_due(self.header.now).is_some()
     }
 
+    /// The leader's Unix time in the last applied batch, in milliseconds. 0 if there is no such batch, or its leader recorded no time.
+    pub fn wall_ms(&self) -> u64 {
+        self.wall_ms
+    }
+
     /// Cluster time.
     pub fn now(&self) -> ClusterTime {
         self.header.now
