@@ -36,6 +36,7 @@ use args::{env, foreign_flags, one_dash};
 use commands::auth::{cert, token};
 use commands::cluster::{health, limits, log_level, members, status, teams, transfer_leader};
 use commands::locks::{get, history, list, lock, renew, revoke, unlock, watch, why};
+use commands::recovery::{backup, restore};
 use commands::serve::{self, check};
 #[cfg(unix)]
 use commands::{
@@ -101,6 +102,8 @@ enum Subcommands {
     TransferLeader(transfer_leader::Args),
     LogLevel(log_level::Args),
     Health(health::Args),
+    Backup(backup::Args),
+    Restore(restore::Args),
     Dashboard(dashboard::Args),
     Redis(redis::Args),
     Cert(cert::Args),
@@ -239,6 +242,8 @@ fn execute(command: Subcommands, target: Result<Target, Failure>) -> Result<Exit
         Subcommands::LogLevel(args) => run_with_target(target, async |target| log_level::execute(args, target).await),
         Subcommands::TransferLeader(args) => run_with_target(target, async |target| transfer_leader::execute(args, target).await),
         Subcommands::Health(args) => run_with_target(target, async |target| health::execute(args, target).await),
+        Subcommands::Backup(args) => run_client(async || backup::execute(args, target).await),
+        Subcommands::Restore(args) => run_with_target(target, async |target| restore::execute(args, target).await),
         Subcommands::Dashboard(args) => run_with_target(target, async |target| dashboard::execute(args, target).await),
     }
 }

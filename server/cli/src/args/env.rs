@@ -26,7 +26,8 @@ pub fn with_variables(command: Command) -> Command {
 }
 
 /// The (command, flag) pairs that have no variable, because a value left over in the environment would be dangerous.
-const FLAG_ONLY: [(&str, &str); 6] = [
+const FLAG_ONLY: [(&str, &str); 7] = [
+    ("backup", "stopped"),
     ("run", "shared"),
     ("run", "permits"),
     ("elect", "permits"),

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The headings, and the commands under each. A command that this platform lacks is left out.
-pub const GROUPS: [(&str, &[&str]); 6] = [
+pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Run under a lock", &["run", "once", "elect", "hold"]),
     ("Manage locks", &["lock", "unlock", "renew", "revoke"]),
     ("Inspect locks", &["get", "list", "watch", "why", "history", "dashboard"]),
@@ -11,6 +11,7 @@ pub const GROUPS: [(&str, &[&str]); 6] = [
         "Operate a cluster",
         &["serve", "check", "status", "health", "members", "limits", "teams", "transfer-leader", "log-level"],
     ),
+    ("Recover from a disaster", &["backup", "restore"]),
     ("Create credentials", &["cert", "token"]),
     ("Other commands", &["redis", "demo", "bench", "completions"]),
 ];

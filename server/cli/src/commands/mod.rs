@@ -10,6 +10,7 @@ pub mod demo;
 pub mod help;
 pub mod hold;
 pub mod locks;
+pub mod recovery;
 pub mod redis;
 #[cfg(unix)]
 pub mod run;

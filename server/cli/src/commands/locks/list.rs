@@ -16,7 +16,7 @@ use crate::output::{json, print};
 use crate::rpc::calls;
 
 /// The maximum number of locks in one response.
-const PAGE_SIZE: u32 = 1_000;
+pub const PAGE_SIZE: u32 = 1_000;
 
 const HEADINGS: [&str; 7] = ["NAME", "HOLDER", "TOKEN", "REMAINING", "MODE", "HOLDERS", "WAITING"];
 

@@ -14,10 +14,10 @@ use crate::output::print;
 
 /// The safety margin for the suggested `--token-floor`. The other servers may have issued more fencing tokens after this one lost
 /// contact with them, and the new cluster must start above those too.
-const TOKENS_LATER: u64 = 1 << 32;
+pub const TOKENS_LATER: u64 = 1 << 32;
 
 /// The lock table of a stopped server, as read from its data directory.
-pub struct StoppedServer(LastState);
+pub struct StoppedServer(pub LastState);
 
 impl StoppedServer {
     /// Reads a temporary copy of a stopped server's data directory.
@@ -28,7 +28,7 @@ impl StoppedServer {
             Failure::Other(format!("cannot read data directory {}: {error}", dir.display()))
         })?;
         if let Some(corruption) = &state.corruption {
-            print::aside(format_args!("warning: recent changes may be missing from this list: {corruption}"));
+            print::aside(format_args!("warning: recent changes may be missing: {corruption}"));
         }
         Ok(StoppedServer(state))
     }

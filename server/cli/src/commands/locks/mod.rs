@@ -3,7 +3,7 @@
 pub mod get;
 pub mod history;
 pub mod list;
-mod list_stopped;
+pub mod list_stopped;
 pub mod lock;
 pub mod renew;
 mod restore_script;

@@ -1,0 +1,130 @@
+//! `raftlock backup FILE`: saves the done marks and limits of a running cluster or a stopped server.
+
+use std::fs;
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use raftlock_proto::v1::{DoneMark, LockSummary};
+use raftlock_server::config::Config;
+use tempfile::NamedTempFile;
+
+use super::file::{self, BackupHeader, FORMAT, SavedMark, SavedSchedule};
+use super::listing::MarkListing;
+use crate::args::target::Target;
+use crate::commands::locks::list::PAGE_SIZE;
+use crate::commands::locks::list_stopped::StoppedServer;
+use crate::output::durations::unix_ms;
+use crate::output::failure::Failure;
+use crate::output::print;
+
+const EXAMPLES: &str = "\
+Examples:
+  # Back up a running cluster
+  raftlock backup marks.jsonl
+  # After quorum loss, back up a surviving server
+  raftlock backup marks.jsonl --stopped /var/lib/raftlock";
+
+/// Save done marks and limits to a file.
+///
+/// `raftlock restore` copies them into a new cluster, so that finished jobs do not run again. A backup contains no held locks and no
+/// Raft state. Jobs that finish while the backup is running may be missing from it.
+///
+/// Requires the `observe` permission, and `read` for all locks.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// File to write, or - for stdout. An existing file is replaced only if the backup succeeds.
+    file: PathBuf,
+    /// Read a stopped server's data directory instead of a running cluster.
+    #[arg(long, value_name = "DIR")]
+    stopped: Option<PathBuf>,
+}
+
+pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
+    let save = async |output: &mut dyn Write| match &args.stopped {
+        Some(dir) => from_stopped(dir, output).await,
+        None => from_cluster(&target?, output).await,
+    };
+    if args.file == Path::new("-") {
+        return save(&mut io::stdout()).await.map(drop);
+    }
+    let failed = |error: io::Error| Failure::Other(format!("cannot write {}: {error}", args.file.display()));
+    // Write through a symbolic link, and never replace a device.
+    let path = fs::canonicalize(&args.file).or_else(|_| std::path::absolute(&args.file)).map_err(failed)?;
+    let directory = path.parent().filter(|_| path.is_file() || !path.exists());
+    let directory =
+        directory.ok_or_else(|| failed(io::Error::other("not a regular file; for stdout, use -")))?;
+    let mut temporary = NamedTempFile::with_prefix_in(".raftlock-backup-", directory).map_err(failed)?;
+    let count = save(&mut temporary).await?;
+    temporary.as_file().sync_all().map_err(failed)?;
+    temporary.persist(&path).map_err(|error| failed(error.error))?;
+    #[cfg(unix)]
+    fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+    print::line(format_args!("Saved {} (done marks: {count})", args.file.display()))
+}
+
+async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Failure> {
+    let status = super::serving_status(target).await?;
+    let mut limits = status.limits;
+    for (name, default) in Config::new("", "").limits.by_name() {
+        limits.retain(|other, value| other != name || value != default);
+    }
+    let header =
+        BackupHeader { raftlock_backup: FORMAT, time_ms: unix_ms(), last_token: status.last_token, limits };
+    let mut listing = MarkListing::new(target);
+    write(&header, async || Ok(listing.next_page().await?.map(|page| (page, unix_ms()))), output).await
+}
+
+async fn from_stopped(dir: &Path, output: &mut dyn Write) -> Result<u64, Failure> {
+    let StoppedServer(state) = StoppedServer::read(dir).await?;
+    if state.voters().is_none() {
+        return Err(Failure::Other(format!(
+            "{} has no cluster's data; use another server's directory",
+            dir.display()
+        )));
+    }
+    let written = state.written.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let time_ms = state.as_of().unwrap_or(written).as_millis() as i64;
+    let limits = state.changed_limits().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+    let header = BackupHeader { raftlock_backup: FORMAT, time_ms, last_token: state.last_token(), limits };
+    let mut after: Option<String> = None;
+    let next_page = async || {
+        let page = state.locks_with_marks(after.as_deref(), PAGE_SIZE as usize);
+        after = page.last().map(|lock| lock.resource_id.clone());
+        Ok(after.is_some().then_some((page, time_ms)))
+    };
+    write(&header, next_page, output).await
+}
+
+/// Returns the number of marks. `next_page` returns locks, and the time at which they were current.
+async fn write(
+    header: &BackupHeader,
+    mut next_page: impl AsyncFnMut() -> Result<Option<(Vec<LockSummary>, i64)>, Failure>,
+    output: &mut dyn Write,
+) -> Result<u64, Failure> {
+    let failed = |error| Failure::Other(format!("cannot write the backup: {error}"));
+    let (mut output, progress) = (BufWriter::new(output), super::progress(None));
+    file::write_line(&mut output, header).map_err(failed)?;
+    while let Some((page, time_ms)) = next_page().await? {
+        for lock in page.into_iter().filter(|lock| lock.done) {
+            file::write_line(&mut output, &saved(lock, time_ms)?).map_err(failed)?;
+            progress.inc(1);
+        }
+    }
+    file::write_end(&mut output, progress.position()).map_err(failed)?;
+    Ok(progress.position())
+}
+
+fn saved(lock: LockSummary, time_ms: i64) -> Result<SavedMark, Failure> {
+    let too_old = "a live backup needs servers of version 0.1.4 or later; upgrade them, or stop one and use --stopped DIR";
+    let DoneMark { metadata, period_ms, min_gap_ms, started_ms } =
+        lock.mark.ok_or_else(|| Failure::Other(too_old.into()))?;
+    Ok(SavedMark {
+        name: lock.resource_id,
+        owner: lock.owner,
+        expires_ms: time_ms.saturating_add(lock.remaining_ms),
+        metadata,
+        schedule: (period_ms > 0).then_some(SavedSchedule { period_ms, min_gap_ms, started_ms }),
+    })
+}
