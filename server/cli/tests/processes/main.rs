@@ -6,6 +6,7 @@ mod support;
 
 mod audit;
 mod authorization;
+mod backup;
 mod cli_bench;
 mod cli_client;
 mod cli_crowds;

@@ -14,5 +14,6 @@ mod cluster;
 mod connections;
 mod costs;
 mod quiet_log;
+mod restore;
 mod shared_cluster;
 mod storm;
