@@ -1,5 +1,5 @@
-//! Follows the "Quorum loss" runbook in `docs/operations/disaster-recovery.md`, after a majority of the servers is permanently
-//! lost.
+//! After a majority of the servers is permanently lost, the flags and the script from `list --stopped` bootstrap a safe
+//! replacement. `backup/runbook.rs` covers the rest of the runbook.
 
 #![cfg(target_os = "linux")]
 

@@ -6,8 +6,17 @@ import textwrap
 from raftlock_harness import ROOT
 
 from ..lab import Lab, get, kubectl
-from ..support import check, mentions, same, until
+from ..support import check, mentions, run, same, until
+from .frontends import is_open
 from .upgrade import install
+
+
+def output_of(pod: str) -> str:
+    kubectl("apply", "-f", "-", stdin=textwrap.dedent(pod))
+    until("the pod exits", lambda: get("pod", "read-raftlock")["status"]["phase"] in ("Succeeded", "Failed"))
+    output = kubectl("logs", "read-raftlock")
+    kubectl("delete", "pod", "read-raftlock")
+    return output
 
 
 def from_quorum_loss(lab: Lab) -> None:
@@ -24,19 +33,31 @@ def from_quorum_loss(lab: Lab) -> None:
     lab.check_lock()
 
     lab.step("stop all servers, and read one's state with the documented pod")
+    lab.in_pod("lock", "finished")
+    lab.in_pod("unlock", "finished", "--keep=1h")
     kubectl("scale", "statefulset", "raftlock", "--replicas", "0")
     until("the pods are gone", lambda: not lab.server_pods())
-    (pod,) = re.findall(r"(?s)<<'END'\n(.*?) *END\n", (ROOT / "docs/operations/kubernetes.md").read_text())
-    kubectl("apply", "-f", "-", stdin=textwrap.dedent(pod))
-    until("the pod exits", lambda: get("pod", "read-raftlock")["status"]["phase"] in ("Succeeded", "Failed"))
-    state = kubectl("logs", "read-raftlock")
+    manual = (ROOT / "docs/operations/kubernetes.md").read_text()
+    (pod,) = re.findall(r"(?s)<<'END'\n(.*?) *END\n", manual)
+    state = output_of(pod)
     mentions(state, "held", "--grant-after", "--token-floor")
-    kubectl("delete", "pod", "read-raftlock")
+    (backup_args,) = re.findall(r"`(args: \[backup.*?)`", manual)
+    backup = lab.directory / "marks.jsonl"
+    backup.write_text(output_of(re.sub(r"args: .*", backup_args, pod)))
 
-    lab.step("bootstrap a new cluster")
+    lab.step("bootstrap a new cluster that clients cannot reach, and restore")
     kubectl("delete", "pvc", "-l", "app=raftlock")
     delay, floor = re.findall(r"--grant-after (\w+) --token-floor (\d+)", state)[0]
-    flags = [f"--set=extraArgs={{--grant-after={delay},--token-floor={floor}}}", "--set=upgradeCheck.enabled=false"]
-    lab.upgrade(*flags, *lab.force_conflicts)
+    flags, unchecked = f"--grant-after={delay},--token-floor={floor}", "--set=upgradeCheck.enabled=false"
+    lab.upgrade(f"--set=extraArgs={{{flags},--listen=127.0.0.1:50061}}", unchecked, *lab.force_conflicts)
+    sandbox = lab.kubelet.pods["raftlock-0"].sandbox
+    check(not is_open(sandbox.ip, 50051), "the client port should be closed")
+    # Like `kubectl port-forward`, this connects from inside the pod's network namespace.
+    target = ["--endpoints=localhost:50061", f"--tls={lab.certs}/raftlock"]
+    mentions(run(*sandbox.wrap, lab.programs.raftlock, "restore", backup, *target), "1 restored")
+
+    lab.step("let clients back in")
+    lab.upgrade(f"--set=extraArgs={{{flags}}}", unchecked)
+    mentions(lab.in_pod("get", "finished", "--json"), '"done": true')
     check(lab.cluster_id() != cluster_id, "the servers should form a new cluster")
     check(int(re.findall(r"token (\d+)", lab.in_pod("lock", "new"))[0]) > int(floor), "fencing tokens should exceed the floor")
