@@ -80,6 +80,16 @@ fn the_transfer_in_the_sdks_readme_is_that_of_the_example() {
 }
 
 #[test]
+fn the_payments_guide_shows_the_code_of_the_example() {
+    for language in ["rust", "sql"] {
+        let [code] = &blocks(include_str!("../../../docs/guides/payments.md"), language)[..] else {
+            panic!("the guide has one {language} block")
+        };
+        assert!(unindented(include_str!("../../payment_processor.rs")).contains(code), "{code}");
+    }
+}
+
+#[test]
 fn the_fencing_guide_contains_the_tested_sql_statements() {
     let table = [sql::TABLE, sql::RAISE];
     let mysql_table = [sql::MYSQL_TABLE, sql::MYSQL_RAISE, sql::MYSQL_HIGHEST];
