@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 /// Charges a payment unless it is finished, and returns its state. After an error, the customer may have been
-/// charged: call `pay` again, before the provider forgets the idempotency key.
+/// charged: call `pay` again.
 pub async fn pay(locks: &Client, db: &Mutex<Connection>, provider: &Provider, id: i64) -> Result<String> {
     let key = format!("payment:{id}"); // the lock name, and the provider's idempotency key
     let guard = locks.lock(&key).wait(Duration::from_secs(5)).await?;
@@ -29,14 +29,20 @@ pub async fn pay(locks: &Client, db: &Mutex<Connection>, provider: &Provider, id
     }
     let state: String =
         db.lock().await.query_row("SELECT state FROM payments WHERE id = ?1", [id], |row| row.get(0))?;
-    ensure!(state != "open" && state != "charging", "payment {id} has a newer fencing token");
+    ensure!(
+        state != "open" && state != "charging",
+        "payment {id} has a newer holder, or is too old to retry"
+    );
     Ok(state) // drops the guard, which releases the lock
 }
 
 /// Commits a claim, and returns the amount. Returns `None` if the payment is finished or the token is stale.
+/// Retries end after 23 hours, because a provider that has forgotten the idempotency key would charge again.
 pub fn claim(db: &Connection, id: i64, token: i64) -> Result<Option<i64>> {
-    let claim = "UPDATE payments SET state = 'charging', token = ?2
-                 WHERE id = ?1 AND token <= ?2 AND state IN ('open', 'charging') RETURNING cents";
+    let claim = "UPDATE payments SET state = 'charging', token = ?2, began = coalesce(began, unixepoch())
+                 WHERE id = ?1 AND token <= ?2
+                   AND (state = 'open' OR state = 'charging' AND began > unixepoch() - 23 * 3600)
+                 RETURNING cents";
     Ok(db.query_one(claim, (id, token), |row| row.get(0)).optional()?)
 }
 
@@ -81,7 +87,8 @@ CREATE TABLE payments (
     id BIGINT PRIMARY KEY,
     cents BIGINT NOT NULL,
     state TEXT NOT NULL DEFAULT 'open', -- open, charging, charged, declined or canceled
-    token BIGINT NOT NULL DEFAULT 0
+    token BIGINT NOT NULL DEFAULT 0,
+    began BIGINT -- the time of the first claim
 );
 CREATE TABLE ledger (payment BIGINT PRIMARY KEY, cents BIGINT NOT NULL);
 CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL, token BIGINT NOT NULL DEFAULT 0);

@@ -2,7 +2,8 @@ CREATE TABLE payments (
     id bigint PRIMARY KEY,
     cents bigint NOT NULL,
     state text NOT NULL DEFAULT 'open', -- open, charging, charged, declined or canceled
-    token bigint NOT NULL DEFAULT 0
+    token bigint NOT NULL DEFAULT 0,
+    began timestamptz -- the time of the first claim
 );
 CREATE INDEX ON payments (id) WHERE state = 'charging';
 CREATE TABLE settlements (id bigserial PRIMARY KEY, token bigint, began timestamptz, ended timestamptz);

@@ -19,12 +19,15 @@ WORKERS = 8
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS payments (
-    id INTEGER PRIMARY KEY, cents INTEGER NOT NULL, state TEXT NOT NULL DEFAULT 'open', token INTEGER NOT NULL DEFAULT 0
+    id INTEGER PRIMARY KEY, cents INTEGER NOT NULL, state TEXT NOT NULL DEFAULT 'open', token INTEGER NOT NULL DEFAULT 0, began TEXT
 );
 CREATE TABLE IF NOT EXISTS ledger (payment INTEGER PRIMARY KEY, cents INTEGER NOT NULL);
 WITH RECURSIVE ids(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < 40)
 INSERT OR IGNORE INTO payments (id, cents) SELECT id, 500 FROM ids;
 """
+
+# A provider that has forgotten the idempotency key would charge again, so look older payments up at the provider instead.
+CLAIMABLE = "(state = 'open' OR state = 'charging' AND began > datetime('now', '-23 hours'))"
 
 
 async def charge(idempotency_key: str, cents: int) -> bool:
@@ -34,15 +37,15 @@ async def charge(idempotency_key: str, cents: int) -> bool:
 
 
 async def pay(client: raftlock.AsyncClient, database: sqlite3.Connection, payment: int) -> bool:
-    """Return whether this call recorded a charge. After an exception, call again before the provider forgets the idempotency key."""
+    """Return whether this call recorded a charge. After an exception, the customer may have been charged: call again."""
     key = f"payment:{payment}"
     async with client.lock(key, ttl=10, wait=5) as guard:
         row = {"id": payment, "token": guard.token}
         with database:  # commits the claim before the provider is called
-            claim = """UPDATE payments SET state = 'charging', token = :token
-                       WHERE id = :id AND token <= :token AND state IN ('open', 'charging')"""
+            claim = f"""UPDATE payments SET state = 'charging', token = :token, began = coalesce(began, datetime('now'))
+                        WHERE id = :id AND token <= :token AND {CLAIMABLE}"""
             if database.execute(claim, row).rowcount == 0:
-                return False  # finished, or claimed by a newer holder
+                return False  # finished, too old, or claimed by a newer holder
             [cents] = database.execute("SELECT cents FROM payments WHERE id = :id", row).fetchone()
         # A lost lock, a timeout or a network error leaves the payment `charging`: the outcome is unknown.
         approved = await asyncio.wait_for(charge(key, cents), timeout=10)
@@ -58,7 +61,7 @@ async def pay(client: raftlock.AsyncClient, database: sqlite3.Connection, paymen
 async def main(file: str) -> None:
     database = sqlite3.connect(file, timeout=30)
     database.executescript(SCHEMA)
-    unfinished = "SELECT id FROM payments WHERE state IN ('open', 'charging') ORDER BY random() LIMIT 1"
+    unfinished = f"SELECT id FROM payments WHERE {CLAIMABLE} ORDER BY random() LIMIT 1"
     charged = 0
     async with raftlock.AsyncClient() as client:
 

@@ -18,14 +18,16 @@ pub enum Payment {
 
 impl Service {
     /// Charges a payment unless it is finished. After an error or a cancellation, the customer may have been charged: call `pay`
-    /// again, before the provider forgets the idempotency key.
+    /// again. Retries end after 23 hours, because a provider that has forgotten the idempotency key would charge again.
     pub async fn pay(&self, id: i64) -> Result<Payment> {
         let key = format!("payment:{id}"); // the lock name, and the provider's idempotency key
         let guard = self.locks.lock(&key).wait(Duration::from_secs(5)).await?;
         let token = i64::from(guard.token());
 
-        let claim = "UPDATE payments SET state = 'charging', token = $2
-                     WHERE id = $1 AND token <= $2 AND state IN ('open', 'charging') RETURNING cents";
+        let claim = "UPDATE payments SET state = 'charging', token = $2, began = coalesce(began, now())
+                     WHERE id = $1 AND token <= $2
+                       AND (state = 'open' OR state = 'charging' AND began > now() - interval '23 hours')
+                     RETURNING cents";
         let claimed = query_scalar(claim).bind(id).bind(token).fetch_all(&self.database).await?.pop();
         let Some(cents) = claimed else { return self.finished(id).await };
 
@@ -51,7 +53,7 @@ impl Service {
         let state: Option<String> = state.fetch_optional(&self.database).await?;
         ensure!(
             !matches!(state.as_deref(), Some("open" | "charging")),
-            "payment {id} has a newer fencing token"
+            "payment {id} has a newer holder, or is too old to retry"
         );
         Ok(state.map_or(Payment::NotFound, Payment::Already))
     }

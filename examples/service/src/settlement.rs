@@ -1,10 +1,12 @@
 //! The leader pays out the ledger's entries in batches. A settlement follows the same steps as a payment: commit a fenced claim,
 //! call the provider with an idempotency key, and record the result under the fencing token.
 
-use anyhow::{Result, ensure};
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
 use raftlock::{CancellationToken, Error};
-use sqlx::{query, query_scalar};
-use tokio::time::timeout;
+use sqlx::{query, query_as, query_scalar};
+use tokio::time::{sleep, timeout};
 
 use crate::{PROVIDER_TIMEOUT, Service};
 
@@ -15,7 +17,10 @@ impl Service {
         let settled = election.lead(async |term| {
             let token = i64::from(term.token());
             while !stop.is_cancelled() {
-                let (id, cents) = self.claim_settlement(token).await?;
+                let Some((id, cents)) = self.claim_settlement(token).await? else {
+                    sleep(Duration::from_millis(200)).await;
+                    continue;
+                };
                 timeout(PROVIDER_TIMEOUT, self.provider.pay_out(&format!("settlement:{id}"), cents))
                     .await??;
                 let record = "UPDATE settlements SET ended = clock_timestamp() WHERE id = $1 AND token = $2";
@@ -30,7 +35,7 @@ impl Service {
     }
 
     /// Takes over an unfinished settlement, or begins one with all unsettled entries. Returns its ID and its amount.
-    async fn claim_settlement(&self, token: i64) -> Result<(i64, i64)> {
+    async fn claim_settlement(&self, token: i64) -> Result<Option<(i64, i64)>> {
         let mut transaction = self.database.begin().await?;
         // Otherwise a leader that pauses in this transaction would block its successor.
         query("SET LOCAL idle_in_transaction_session_timeout = '10s'").execute(&mut *transaction).await?;
@@ -39,9 +44,11 @@ impl Service {
         let fenced = query(fence).bind(token).execute(&mut *transaction).await?;
         ensure!(fenced.rows_affected() == 1, "a newer leader has taken over");
 
-        let resume = "UPDATE settlements SET token = $1 WHERE ended IS NULL RETURNING id";
-        let id = match query_scalar(resume).bind(token).fetch_optional(&mut *transaction).await? {
-            Some(id) => id,
+        let resume = "UPDATE settlements SET token = $1 WHERE ended IS NULL
+                      RETURNING id, began > now() - interval '23 hours'";
+        let id = match query_as(resume).bind(token).fetch_optional(&mut *transaction).await? {
+            Some((id, true)) => id,
+            Some((id, false)) => bail!("settlement {id} is too old to retry: look it up at the provider"),
             None => {
                 let begin =
                     "INSERT INTO settlements (token, began) VALUES ($1, clock_timestamp()) RETURNING id";
@@ -52,8 +59,11 @@ impl Service {
             }
         };
         let total = "SELECT coalesce(sum(cents), 0)::bigint FROM ledger WHERE settlement = $1";
-        let cents = query_scalar(total).bind(id).fetch_one(&mut *transaction).await?;
+        let cents: i64 = query_scalar(total).bind(id).fetch_one(&mut *transaction).await?;
+        if cents == 0 {
+            return Ok(None); // rolls back
+        }
         transaction.commit().await?;
-        Ok((id, cents))
+        Ok(Some((id, cents)))
     }
 }

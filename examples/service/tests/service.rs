@@ -106,13 +106,26 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
     until(&database, "SELECT sum(cents) = 0 AND count(*) FILTER (WHERE cents > 0) = 23 FROM provider").await;
     until(&database, "SELECT count(*) = 20 FROM provider WHERE cents > 0 AND calls = 1").await;
 
+    let forgotten = "INSERT INTO payments VALUES (24, 500, 'charging', 0, now() - interval '1 day')";
+    sqlx::query(forgotten).execute(&database).await.expect("done");
+    assert_eq!(services[0].charge(24).await.expect("it responds"), 503);
+
+    // From now on, each settlement leaves an entry for the next one.
+    let busy = "CREATE FUNCTION busy() RETURNS trigger LANGUAGE plpgsql
+                AS 'BEGIN INSERT INTO ledger SELECT min(payment) - 1, 1 FROM ledger; RETURN NULL; END';
+                CREATE TRIGGER busy AFTER INSERT ON provider FOR EACH ROW EXECUTE FUNCTION busy();
+                INSERT INTO ledger VALUES (0, 1)";
+    sqlx::raw_sql(busy).execute(&database).await.expect("done");
+
     // Shut down the instances gracefully, one at a time, while a settlement is in progress.
     for service in &mut services {
         tokio::time::sleep(Duration::from_millis(700)).await;
         kill_process(Pid::from_child(&service.process), Signal::TERM).expect("it runs");
         assert!(service.process.wait().expect("ours").success());
     }
-    let settled = "SELECT token, extract(epoch FROM began)::float8, extract(epoch FROM ended)::float8 FROM settlements ORDER BY began";
+    let settled =
+        "SELECT token, extract(epoch FROM began)::float8, extract(epoch FROM ended)::float8 FROM settlements
+                   WHERE id IN (SELECT settlement FROM ledger WHERE payment <= 0) ORDER BY began";
     let settled: Vec<(i64, f64, Option<f64>)> =
         sqlx::query_as(settled).fetch_all(&database).await.expect("read");
     let leaders = settled.chunk_by(|one, next| one.0 == next.0).count();

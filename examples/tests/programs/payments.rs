@@ -139,7 +139,7 @@ async fn a_stale_holder_cannot_record_before_its_successor() {
 async fn a_holder_does_not_call_the_provider_after_a_newer_claim() {
     let lab = Lab::start().await;
     assert_eq!(claim(&*lab.db.lock().await, 1, i64::MAX).unwrap(), Some(500));
-    assert!(lab.pay().await.unwrap_err().to_string().contains("newer fencing token"));
+    assert!(lab.pay().await.unwrap_err().to_string().contains("newer holder"));
     assert_eq!(lab.outcome().await, "charging, entries=0, charges=0, calls=0");
 }
 
@@ -165,6 +165,15 @@ async fn a_failure_before_the_ledger_entry_records_nothing() {
     lab.db.lock().await.execute_batch("DROP TRIGGER crash").unwrap();
     lab.pay().await.unwrap();
     assert_eq!(lab.outcome().await, "charged, entries=1, charges=1, calls=2");
+}
+
+#[test]
+fn retries_end_before_the_provider_forgets_the_idempotency_key() {
+    let db = database();
+    for (token, amount) in [(1, Some(500)), (2, Some(500)), (3, None)] {
+        assert_eq!(claim(&db, 1, token).unwrap(), amount);
+        db.execute_batch("UPDATE payments SET began = began - 12 * 3600").unwrap();
+    }
 }
 
 #[test]

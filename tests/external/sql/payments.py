@@ -23,7 +23,13 @@ def model(name: str, **fields: object) -> Any:
     return created
 
 
-Payment = model("Payment", cents=models.IntegerField(), state=models.TextField(default="open"), token=models.BigIntegerField(default=0))
+Payment = model(
+    "Payment",
+    cents=models.IntegerField(),
+    state=models.TextField(default="open"),
+    token=models.BigIntegerField(default=0),
+    began=models.DateTimeField(null=True),
+)
 Ledger = model("Ledger", payment=models.IntegerField(), cents=models.IntegerField())
 Payment.objects.bulk_create(Payment(id=number, cents=500) for number in range(int(count)))
 charges: list[int] = []
@@ -59,6 +65,8 @@ names["charge"] = pause_until_a_successor_has_claimed
 assert (view(0), Ledger.objects.count()) == ("charging", 0)
 
 names["charge"] = charge
+Payment.objects.create(id=-1, cents=500, state="charging", began="2020-01-01T00:00Z")
+assert view(-1) == "charging"
 with ThreadPoolExecutor(4) as workers:
     assert set(workers.map(view, sorted([*range(int(count))] * 4))) == {"charged"}
 assert sorted(Ledger.objects.values_list("payment", flat=True)) == sorted(charges)
