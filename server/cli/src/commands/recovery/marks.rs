@@ -269,5 +269,7 @@ fn is_transient(error: &BatchError) -> bool {
 }
 
 fn needs_certificate(problem: &str) -> Failure {
-    Failure::NotAllowed(format!("{problem}; pass a server's certificate directory with --tls"))
+    Failure::NotAllowed(format!(
+        "{problem}; pass a server's certificate directory with --tls, or run the servers without --auth during the restore"
+    ))
 }

@@ -17,6 +17,12 @@ use crate::output::durations::{brief_ms, unix_ms};
 use crate::output::failure::Failure;
 use crate::output::print;
 
+/// Earlier state machine versions would silently drop the marks' schedules.
+const RULES_MIN: u32 = 3;
+
+/// Synchronized clocks differ by less than this.
+const CLOCK_SKEW_MS_MAX: i64 = 2_000;
+
 const EXAMPLES: &str = "\
 Examples:
   # Restore with a server certificate, on a port that clients do not use
@@ -56,6 +62,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         brief_ms(age_ms)
     ))?;
 
+    if header.time_ms > unix_ms() + CLOCK_SKEW_MS_MAX {
+        print::aside(
+            "warning: the backup is dated in the future, so marks may last too long; check this host's clock",
+        );
+    }
+
     // The marks may need the looser limits, and may not fit within the stricter ones.
     let changed = header.limits.iter().filter(|(name, value)| status.limits[*name] != **value);
     let (looser, stricter): (Vec<_>, Vec<_>) =
@@ -88,6 +100,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let incomplete = "the restore is incomplete; keep clients out, fix the cause, and run it again";
     copied.inspect_err(|_| print::aside(incomplete))?;
     if failed > 0 {
+        for (name, value) in stricter {
+            print::aside(format_args!("not set yet: raftlock limits {name} {value}"));
+        }
         return Err(Failure::Other(format!("{incomplete}{first_failures}")));
     }
     set_limits(stricter, target).await
@@ -96,6 +111,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 fn check_cluster(header: &BackupHeader, status: &StatusResponse, age_ms: i64) -> Result<(), String> {
     if let Some(name) = header.limits.keys().find(|name| !status.limits.contains_key(*name)) {
         return Err(format!("the cluster has no limit {name:?}; upgrade the servers"));
+    }
+    if status.rules < RULES_MIN {
+        return Err(format!(
+            "the cluster has state machine version {}, but a restore needs {RULES_MIN}; bootstrap it with current servers",
+            status.rules
+        ));
     }
     if status.last_token >= header.last_token {
         return Ok(());
