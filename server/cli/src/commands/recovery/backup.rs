@@ -1,7 +1,7 @@
 //! `raftlock backup FILE`: saves the done marks and limits of a running cluster or a stopped server.
 
 use std::fs;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -9,7 +9,7 @@ use raftlock_proto::v1::{DoneMark, LockSummary};
 use raftlock_server::config::Config;
 use tempfile::NamedTempFile;
 
-use super::file::{self, BackupHeader, FORMAT, SavedMark, SavedSchedule};
+use super::file::{self, BackupHeader, BackupReader, FORMAT, SavedMark, SavedSchedule};
 use super::listing::MarkListing;
 use crate::args::target::Target;
 use crate::commands::locks::list::PAGE_SIZE;
@@ -34,7 +34,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// File to write, or - for stdout. An existing file is replaced only if the backup succeeds.
+    /// File to write, or - for stdout. An existing backup is replaced only if the new one succeeds.
     file: PathBuf,
     /// Read a stopped server's data directory instead of a running cluster.
     #[arg(long, value_name = "DIR")]
@@ -55,6 +55,7 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     let directory = path.parent().filter(|_| path.is_file() || !path.exists());
     let directory =
         directory.ok_or_else(|| failed(io::Error::other("not a regular file; for stdout, use -")))?;
+    check_destination(&path, directory).map_err(failed)?;
     let mut temporary = NamedTempFile::with_prefix_in(".raftlock-backup-", directory).map_err(failed)?;
     let count = save(&mut temporary).await?;
     temporary.as_file().sync_all().map_err(failed)?;
@@ -62,6 +63,18 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     #[cfg(unix)]
     fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
     print::line(format_args!("Saved {} (done marks: {count})", args.file.display()))
+}
+
+/// Keeps a mistake during a recovery from destroying the last copy of the data.
+fn check_destination(path: &Path, directory: &Path) -> io::Result<()> {
+    if fs::canonicalize(directory)?.join("raft.db").exists() {
+        return Err(io::Error::other("a recovery wipes this data directory; choose a path outside it"));
+    }
+    let has_content = fs::metadata(path).is_ok_and(|file| file.len() > 0);
+    if has_content && BackupReader::open(BufReader::new(fs::File::open(path)?)).is_err() {
+        return Err(io::Error::other("the file exists, and is not a backup; choose another name"));
+    }
+    Ok(())
 }
 
 async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Failure> {

@@ -51,6 +51,8 @@ async fn a_failed_backup_leaves_the_existing_file_intact() {
     let before = state();
     run(&cluster, "backup marks --stopped n1").exits(1).complains(&["stop it first"]);
     run(&cluster, "backup n1").exits(1).complains(&["not a regular file"]);
+    run(&cluster, "backup n1/marks").exits(1).complains(&["wipes this data directory"]);
+    run(&cluster, "backup n1.1.log").exits(1).complains(&["is not a backup"]);
     cluster.kill(0);
     run(&cluster, "backup marks").exits(69);
     assert_eq!(state(), before);
