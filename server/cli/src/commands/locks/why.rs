@@ -50,7 +50,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let graph = match graph {
         Err(Failure::NotAllowed(_)) if named.is_some() => {
             print::aside(
-                "note: you may not list other locks, so deadlocks are not shown; pass a --prefix that you may read",
+                "note: you lack permission to list other locks, so deadlocks are not shown; pass a --prefix that you can read",
             );
             WaitGraph::of(Vec::new())
         }
@@ -124,9 +124,13 @@ fn suggest(lock: &GetLockResponse) -> Result<(), Failure> {
     let oldest = lock.holders.iter().find(|holder| !holder.done && holder.revoked_by.is_empty());
     let Some(holder) = oldest else { return Ok(()) };
     let flags = format!("--token {} --reason stuck", holder.fencing_token);
+    let others = if lock.holder_count > 1 { ", one of several holders," } else { "" };
     let revoke = shell::command("revoke", &lock.resource_id, &flags);
     print::line("")?;
-    print::line(format_args!("Check whether {} is making progress. If it is stuck: {revoke}", holder.owner))
+    print::line(format_args!(
+        "Check whether {}{others} is making progress. If it is stuck: {revoke}",
+        holder.owner
+    ))
 }
 
 fn print_deadlock(cycle: &[WaitLink<'_>]) -> Result<(), Failure> {

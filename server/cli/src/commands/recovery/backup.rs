@@ -78,7 +78,8 @@ fn check_destination(path: &Path, directory: &Path) -> io::Result<()> {
 }
 
 async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Failure> {
-    let status = super::serving_status(target).await?;
+    let status =
+        super::serving_status(target, "If the quorum is lost, stop a server and use --stopped DIR.").await?;
     let mut limits = status.limits;
     for (name, default) in Config::new("", "").limits.by_name() {
         limits.retain(|other, value| other != name || value != default);
@@ -93,7 +94,7 @@ async fn from_stopped(dir: &Path, output: &mut dyn Write) -> Result<u64, Failure
     let StoppedServer(state) = StoppedServer::read(dir).await?;
     if state.voters().is_none() {
         return Err(Failure::Other(format!(
-            "{} has no cluster's data; use another server's directory",
+            "{} contains no cluster data; use another server's directory",
             dir.display()
         )));
     }

@@ -128,7 +128,10 @@ impl<R: BufRead> BackupReader<R> {
             return Err(self.at_line(problem));
         }
         if mark.name <= self.last_name {
-            return Err(self.at_line("the name is repeated or out of order"));
+            return Err(self.at_line(format!(
+                "the name is repeated or out of byte order: {:?} follows {:?}",
+                mark.name, self.last_name
+            )));
         }
         self.last_name.clone_from(&mark.name);
         self.count += 1;

@@ -15,10 +15,18 @@ use crate::args::target::Target;
 use crate::commands::locks::list;
 use crate::output::failure::Failure;
 
-/// The status of a cluster that is serving.
-async fn serving_status(target: &Target) -> Result<StatusResponse, Failure> {
+/// The status of a cluster that is serving. `advice` says what to do if it is not.
+async fn serving_status(target: &Target, advice: &str) -> Result<StatusResponse, Failure> {
     // Unlike `Status`, a read waits for a leader.
-    list::page(&ListLocksRequest { page_size: 1, ..Default::default() }, target).await?;
+    let read = list::page(&ListLocksRequest { page_size: 1, ..Default::default() }, target).await;
+    read.map_err(|failure| match failure {
+        Failure::NoLeader(why) => Failure::NoLeader(format!("{why}\n{advice}")),
+        Failure::NotAllowed(why) => Failure::NotAllowed(format!(
+            "{}; use a server certificate, or for a backup, read = [\"*\"] and observe = true",
+            why.split(';').next().unwrap_or_default()
+        )),
+        other => other,
+    })?;
     let status = crate::commands::cluster::members::best_view(target).await?;
     match status.limits.is_empty() {
         true => Err(Failure::NoLeader("the cluster is still starting; try again in a moment".into())),

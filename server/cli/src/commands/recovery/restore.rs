@@ -38,7 +38,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// File from `raftlock backup`.
+    /// File from `raftlock backup`. It is read twice, so it cannot be a pipe or stdin.
     file: PathBuf,
 }
 
@@ -54,8 +54,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let (header, mut whole) = open()?;
     while whole.next_mark().map_err(invalid)?.is_some() {}
 
+    let advice = "Wait until `raftlock health` succeeds with the same endpoints.";
     let (status, age_ms) =
-        (super::serving_status(target).await?, unix_ms().saturating_sub(header.time_ms).max(0));
+        (super::serving_status(target, advice).await?, unix_ms().saturating_sub(header.time_ms).max(0));
     check_cluster(&header, &status, age_ms).map_err(invalid)?;
     print::line(format_args!(
         "The backup is {} old. Jobs that finished since then can run again, and marks that were cleared since then return.",
