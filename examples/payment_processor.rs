@@ -1,4 +1,4 @@
-//! Charges each payment once, although processors compete, pause and retry. Copy `pay`, `claim` and `record`.
+//! Charges each payment once, even when processors compete, pause and retry. Copy `pay`, `claim` and `record`.
 //! `docs/guides/payments.md` explains what each step prevents.
 //!
 //! ```sh
@@ -36,7 +36,7 @@ pub async fn pay(locks: &Client, db: &Mutex<Connection>, provider: &Provider, id
     Ok(state) // drops the guard, which releases the lock
 }
 
-/// Commits a claim, and returns the amount. Returns `None` if the payment is finished or the token is stale.
+/// Commits a claim, and returns the amount, unless the payment is finished or too old, or the token is stale.
 /// Retries end after 23 hours, because a provider that has forgotten the idempotency key would charge again.
 pub fn claim(db: &Connection, id: i64, token: i64) -> Result<Option<i64>> {
     let claim = "UPDATE payments SET state = 'charging', token = ?2, began = coalesce(began, unixepoch())

@@ -1,4 +1,4 @@
-//! Runs the recipe of `payment_processor.rs` through staged failures, and checks the ledger against the provider.
+//! Runs the recipe from `payment_processor.rs` through staged failures, and checks the ledger against the provider.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The recipe of `docs/guides/payments.md`, for PostgreSQL.
+//! The recipe from `docs/guides/payments.md`, for PostgreSQL.
 
 use std::time::Duration;
 

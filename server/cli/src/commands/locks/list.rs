@@ -56,6 +56,7 @@ pub struct Args {
     #[arg(long, value_name = "DIR", conflicts_with_all = ["waiting", "holder"])]
     stopped: Option<PathBuf>,
     /// With --stopped: print shell commands that restore this server's limits, voter count and done marks in a new cluster.
+    /// Prefer `raftlock backup` and `raftlock restore`.
     #[arg(long, requires = "stopped", conflicts_with_all = ["waiting", "holder"])]
     commands: bool,
     /// List at most N locks.

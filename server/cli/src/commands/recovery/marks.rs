@@ -27,7 +27,7 @@ const TTL_MS: u64 = 10_000;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// How often the whole restore retries locks that are held. The pauses outlast the leases of an interrupted restore.
+/// How many times a restore retries held locks, in total. Together, the pauses outlast the leases of an interrupted restore.
 const HELD_RETRIES_MAX: u32 = 60;
 
 /// The restore gives up if no mark is finished for this long. Several elections fit in this time.

@@ -59,7 +59,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         (super::serving_status(target, advice).await?, unix_ms().saturating_sub(header.time_ms).max(0));
     check_cluster(&header, &status, age_ms).map_err(invalid)?;
     print::line(format_args!(
-        "The backup is {} old. Jobs that finished since then can run again, and marks that were cleared since then return.",
+        "The backup is {} old. Jobs that finished since then can run again, and marks cleared since then will reappear.",
         brief_ms(age_ms)
     ))?;
 
