@@ -18,6 +18,7 @@ pub fn settings(cluster: &Cluster) -> Settings {
 
 /// Starts a gateway, and returns its loopback address.
 pub async fn start(settings: Settings) -> String {
+    raftlock_harness::cpu::reserve();
     let gateway = Gateway::bind(settings).await.expect("the gateway starts");
     let address = gateway.address().replace("0.0.0.0", "127.0.0.1");
     tokio::spawn(gateway.serve(std::future::pending()));
