@@ -18,6 +18,7 @@ async fn check(redis: &mut Redis, dialog: &[(Vec<&str>, &str)]) {
 
 #[tokio::test]
 async fn replies_keep_their_order_and_so_do_the_commands_on_each_lock() {
+    raftlock_harness::cpu::reserve_core();
     let (_cluster, _, mut redis) = simple().await;
     let keys: Vec<String> = (0..200).map(|at| format!("k{at}")).collect();
     let values: Vec<String> = keys.iter().map(|key| format!("\"{key}\"")).collect();
@@ -80,6 +81,7 @@ async fn without_a_leader_pipelined_commands_fail_together() {
 /// The releases wait in the socket, so they seem to have arrived before their grants.
 #[tokio::test]
 async fn no_release_is_rejected_in_a_burst_of_10000() {
+    raftlock_harness::cpu::reserve_core();
     let (_cluster, _, mut redis) = simple().await;
     let keys = || (0..10_000).map(|at| format!("k{at}"));
     assert_eq!(redis.eval(RELEASE, "1 k v").await, "0");

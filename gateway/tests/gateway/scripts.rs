@@ -99,6 +99,7 @@ async fn the_cache_is_bounded_and_can_be_flushed() {
 
 #[tokio::test]
 async fn several_keys_are_acquired_together_or_not_at_all() {
+    raftlock_harness::cpu::reserve_core();
     let (_cluster, address, mut redis) = simple().await;
     let acquire = "for _, key in ipairs(KEYS) do if redis.call('exists', key) == 1 then return 0 end end \
                    for _, key in ipairs(KEYS) do redis.call('set', key, ARGV[1], 'ex', 600) end return 1";
@@ -198,6 +199,7 @@ async fn running_out_of_memory_at_any_point_is_an_error() {
 
 #[tokio::test]
 async fn greedy_scripts_fail_and_a_flood_of_them_is_shed() {
+    raftlock_harness::cpu::reserve_core();
     let (_cluster, address, mut redis) = simple().await;
     for script in GREEDY {
         let reply = redis.eval(script, "0").await;

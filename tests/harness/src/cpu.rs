@@ -2,6 +2,7 @@
 //!
 //! Most tests wait for elections and leases, so `.cargo/config.toml` runs eight at a time. That takes two idle cores.
 
+use std::cell::OnceCell;
 use std::sync::{Condvar, LazyLock, Mutex};
 use std::thread;
 use std::time::Duration;
@@ -14,32 +15,45 @@ const TESTS_PER_CORE: f64 = 4.0;
 /// Spans two periods of a container's CPU quota.
 const SAMPLE: Duration = Duration::from_millis(200);
 
-static FREE_SLOTS: LazyLock<Mutex<usize>> =
-    LazyLock::new(|| Mutex::new(((available_cores() * TESTS_PER_CORE).round() as usize).max(1)));
+static SLOTS: LazyLock<usize> =
+    LazyLock::new(|| ((available_cores() * TESTS_PER_CORE).round() as usize).max(1));
+static USED_SLOTS: Mutex<usize> = Mutex::new(0);
 static SLOT_FREED: Condvar = Condvar::new();
 
 /// Blocks until the machine has room for the current test, which then keeps its slot until it ends. Call this before starting servers.
 pub fn reserve() {
-    thread_local!(static SLOT: Slot = Slot::acquire());
+    reserve_slots(1);
+}
+
+/// Like [`reserve`], for a test that keeps a whole core busy. Call this first in the test.
+pub fn reserve_core() {
+    reserve_slots(TESTS_PER_CORE as usize);
+}
+
+fn reserve_slots(count: usize) {
+    thread_local!(static RESERVED: OnceCell<Reservation> = const { OnceCell::new() });
     // The test runner names each test's thread after the test. Any other thread could deadlock with the test that waits for it.
     if thread::current().name().is_some_and(|name| name.contains("::")) {
-        SLOT.with(|_| {});
+        RESERVED.with(|reserved| _ = reserved.get_or_init(|| Reservation::acquire(count.min(*SLOTS))));
     }
 }
 
-struct Slot;
+struct Reservation(usize);
 
-impl Slot {
-    fn acquire() -> Slot {
-        let free = FREE_SLOTS.lock().expect("no holder panics");
-        *SLOT_FREED.wait_while(free, |free| *free == 0).expect("no holder panics") -= 1;
-        Slot
+impl Reservation {
+    fn acquire(count: usize) -> Reservation {
+        // Only one test waits for slots at a time, so that small reservations cannot starve a large one.
+        static QUEUE: Mutex<()> = Mutex::new(());
+        let _first = QUEUE.lock().expect("no holder panics");
+        let used = USED_SLOTS.lock().expect("no holder panics");
+        *SLOT_FREED.wait_while(used, |used| *used + count > *SLOTS).expect("no holder panics") += count;
+        Reservation(count)
     }
 }
 
-impl Drop for Slot {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        *FREE_SLOTS.lock().expect("no holder panics") += 1;
+        *USED_SLOTS.lock().expect("no holder panics") -= self.0;
         SLOT_FREED.notify_one();
     }
 }

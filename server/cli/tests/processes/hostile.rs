@@ -269,6 +269,7 @@ async fn large_session(client: &mut Client, round: u8, holds: &Holds) {
 
 #[tokio::test]
 async fn no_sequence_of_valid_calls_stops_the_leader_or_gets_an_unbounded_response() {
+    raftlock_harness::cpu::reserve_core();
     let seed: u64 = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("SEED is a number"));
     println!("SEED={seed}");
     let acl = tempfile::NamedTempFile::new().expect("a file");

@@ -192,6 +192,7 @@ async fn run(seed: u64, faults: impl Iterator<Item = Fault>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn generated_histories_lose_no_lock_and_reject_no_release() {
+    raftlock_harness::cpu::reserve_core();
     run(1, SHORT_FAULTS.into_iter()).await;
 }
 
