@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::error::{Error, LostReason};
+use crate::hold::HoldEvent;
 use crate::info::{FencingToken, Revocation};
 use crate::keeper::{KeeperCommand, KeeperHandle};
 use crate::lease::GuardCell;
@@ -82,17 +83,13 @@ pub struct LockGuard {
     cell: Arc<GuardCell>,
     request: AcquireId,
     handle: KeeperHandle,
-    /// Whether the release has already been sent to the keeper.
-    is_release_sent: bool,
-    /// See [`LockGuard::for_aborted_work`].
-    aborts_work: bool,
     /// Hands the lock to the watchdog when its loss signal is first used.
     watched: Once,
 }
 
 impl LockGuard {
     pub(crate) fn new(cell: Arc<GuardCell>, request: AcquireId, handle: KeeperHandle) -> LockGuard {
-        LockGuard { cell, request, handle, is_release_sent: false, aborts_work: false, watched: Once::new() }
+        LockGuard { cell, request, handle, watched: Once::new() }
     }
 
     /// Marks this guard as protecting work that is aborted when the lock is lost. Aborting does not stop the tasks and threads
@@ -101,9 +98,8 @@ impl LockGuard {
     ///
     /// For the Python package; not part of the stable API.
     #[doc(hidden)]
-    pub fn for_aborted_work(mut self) -> LockGuard {
-        self.cell.work.set_scoped();
-        self.aborts_work = true;
+    pub fn for_aborted_work(self) -> LockGuard {
+        self.cell.apply(HoldEvent::Scoped);
         self
     }
 
@@ -134,7 +130,7 @@ impl LockGuard {
     /// Returns how long the lock remains held if no further renewal succeeds, or zero if it is lost. Never exceeds the rest of
     /// the maximum hold time. Like [`is_held`](LockGuard::is_held), this makes no network request.
     pub fn remaining(&self) -> Duration {
-        self.cell.observe().ok().and_then(|()| self.cell.remaining()).unwrap_or_default()
+        self.cell.observe().and_then(|()| self.cell.remaining()).unwrap_or_default()
     }
 
     /// Returns the guard's current state.
@@ -210,7 +206,7 @@ impl LockGuard {
         async move {
             tokio::select! {
                 () = cell.lease.until_at_risk() => {}
-                () = cell.over().cancelled() => cell.work.set_observed(),
+                () = cell.over().cancelled() => { cell.apply(HoldEvent::StopObserved); }
             }
         }
     }
@@ -264,7 +260,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn cancellation_token(&self) -> CancellationToken {
-        self.cell.work.set_observed();
+        self.cell.apply(HoldEvent::StopObserved);
         self.watched_cell().over().child_token()
     }
 
@@ -324,7 +320,7 @@ impl LockGuard {
 
     /// Releases the lock after a callback has returned. If the callback has left a [`Work`] running, that work releases it.
     pub(crate) async fn release_after_callback(self) -> Result<(), Error> {
-        if self.cell.work.is_running() { Ok(()) } else { self.release().await }
+        self.end(HoldEvent::CallbackReturned, Duration::ZERO, None).await
     }
 
     /// Tells the client that blocking code is running under this lock. See [`Work`].
@@ -427,10 +423,8 @@ impl LockGuard {
     /// still be using the lock. That code then sees the loss before another client can acquire the lock.
     #[doc(hidden)]
     pub fn expire(&self, reason: &str) {
-        if self.handle.check_process().is_ok() {
-            let why = Revocation { by: self.handle.owner().to_owned(), reason: reason.to_owned() };
-            self.handle.send(KeeperCommand::Expire { guard: self.request, why });
-        }
+        let why = Revocation { by: self.handle.owner().to_owned(), reason: reason.to_owned() };
+        self.handle.send(KeeperCommand::Expire { guard: self.request, why });
     }
 
     /// Releases an exclusive lock and marks it done for the retention period `keep` (1 s to 366 days). Current waiters, and any
@@ -500,7 +494,7 @@ impl LockGuard {
         let allowed = limits::keep(keep).and_then(|()| self.check_leased());
         let (handle, name, token) = (self.handle.clone(), self.name().to_owned(), Some(self.token()));
         // If validation failed, the guard is dropped here, which releases the lock.
-        let finished = allowed.map(|()| self.send_release(Some(limits::whole_millis(keep)), limit));
+        let finished = allowed.map(|()| self.end(HoldEvent::Finish, limits::whole_millis(keep), limit));
         async move {
             let finished = finished?.await;
             if !matches!(finished, Err(Error::Lost(reason)) if reason != LostReason::MaxHold) {
@@ -539,33 +533,32 @@ impl LockGuard {
     /// The release is sent when you call this method, not when the future is polled. Dropping the future only stops waiting for
     /// the confirmation.
     pub fn release(self) -> impl Future<Output = Result<(), Error>> + Send {
-        self.send_release(None, None)
+        self.end(HoldEvent::Release, Duration::ZERO, None)
     }
 
-    fn send_release(
-        mut self,
-        keep: Option<Duration>,
+    /// Gives up the guard with `event`, and waits for the keeper to execute the resulting action, if there is one yet.
+    fn end(
+        self,
+        event: HoldEvent,
+        keep: Duration,
         limit: Option<Duration>,
     ) -> impl Future<Output = Result<(), Error>> + Send {
         let span = tracing::info_span!("lock.release", name = self.name(), token = self.token().get());
-        let mut is_overdue = false;
-        let asked = self.check_leased().and_then(|()| {
-            is_overdue = self.cell.end(LostReason::Released) == LostReason::MaxHold;
-            if is_overdue && self.aborts_work {
-                return Err(LostReason::MaxHold.into());
-            }
-            let (request, (keep, limit)) =
-                (self.request, if is_overdue { (None, None) } else { (keep, limit) });
-            self.handle.post(|reply| KeeperCommand::Release { request, keep, limit, reply: Some(reply) })
+        let asked = self.check_leased().map(|()| {
+            let ((hold, effects), request) = (self.cell.apply(event), self.request);
+            let lost = hold.end.filter(|&reason| reason != LostReason::Released);
+            let limit = limit.filter(|_| lost.is_none());
+            let command = |action, reply| KeeperCommand::End { request, action, keep, limit, reply };
+            (lost, effects.action.map(|action| self.handle.post(|reply| command(action, Some(reply)))))
         });
-        self.is_release_sent = asked.is_ok();
         drop(self);
         let released = async move {
-            let released = match asked {
-                Ok(response) => response.await.unwrap_or(Err(Error::Closed)),
-                Err(error) => Err(error),
+            let (lost, response) = asked?;
+            let released = match response.transpose() {
+                Ok(Some(response)) => response.await.unwrap_or(Err(Error::Closed)),
+                unsent => unsent.map(drop),
             };
-            if is_overdue { Err(LostReason::MaxHold.into()) } else { released }
+            lost.map_or(released, |reason| Err(reason.into()))
         };
         released.instrument(span)
     }
@@ -573,9 +566,9 @@ impl LockGuard {
     /// Like `check_held`, but a lock can still be released after its maximum hold time, and while a closed client keeps it.
     fn check_leased(&self) -> Result<(), Error> {
         self.handle.check_process()?;
-        match self.cell.check_leased() {
-            Err(LostReason::MaxHold) => Ok(()),
-            leased => Ok(leased?),
+        match self.cell.remaining() {
+            Ok(_) | Err(LostReason::MaxHold) => Ok(()),
+            Err(lost) => Err(lost.into()),
         }
     }
 
@@ -593,22 +586,7 @@ fn check_renewed(cell: &GuardCell) -> Result<(), Error> {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        // A forked child must not send commands: a thread in the parent may have held the channel's mutex during the fork.
-        if self.is_release_sent || self.handle.check_process().is_err() {
-            return;
-        }
-        let work = &self.cell.work;
-        if self.aborts_work && self.cell.reason() == Some(LostReason::MaxHold) {
-            return self.handle.send(KeeperCommand::LetExpire { guard: self.request });
-        }
-        // If a `Work` outlives the guard, it sends the release.
-        work.set_no_guard();
-        if work.take_release() {
-            self.handle.send(match self.cell.end(LostReason::Released) {
-                LostReason::MaxHold if self.aborts_work => KeeperCommand::LetExpire { guard: self.request },
-                _ => KeeperCommand::drop_of(self.request),
-            });
-        }
+        self.handle.apply(&self.cell, self.request, HoldEvent::GuardDropped);
     }
 }
 

@@ -5,7 +5,6 @@
 //! [`GuardCell`] holds the state of one lock under a lease.
 
 mod grant;
-mod work_state;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -284,10 +283,11 @@ impl LeaseCell {
 
     /// The time remaining, or `None` once the lease has expired.
     pub(crate) fn remaining(&self) -> Option<Duration> {
-        if ProcessId::current() != self.process {
-            return None;
-        }
-        self.deadline.remaining(&self.clock)
+        if self.is_inherited() { None } else { self.deadline.remaining(&self.clock) }
+    }
+
+    fn is_inherited(&self) -> bool {
+        ProcessId::current() != self.process
     }
 
     /// The time until the lease expires or an individual lock's `earlier` deadline passes, whichever comes first.

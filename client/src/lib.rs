@@ -55,7 +55,7 @@
 // sessions (`session`, with `lease` and `tickets`) and chooses among the `endpoints`. `wire` builds and batches the messages, and
 // `transport` sends them, optionally over `tls`. `guard` checks its lease without involving the keeper. When a lock is lost, the
 // keeper wakes the tasks that are waiting for that signal, and reports to `events` and `log`. If the keeper is stuck, `watchdog`
-// wakes them. `work` tracks the code that runs under a lock. `stub` replaces the keeper in tests.
+// wakes them. `work` tracks the code that runs under a lock, and `hold` decides how each hold ends. `stub` replaces the keeper in tests.
 
 #![warn(missing_docs)]
 
@@ -72,6 +72,7 @@ mod error;
 mod events;
 mod exit;
 mod guard;
+mod hold;
 mod info;
 mod keeper;
 mod lease;

@@ -17,6 +17,7 @@ use tracing::field::Empty;
 
 use crate::error::{Done, Error, HumanDuration, LostReason};
 use crate::guard::{GuardState, LockGuard};
+use crate::hold::HoldAction;
 use crate::info::Mode;
 use crate::keeper::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle};
 use crate::lease::LeaseTerms;
@@ -560,7 +561,7 @@ struct PendingAcquire<'a> {
 impl Drop for PendingAcquire<'_> {
     fn drop(&mut self) {
         if self.is_pending {
-            self.handle.send(KeeperCommand::drop_of(self.request));
+            self.handle.send(KeeperCommand::end(self.request, HoldAction::Release));
         }
     }
 }

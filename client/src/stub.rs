@@ -17,6 +17,7 @@ use crate::environment::LeaseClock;
 use crate::error::{Error, LostReason};
 use crate::events::report::Reporter;
 use crate::guard::LockGuard;
+use crate::hold::HoldEvent;
 use crate::info::{FencingToken, Holder, LockInfo};
 use crate::keeper::{AcquireRequest, Acquired, KeeperCommand};
 use crate::lease::{BootTime, GuardCell, LeaseCell};
@@ -119,10 +120,9 @@ impl Stub {
     /// Makes the current holders of this lock lose it, with [`LostReason::Expired`].
     pub fn lose(&self, name: &str) {
         let mut state = locked(&self.state);
-        for hold in state.holders(name) {
-            hold.cell.end_quietly(LostReason::Expired);
-        }
-        state.report_losses("the test told the stub to lose it");
+        let (lost, why) = (HoldEvent::Settled(LostReason::Expired), "the test told the stub to lose it");
+        state.holders(name).for_each(|hold| _ = state.reporter.apply(state.now(), &hold.cell, lost, why));
+        state.renew();
     }
 
     /// Returns whether a guard holds this lock.
@@ -193,11 +193,11 @@ impl StubState {
             KeeperCommand::Acquire { request, wanted, reply } => {
                 drop(reply.send(self.acquire(request, wanted)))
             }
-            KeeperCommand::Release { request, reply, .. } => {
+            KeeperCommand::End { request, reply, .. } => {
                 // Report losses first, so that a lock that its guard saw expire is not reported as released.
                 self.renew();
                 let hold = self.holds.remove(&request).ok_or(LostReason::Expired.into());
-                let released = hold.map(|hold| self.reporter.released(self.now(), &hold.cell));
+                let released = hold.map(|hold| self.settle(&hold.cell));
                 drop(reply.map(|reply| reply.send(released)));
             }
             KeeperCommand::Extend { guard, ttl, reply, .. } => {
@@ -226,10 +226,7 @@ impl StubState {
             KeeperCommand::Connect { reply, .. } | KeeperCommand::Pause { reply, .. } => {
                 drop(reply.send(Ok(())))
             }
-            KeeperCommand::LetExpire { .. }
-            | KeeperCommand::WorkEnded
-            | KeeperCommand::EndRead { .. }
-            | KeeperCommand::Close { .. } => {}
+            KeeperCommand::WorkEnded | KeeperCommand::EndRead { .. } | KeeperCommand::Close { .. } => {}
         }
     }
 
@@ -245,7 +242,7 @@ impl StubState {
         self.last_token += 1;
         let (now, metadata) = (self.now(), lock.metadata.clone());
         let lease = Arc::new(LeaseCell::new(self.clock.clone(), now.plus(terms.ttl)));
-        let cell = Arc::new(GuardCell::new(lock, self.last_token.into(), lease, now, None));
+        let cell = Arc::new(GuardCell::new(lock, self.last_token.into(), lease, now, None, Duration::ZERO));
         self.reporter.acquired(&cell, Duration::ZERO);
         self.holds.insert(request, StubHold { cell: cell.clone(), ttl: terms.ttl, kind, metadata });
         Ok(Acquired { cell, attempts: 1, endpoint: "stub".into() })
@@ -272,21 +269,26 @@ impl StubState {
         for hold in self.holds.values().filter(|hold| hold.kind != LeaseUse::Manual) {
             hold.cell.lease.set(now.plus(hold.ttl));
         }
-        self.report_losses("automatic renewal is off");
+        let is_over = |_: &AcquireId, hold: &mut StubHold| {
+            hold.cell.remaining().is_err_and(|end| end != LostReason::Released)
+        };
+        for (_, hold) in Vec::from_iter(self.holds.extract_if(.., is_over)) {
+            self.settle(&hold.cell);
+        }
     }
 
-    fn report_losses(&mut self, why_expired: &str) {
-        let now = self.now();
-        self.holds.retain(|_, hold| {
-            let reason = hold.cell.reason().or_else(|| hold.cell.check().err());
-            let lost = reason.filter(|&reason| reason != LostReason::Released);
-            lost.map(|reason| self.reporter.lost(now, &hold.cell, reason, why_expired)).is_none()
-        });
+    fn settle(&self, cell: &GuardCell) {
+        self.reporter.apply(
+            self.now(),
+            cell,
+            HoldEvent::Settled(LostReason::Released),
+            "automatic renewal is off",
+        );
     }
 
     fn close(&mut self) -> Reporter {
         for hold in std::mem::take(&mut self.holds).into_values() {
-            self.reporter.closed(self.now(), &hold.cell);
+            self.reporter.apply(self.now(), &hold.cell, HoldEvent::Exit, "");
         }
         std::mem::take(&mut self.reporter)
     }

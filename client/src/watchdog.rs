@@ -55,7 +55,7 @@ impl WatchdogHandle {
         if let Some(cells) = &mut *locked(&self.inbox) {
             cells.push(Arc::downgrade(cell));
         }
-        if cell.remaining().is_some_and(|left| left < CHECK_INTERVAL) {
+        if cell.remaining().is_ok_and(|left| left < CHECK_INTERVAL) {
             self.thread.unpark();
         }
     }
@@ -69,7 +69,7 @@ fn run(inbox: &NewLocks) {
         let mut pause = CHECK_INTERVAL;
         // `remaining` signals the loss if a deadline has passed.
         cells.retain(|cell| {
-            let left = cell.upgrade().and_then(|cell| cell.remaining());
+            let left = cell.upgrade().and_then(|cell| cell.remaining().ok());
             left.inspect(|&left| pause = pause.min(left)).is_some()
         });
         std::thread::park_timeout(if pause < CHECK_INTERVAL { pause + GRACE } else { pause });

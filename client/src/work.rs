@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::error::{Error, LostReason};
-use crate::keeper::{KeeperCommand, KeeperHandle};
+use crate::error::Error;
+use crate::hold::HoldEvent;
+use crate::keeper::KeeperHandle;
 use crate::lease::GuardCell;
 use crate::tickets::AcquireId;
 
@@ -42,12 +43,9 @@ impl Work {
         request: AcquireId,
         handle: KeeperHandle,
     ) -> Result<Work, Error> {
-        // Count the work before the check. A concurrent close then either sees the work, or makes the check fail.
-        cell.work.begin();
-        let mut work = Work { cell, request, handle, is_complete: true };
-        work.cell.observe()?;
-        work.is_complete = false;
-        Ok(work)
+        cell.observe()?;
+        cell.apply(HoldEvent::WorkBegan).0.stop().map_or(Ok(()), Err)?;
+        Ok(Work { cell, request, handle, is_complete: false })
     }
 
     /// Records that the work has returned, whether it succeeded or failed.
@@ -58,33 +56,18 @@ impl Work {
     /// early: that is, if the guard has reported the close, or has handed out a cancellation token.
     pub fn complete(&mut self) -> Result<(), Error> {
         self.is_complete = true;
-        self.cell.work.set_canceled(false);
-        if self.cell.work.may_have_seen_close() {
-            self.cell.end(LostReason::ClientClosed);
-        }
-        Ok(self.cell.check_leased()?)
+        self.cell.apply(HoldEvent::WorkReturned);
+        Ok(self.cell.remaining().map(drop)?)
     }
 }
 
 impl Drop for Work {
     fn drop(&mut self) {
-        // A forked child must not send commands: a thread in the parent may have held the channel's mutex during the fork.
-        if self.handle.check_process().is_err() {
-            return;
-        }
-        let work = &self.cell.work;
-        if !self.is_complete {
-            work.set_canceled(!std::thread::panicking());
-            if work.is_closing() {
-                self.cell.end(LostReason::ClientClosed);
-            }
-        }
-        work.end();
-        if work.take_release() {
-            self.cell.end(LostReason::Released);
-            self.handle.send(KeeperCommand::drop_of(self.request));
-        } else if work.is_closing() {
-            self.handle.send(KeeperCommand::WorkEnded);
-        }
+        let event = match self.is_complete {
+            true => HoldEvent::WorkEnded,
+            false if std::thread::panicking() => HoldEvent::WorkPanicked,
+            false => HoldEvent::WorkCanceled,
+        };
+        self.handle.apply(&self.cell, self.request, event);
     }
 }

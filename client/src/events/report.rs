@@ -7,6 +7,7 @@ use super::LockEvent;
 use super::queue::{EventFilter, EventSender};
 use crate::error::{HumanDuration, LostReason};
 use crate::exit::PAUSE;
+use crate::hold::{HoldEffects, HoldEvent};
 use crate::lease::{BootTime, GuardCell};
 use crate::log::{Log, log};
 
@@ -31,62 +32,50 @@ impl Reporter {
         log!(self.log, DEBUG, [name], name, token, ?waited, "lock acquired");
     }
 
-    pub(crate) fn released(&self, now: BootTime, cell: &GuardCell) {
-        let held = cell.granted.until(now);
-        self.send_frequent(|| LockEvent::Released {
-            names: cell.lock.names.clone(),
-            token: cell.token,
-            held,
-        });
-        let (name, token) = (cell.name(), cell.token.get());
-        log!(self.log, DEBUG, [name], name, token, ?held, "lock released");
-    }
-
-    /// Reports the loss of a single lock: calls [`lost_with_session`](Self::lost_with_session), and logs a warning.
-    pub(crate) fn lost(&self, now: BootTime, cell: &GuardCell, reason: LostReason, why_expired: &str) {
-        let (cause, reason) = self.lost_with_session(now, cell, reason, why_expired);
-        let (name, token) = (cell.name(), cell.token.get());
-        log!(self.log, WARN, [name], name, token, cause = cause.code(), %reason, "lock lost");
-    }
-
-    /// Signals the loss to the guard, sends a `Lost` event, and returns the cause and its explanation. Logs nothing, so that the
-    /// caller can log one warning for all locks of a lost session.
-    ///
-    /// If the guard has already observed a cause, that cause overrides `reason`. `why_expired` explains why the lease was not
-    /// renewed, and may be empty.
-    pub(crate) fn lost_with_session(
+    /// Applies one of the keeper's events to a hold, and sends and logs the resulting report. `why_expired` explains why the lease
+    /// was not renewed, and may be empty.
+    pub(crate) fn apply(
         &self,
         now: BootTime,
         cell: &GuardCell,
-        reason: LostReason,
+        event: HoldEvent,
         why_expired: &str,
-    ) -> (LostReason, String) {
-        let reason = cell.reason().filter(|&seen| seen != LostReason::Released).unwrap_or(reason);
-        let detail = match (reason, cell.revocation(), cell.lock.max_hold) {
-            (LostReason::Expired, ..) if !why_expired.is_empty() => format!("{reason}: {why_expired}"),
-            (LostReason::Revoked, Some(revocation), _) => format!("{reason} by {revocation}"),
-            (LostReason::MaxHold, _, Some(limit)) => format!("{reason} of {}", HumanDuration(limit)),
-            _ => reason.to_string(),
-        };
-        cell.lose(reason, &detail);
-        let (token, held) = (cell.token, cell.granted.until(now));
-        self.send(|| LockEvent::Lost {
-            names: cell.lock.names.clone(),
-            token,
-            held,
-            reason,
-            detail: detail.clone(),
-        });
-        (reason, detail)
+    ) -> HoldEffects {
+        let effects = self.apply_unlogged(now, cell, event, why_expired);
+        let (name, token, held) = (cell.name(), cell.token.get(), cell.granted.until(now));
+        match (effects.report, cell.detail().unwrap_or_default()) {
+            (None | Some(LostReason::ClientClosed), _) => {}
+            (Some(LostReason::Released), _) => {
+                log!(self.log, DEBUG, [name], name, token, ?held, "lock released")
+            }
+            (Some(cause), reason) => {
+                log!(self.log, WARN, [name, reason], name, token, cause = cause.code(), %reason, "lock lost")
+            }
+        }
+        effects
     }
 
-    /// Reports a lock when the client closes: as released if the application has just released its guard, and otherwise as lost.
-    pub(crate) fn closed(&self, now: BootTime, cell: &GuardCell) {
-        match cell.end(LostReason::ClientClosed) {
-            LostReason::Released => self.released(now, cell),
-            reason @ LostReason::ClientClosed => drop(self.lost_with_session(now, cell, reason, "")),
-            reason => self.lost(now, cell, reason, ""),
+    /// Like [`apply`](Self::apply), for a caller that logs one warning for all locks of a lost session.
+    pub(crate) fn apply_unlogged(
+        &self,
+        now: BootTime,
+        cell: &GuardCell,
+        event: HoldEvent,
+        why_expired: &str,
+    ) -> HoldEffects {
+        let (_, effects) = cell.apply_explained(event, |reason| explain(cell, reason, why_expired));
+        let (names, token, held) = (|| cell.lock.names.clone(), cell.token, cell.granted.until(now));
+        let detail = || cell.detail().unwrap_or_default().to_owned();
+        match effects.report {
+            None => {}
+            Some(LostReason::Released) => {
+                self.send_frequent(|| LockEvent::Released { names: names(), token, held })
+            }
+            Some(reason) => {
+                self.send(|| LockEvent::Lost { names: names(), token, held, reason, detail: detail() })
+            }
         }
+        effects
     }
 
     pub(crate) fn skipped(&self, name: &str, last_run: Option<Duration>) {
@@ -129,4 +118,14 @@ impl Reporter {
             .filter(|queue| queue.filter == EventFilter::All)
             .for_each(|queue| queue.send(event(), &self.log));
     }
+}
+
+fn explain(cell: &GuardCell, reason: LostReason, why_expired: &str) -> Option<String> {
+    Some(match (reason, cell.revocation(), cell.lock.max_hold) {
+        (LostReason::Released, ..) => return None,
+        (LostReason::Expired, ..) if !why_expired.is_empty() => format!("{reason}: {why_expired}"),
+        (LostReason::Revoked, Some(revocation), _) => format!("{reason} by {revocation}"),
+        (LostReason::MaxHold, _, Some(limit)) => format!("{reason} of {}", HumanDuration(limit)),
+        _ => reason.to_string(),
+    })
 }

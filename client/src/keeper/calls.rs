@@ -11,8 +11,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{AcquireId, AcquireRequest, Acquired, Keeper, KeeperCommand, KeeperEvent, ReplySender, Slot};
-use crate::error::{CallFailure, Error, ServerFailure, Unavailable};
+use crate::error::{CallFailure, Error, LostReason, ServerFailure, Unavailable};
 use crate::exit::EndStage;
+use crate::hold::{HoldEvent, REPORTED};
 use crate::info::LockContention;
 use crate::lease::{GuardCell, Now};
 use crate::transport::{self, Query, QueryResponse};
@@ -45,10 +46,7 @@ pub(super) enum CallState {
     Connecting { reply: ReplySender<()> },
     Acquiring { slot: Slot, wanted: AcquireRequest, position: Option<u32>, reply: ReplySender<Acquired> },
     Holding { slot: Slot, cell: Arc<GuardCell> },
-    // The guard has reported a loss because its maximum hold time elapsed, but the cluster still considers the lock held.
-    Overdue { slot: Slot, cell: Arc<GuardCell> },
-    // `unreported` is the lock, if its final event is still to be sent. The outcome decides between `Released` and `Lost`.
-    Releasing { reply: Option<ReplySender<()>>, unreported: Option<Arc<GuardCell>>, marks_done: bool },
+    Releasing { reply: Option<ReplySender<()>>, cell: Arc<GuardCell>, marks_done: bool },
     Extending { slot: Slot, reply: ReplySender<()> },
     Annotating { reply: ReplySender<()> },
     Pausing { reply: ReplySender<()> },
@@ -60,7 +58,7 @@ impl CallState {
     /// The lock, if the cluster considers it held and the application has not released it.
     pub(super) fn hold(&self) -> Option<(Slot, &Arc<GuardCell>)> {
         match self {
-            CallState::Holding { slot, cell } | CallState::Overdue { slot, cell } => Some((*slot, cell)),
+            CallState::Holding { slot, cell } => Some((*slot, cell)),
             _ => None,
         }
     }
@@ -75,10 +73,7 @@ impl Call {
 
     /// Whether the caller is waiting for a server's response.
     pub(super) fn is_pending(&self) -> bool {
-        !matches!(
-            self.state,
-            CallState::Holding { .. } | CallState::Overdue { .. } | CallState::Pausing { .. }
-        )
+        !matches!(self.state, CallState::Holding { .. } | CallState::Pausing { .. })
     }
 }
 
@@ -139,15 +134,14 @@ impl Keeper {
             KeeperCommand::Close { done } => self.close(Some(done)),
             KeeperCommand::Skipped { name, last_run } => self.reporter.skipped(&name, last_run),
             KeeperCommand::WorkEnded => {}
-            KeeperCommand::Release { request, keep, limit, reply }
+            KeeperCommand::End { request, action, keep, limit, reply }
                 if self.closing.is_none() || self.calls.contains_key(&request) =>
             {
                 let limit = limit.unwrap_or(self.connect_timeout);
-                self.release(now, request, keep, reply.map(|reply| (reply, now.at + limit)));
+                self.end_hold(now, request, action, keep, reply.map(|reply| (reply, now.at + limit)));
             }
-            KeeperCommand::LetExpire { guard } => self.let_expire(now, guard),
             // Dropping the command's reply channel tells the caller that the client is closed.
-            KeeperCommand::Release { .. } => {}
+            KeeperCommand::End { .. } => {}
             _ if self.closing.is_some() => {}
             KeeperCommand::Acquire { request, wanted, reply } if self.exit_stage.is_some() => {
                 self.acquire_while_exiting(now, request, wanted, reply);
@@ -227,15 +221,13 @@ impl Keeper {
                 | CallState::Annotating { reply }
                 | CallState::Pausing { reply },
             ) => drop(reply.send(result)),
-            Some(CallState::Releasing { reply, unreported, marks_done }) => {
-                if let Some(cell) = unreported {
-                    self.report_release(&cell, marks_done, &result);
-                }
+            Some(CallState::Releasing { reply, cell, marks_done }) => {
+                self.report_release(&cell, marks_done, &result);
                 drop(reply.map(|reply| reply.send(result)));
             }
             Some(CallState::Acquiring { reply, .. }) => drop(result.map_err(|error| reply.send(Err(error)))),
             Some(CallState::Reading { reply, .. }) => drop(result.map_err(|error| reply.send(Err(error)))),
-            Some(CallState::Holding { .. } | CallState::Overdue { .. }) | None => {}
+            Some(CallState::Holding { .. }) | None => {}
         }
     }
 
@@ -283,7 +275,7 @@ impl Keeper {
     pub(super) fn has_ended(&self, stage: EndStage) -> bool {
         match stage {
             EndStage::Work => !self.calls.values().any(|call| match &call.state {
-                CallState::Holding { .. } => true,
+                CallState::Holding { cell, .. } => !cell.hold().is(REPORTED),
                 // Wait until the lock is marked done, or another client would rerun the work. The call's timeout bounds this
                 // wait.
                 CallState::Releasing { reply, marks_done, .. } => *marks_done && reply.is_some(),
@@ -395,10 +387,8 @@ impl Keeper {
     fn fail(&mut self, request: AcquireId, error: Error) {
         let Some(call) = self.calls.get_mut(&request) else { return };
         match call.state {
-            CallState::Releasing { ref mut reply, ref mut unreported, .. } => {
-                if let Some(cell) = unreported.take() {
-                    self.reporter.released(self.turn, &cell);
-                }
+            CallState::Releasing { ref mut reply, ref cell, .. } => {
+                self.reporter.apply(self.turn, cell, HoldEvent::Settled(LostReason::Released), "");
                 drop(reply.take().map(|reply| reply.send(Err(error))));
                 return;
             }

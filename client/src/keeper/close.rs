@@ -13,7 +13,8 @@ use super::calls::CallState;
 use super::{Keeper, Slot};
 use crate::error::LostReason;
 use crate::exit::EndStage;
-use crate::lease::{GuardCell, Now};
+use crate::hold::{HoldAction, HoldEvent};
+use crate::lease::Now;
 use crate::session::ClientSession;
 
 /// How long `Client::close` waits, and how long the keeper waits for the cluster's responses once all work has ended.
@@ -48,7 +49,6 @@ impl Keeper {
         self.sessions.wake_all();
         self.end_overdue_holds(now);
         self.end_calls();
-        self.calls.values().filter_map(|call| call.state.hold()).for_each(|(_, cell)| cell.signal_close());
         self.shared.clear();
         self.continue_closing(now);
     }
@@ -82,16 +82,15 @@ impl Keeper {
         for request in self.calls_that(|state| state.hold().is_some()) {
             let state = &self.calls[&request].state;
             let (slot, cell) = state.hold().expect("only holds were selected");
-            if is_in_use(cell) {
-                in_use.insert(slot);
-                continue;
-            }
-            if let CallState::Holding { cell, .. } = state {
-                self.reporter.closed(now.boot, cell);
-            }
-            if !self.delay_release(now, request) {
-                self.finish(request);
-                unused.push((slot, request));
+            match cell.apply(HoldEvent::Close).1.action {
+                // Work is running, or the hold's action is on the way to the keeper.
+                None => _ = in_use.insert(slot),
+                Some(HoldAction::Release) => {
+                    self.settle(cell, LostReason::Released, None);
+                    self.finish(request);
+                    unused.push((slot, request));
+                }
+                Some(action) => self.end_hold(now, request, action, Duration::ZERO, None),
             }
         }
         let mut open: BTreeSet<Slot> = unused.iter().map(|(slot, _)| *slot).collect();
@@ -133,17 +132,12 @@ impl Keeper {
     }
 }
 
-/// Whether work is running under the lock, or its release is on the way to the keeper. That release may carry a done mark.
-fn is_in_use(cell: &GuardCell) -> bool {
-    cell.work.needs_lock() || cell.end_quietly(LostReason::ClientClosed) == LostReason::Released
-}
-
 impl Drop for Keeper {
     /// Marks all guards as lost, because no lease is renewed without the keeper. Also runs if the keeper's runtime is dropped.
     fn drop(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Holding { .. })) {
             if let Some(CallState::Holding { cell, .. }) = self.finish(request) {
-                self.reporter.closed(self.turn, &cell);
+                self.reporter.apply(self.turn, &cell, HoldEvent::Exit, "");
             }
         }
         self.sessions.iter().filter_map(ClientSession::cell).for_each(|cell| cell.end());

@@ -13,6 +13,7 @@ use crate::config::ClientConfig;
 use crate::environment::LeaseClock;
 use crate::error::Error;
 use crate::events::queue::HookThread;
+use crate::hold::{CLOSING, HoldAction, HoldEvent};
 use crate::info::Revocation;
 use crate::lease::{GuardCell, LeaseTerms};
 use crate::process::ProcessId;
@@ -38,11 +39,12 @@ pub(crate) enum KeeperCommand {
         wanted: AcquireRequest,
         reply: ReplySender<Acquired>,
     },
-    // Releases a lock, or cancels a pending acquire. If `keep` is set, the lock is marked done for that retention period. `limit`
-    // is how long the caller waits for the reply, and defaults to the connect timeout.
-    Release {
+    // Ends a hold, or cancels a pending acquire. `keep` is the retention period for `MarkDone`. `limit` is how long the caller
+    // waits for the reply, and defaults to the connect timeout.
+    End {
         request: AcquireId,
-        keep: Option<Duration>,
+        action: HoldAction,
+        keep: Duration,
         limit: Option<Duration>,
         reply: Option<ReplySender<()>>,
     },
@@ -61,11 +63,6 @@ pub(crate) enum KeeperCommand {
     Expire {
         guard: AcquireId,
         why: Revocation,
-    },
-    // Leaves a lock to expire. Sent instead of `Release` if the maximum hold time has elapsed, but the work that the lock
-    // protects may still be running.
-    LetExpire {
-        guard: AcquireId,
     },
     // Wakes the keeper of a closing client, which keeps a lock only while work is running under it.
     WorkEnded,
@@ -96,9 +93,9 @@ pub(crate) enum KeeperCommand {
 }
 
 impl KeeperCommand {
-    /// Returns the command to send when a guard or a pending acquire is dropped.
-    pub(crate) fn drop_of(request: AcquireId) -> KeeperCommand {
-        KeeperCommand::Release { request, keep: None, limit: None, reply: None }
+    /// Returns an `End` command that needs no reply.
+    pub(crate) fn end(request: AcquireId, action: HoldAction) -> KeeperCommand {
+        KeeperCommand::End { request, action, keep: Duration::ZERO, limit: None, reply: None }
     }
 }
 
@@ -208,7 +205,20 @@ impl KeeperHandle {
 
     /// Posts a command that has no response. Does nothing if the keeper has exited.
     pub(crate) fn send(&self, command: KeeperCommand) {
-        let _ = self.commands.send(command);
+        // A forked child must not send commands: a thread in the parent may have held the channel's mutex during the fork.
+        if self.check_process().is_ok() {
+            let _ = self.commands.send(command);
+        }
+    }
+
+    /// Applies an event to a hold, and passes the resulting action to the keeper.
+    pub(crate) fn apply(&self, cell: &GuardCell, request: AcquireId, event: HoldEvent) {
+        let (hold, effects) = cell.apply(event);
+        match effects.action {
+            Some(action) => self.send(KeeperCommand::end(request, action)),
+            None if hold.is(CLOSING) => self.send(KeeperCommand::WorkEnded),
+            None => {}
+        }
     }
 
     /// Posts a command immediately, and returns a receiver for the response.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::calls::{Call, CallState, Timer};
 use super::{AcquireId, AcquireRequest, Acquired, Keeper, ReplySender, Slot};
 use crate::error::{Done, EndpointFailure, Error, HumanDuration, LostReason, WaitTimeout};
+use crate::hold::HoldEvent;
 use crate::info::{FencingToken, LockContention, Mode, Revocation};
 use crate::lease::{BootTime, GuardCell, LeaseTerms, Now};
 use crate::log::log;
@@ -124,7 +125,7 @@ impl Keeper {
         ttl: Duration,
         reply: ReplySender<()>,
     ) {
-        let Some(&CallState::Holding { slot, .. }) = self.calls.get(&guard).map(|call| &call.state) else {
+        let Some((slot, _)) = self.live_hold(guard) else {
             let _ = reply.send(Err(LostReason::Expired.into()));
             return;
         };
@@ -144,7 +145,7 @@ impl Keeper {
         metadata: BTreeMap<String, String>,
         reply: ReplySender<()>,
     ) {
-        let Some(&CallState::Holding { slot, .. }) = self.calls.get(&guard).map(|call| &call.state) else {
+        let Some((slot, _)) = self.live_hold(guard) else {
             let _ = reply.send(Err(LostReason::Expired.into()));
             return;
         };
@@ -268,7 +269,8 @@ impl Keeper {
         self.clear_timers(request);
         let Some(call) = self.calls.get_mut(&request) else { return };
         let CallState::Acquiring { wanted, .. } = &call.state else { return };
-        let cell = Arc::new(GuardCell::new(wanted.lock.clone(), token, lease, now.boot, unconfirmed));
+        let (lock, delay) = (wanted.lock.clone(), wanted.terms.lock_delay);
+        let cell = Arc::new(GuardCell::new(lock, token, lease, now.boot, unconfirmed, delay));
         self.reporter.acquired(&cell, now.at - call.started);
         if let Some(limit) = cell.lock.max_hold {
             self.sessions.get_mut(slot).expect("the session exists").limit_hold(now.boot.plus(limit));
@@ -276,7 +278,7 @@ impl Keeper {
         let holding = CallState::Holding { slot, cell: cell.clone() };
         if let CallState::Acquiring { reply, .. } = std::mem::replace(&mut call.state, holding) {
             let endpoint = self.streams.current.as_ref().map(|stream| stream.endpoint.clone());
-            // If the caller has dropped its future, the drop has posted `KeeperCommand::Release`, so the lock does not leak.
+            // If the caller has dropped its future, the drop has posted `KeeperCommand::End`, so the lock does not leak.
             let _ = reply.send(Ok(Acquired { cell, attempts, endpoint: endpoint.unwrap_or_default() }));
         }
     }
@@ -326,7 +328,7 @@ impl Keeper {
     /// unless a renewal confirms it (see `tickets/expiry.rs`). This removes that deadline. If the guard has already seen the
     /// deadline pass, the lock stays lost.
     fn confirmed(&mut self, slot: Slot, request: AcquireId) {
-        if let Some(CallState::Holding { cell, .. }) = self.calls.get(&request).map(|call| &call.state)
+        if let Some((_, cell)) = self.live_hold(request)
             && !cell.confirm()
         {
             self.lose_lock(request, LostReason::Expired);
@@ -337,7 +339,7 @@ impl Keeper {
 
     /// Lets a lock expire with its current lease, because the caller cannot tell whether the lock is still in use.
     pub(super) fn expire(&mut self, guard: AcquireId, why: Revocation) {
-        if let Some(&CallState::Holding { slot, .. }) = self.calls.get(&guard).map(|call| &call.state)
+        if let Some((slot, _)) = self.live_hold(guard)
             && let Some(ticket) = self.session(slot).tickets.ticket(guard)
             && let Some((request, ends)) = self.session(slot).revoked(ticket)
         {
@@ -347,7 +349,7 @@ impl Keeper {
 
     /// Marks a held lock as revoked. The lock expires at `ends`, regardless of later renewals.
     pub(super) fn revoked(&mut self, request: AcquireId, ends: BootTime, why: Revocation) {
-        if let Some(CallState::Holding { cell, .. }) = self.calls.get(&request).map(|call| &call.state)
+        if let Some((_, cell)) = self.live_hold(request)
             && cell.revocation().is_none()
         {
             let (name, token, by, reason) = (cell.name(), cell.token.get(), &why.by, &why.reason);
@@ -372,8 +374,9 @@ impl Keeper {
                     continue;
                 }
                 Some(CallState::Holding { cell, .. }) => {
-                    let loss = self.reporter.lost_with_session(self.turn, cell, reason, &why);
-                    lost.insert(cell.token, (cell.clone(), loss));
+                    let loss =
+                        self.reporter.apply_unlogged(self.turn, cell, HoldEvent::Settled(reason), &why);
+                    lost.extend(loss.report.map(|cause| (cell.token, (cell.clone(), cause))));
                 }
                 _ => {}
             }
@@ -382,7 +385,8 @@ impl Keeper {
         for request in session.take_extends() {
             self.respond(request, Err(reason.into()));
         }
-        if let Some((token, (first, (cause, reason)))) = lost.first_key_value() {
+        if let Some((token, (first, cause))) = lost.first_key_value() {
+            let reason = first.detail().unwrap_or_default();
             let (name, token, locks, cause) = (first.name(), token.get(), lost.len(), cause.code());
             log!(self.reporter.log, WARN, [name, reason], name, token, locks, cause, %reason, "lease lost");
         }

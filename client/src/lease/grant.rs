@@ -1,27 +1,28 @@
 //! The state of one granted lock: the deadlines that apply in addition to its lease, and why it was lost or released.
 
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::SetOnce;
 use tokio_util::sync::CancellationToken;
 
-use super::work_state::WorkState;
 use super::{BootTime, Deadline, LeaseCell};
 use crate::error::LostReason;
+use crate::hold::{HoldEffects, HoldEvent, HoldState};
 use crate::info::{FencingToken, Revocation};
 use crate::wire::LockArguments;
 
 /// The state of one grant, shared by the guard, the keeper (the client's background thread) and any futures that wait for the
-/// lock to be lost or released. Either the guard or the keeper can end the grant, and the first reason recorded wins.
+/// lock to be lost or released.
 #[derive(Debug)]
 pub(crate) struct GuardCell {
     pub lock: Arc<LockArguments>,
     pub token: FencingToken,
     pub lease: Arc<LeaseCell>,
     pub granted: BootTime,
-    pub work: WorkState,
+    /// A packed [`HoldState`].
+    hold: AtomicU64,
     /// When the maximum hold time expires.
     hold_limit: Deadline,
     /// A grant to a waiter is provisional, because the waiter may have died. The grant expires at this *confirmation deadline*
@@ -29,7 +30,6 @@ pub(crate) struct GuardCell {
     unconfirmed: Deadline,
     /// Created lazily, when the lock is revoked or a caller first waits for a revocation.
     revoked: OnceLock<Box<SetOnce<RevokedLock>>>,
-    end: OnceLock<LostReason>,
     /// The keeper's explanation of a loss.
     detail: OnceLock<Box<str>>,
     /// Created lazily, when a caller first waits for the grant to end. Most guards are released without needing it.
@@ -52,11 +52,13 @@ impl GuardCell {
         lease: Arc<LeaseCell>,
         granted: BootTime,
         unconfirmed: Option<BootTime>,
+        lock_delay: Duration,
     ) -> GuardCell {
         let unconfirmed = Deadline::new(unconfirmed);
         let hold_limit = Deadline::new(lock.max_hold.map(|limit| granted.plus(limit)));
-        let (work, revoked, end, detail, over) = Default::default();
-        GuardCell { lock, token, lease, granted, work, hold_limit, unconfirmed, revoked, end, detail, over }
+        let hold = HoldState::new(!lock_delay.is_zero(), lock.is_election).pack().into();
+        let (revoked, detail, over) = Default::default();
+        GuardCell { lock, token, lease, granted, hold, hold_limit, unconfirmed, revoked, detail, over }
     }
 
     /// Removes the confirmation deadline. Returns `false` if the deadline has already passed.
@@ -85,99 +87,80 @@ impl GuardCell {
         &self.lock.names[0]
     }
 
-    /// Why the grant ended, if the guard or the keeper has already recorded a reason. Does not read the clock.
-    pub(crate) fn reason(&self) -> Option<LostReason> {
-        self.end.get().copied()
+    /// The current state. Does not read the clock.
+    pub(crate) fn hold(&self) -> HoldState {
+        HoldState::unpack(self.hold.load(Ordering::SeqCst))
     }
 
     pub(crate) fn detail(&self) -> Option<&str> {
         self.detail.get().map(AsRef::as_ref)
     }
 
-    /// Like [`end`](Self::end), but wakes no tasks, so that [`lose`](Self::lose) can add the explanation first.
-    pub(crate) fn end_quietly(&self, reason: LostReason) -> LostReason {
-        *self.end.get_or_init(|| reason)
+    /// Applies an event, and signals the work if it must stop. Returns the new state, and the effects for the caller to execute.
+    pub(crate) fn apply(&self, event: HoldEvent) -> (HoldState, HoldEffects) {
+        self.apply_explained(event, |_| None)
     }
 
-    /// Like [`end`](Self::end), but also records an explanation.
-    pub(crate) fn lose(&self, reason: LostReason, detail: &str) {
-        self.detail.get_or_init(|| detail.into());
-        self.end(reason);
-    }
-
-    /// Ends the grant and wakes all waiting tasks. Returns the first reason recorded, which may differ from `reason`.
-    pub(crate) fn end(&self, reason: LostReason) -> LostReason {
-        let first = self.end_quietly(reason);
-        self.signal();
-        first
-    }
-
-    /// Tells the holder to stop because the client is closing. The grant does not end, because work may still be running.
-    pub(crate) fn signal_close(&self) {
-        self.work.set_closing();
-        self.signal();
-    }
-
-    fn signal(&self) {
-        // Pairs with the fence in `over`: either this call sees the cancellation token, or `over` sees the reason.
-        fence(Ordering::SeqCst);
-        if let Some(over) = self.over.get() {
-            over.cancel();
+    /// Like [`apply`](Self::apply). If the event produces the report, its explanation is recorded before the work is signaled.
+    pub(crate) fn apply_explained(
+        &self,
+        event: HoldEvent,
+        explain: impl FnOnce(LostReason) -> Option<String>,
+    ) -> (HoldState, HoldEffects) {
+        let (mut hold, mut effects) = Default::default();
+        let _ = self.hold.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |bits| {
+            hold = HoldState::unpack(bits);
+            effects = hold.apply(event);
+            Some(hold.pack())
+        });
+        if let Some(detail) = effects.report.and_then(explain) {
+            self.detail.get_or_init(|| detail.into());
         }
+        // A forked child must not take the cancellation token's mutex.
+        if effects.signal && !self.lease.is_inherited() {
+            // Pairs with the fence in `over`: either this call sees the cancellation token, or `over` sees the new state.
+            fence(Ordering::SeqCst);
+            self.over.get().inspect(|over| over.cancel());
+        }
+        (hold, effects)
     }
 
-    /// Returns a cancellation token that fires when the grant ends or the client is closed.
+    /// Returns a cancellation token that fires when the work must stop.
     pub(crate) fn over(&self) -> &CancellationToken {
         let over = self.over.get_or_init(CancellationToken::new);
         fence(Ordering::SeqCst);
-        if self.end.get().is_some() || self.work.is_closing() {
+        if self.hold().stop().is_some() {
             over.cancel();
         }
         over
     }
 
-    /// The time for which the lock stays held. Closing the client does not shorten it.
-    pub(crate) fn remaining(&self) -> Option<Duration> {
+    /// The time for which the lock stays held, or why the grant has ended. Closing the client does not shorten the time.
+    pub(crate) fn remaining(&self) -> Result<Duration, LostReason> {
         let leased = self.leased()?;
-        let Some(allowed) = self.hold_limit.remaining(&self.lease.clock) else {
-            self.end(LostReason::MaxHold);
-            return None;
-        };
-        Some(leased.min(allowed))
+        Ok(leased.min(self.or_lose(self.hold_limit.remaining(&self.lease.clock), LostReason::MaxHold)?))
     }
 
     /// The time remaining, ignoring the maximum hold time.
-    pub(crate) fn leased(&self) -> Option<Duration> {
-        if self.end.get().is_some() {
-            return None;
-        }
-        let Some(remaining) = self.lease.remaining_until(&self.unconfirmed) else {
-            self.end(LostReason::Expired);
-            return None;
-        };
-        let Some(revoked) = self.revoked.get().and_then(|revoked| revoked.get()) else {
-            return Some(remaining);
-        };
-        let Some(left) = revoked.ends.remaining(&self.lease.clock) else {
-            self.end(LostReason::Revoked);
-            return None;
-        };
-        Some(remaining.min(left))
+    pub(crate) fn leased(&self) -> Result<Duration, LostReason> {
+        self.hold().end.map_or(Ok(()), Err)?;
+        let left = self.or_lose(self.lease.remaining_until(&self.unconfirmed), LostReason::Expired)?;
+        let Some(revoked) = self.revoked.get().and_then(|revoked| revoked.get()) else { return Ok(left) };
+        Ok(left.min(self.or_lose(revoked.ends.remaining(&self.lease.clock), LostReason::Revoked)?))
     }
 
-    /// Fails if the lock is no longer held.
-    pub(crate) fn check_leased(&self) -> Result<(), LostReason> {
-        self.remaining().map(drop).ok_or_else(|| self.end(LostReason::Expired))
+    fn or_lose(&self, left: Option<Duration>, reason: LostReason) -> Result<Duration, LostReason> {
+        left.ok_or_else(|| self.apply(HoldEvent::Lost(reason)).0.end.unwrap_or(reason))
     }
 
     /// Fails if the holder must stop.
     pub(crate) fn check(&self) -> Result<(), LostReason> {
-        self.check_leased()?;
-        if self.work.is_closing() { Err(LostReason::ClientClosed) } else { Ok(()) }
+        self.remaining()?;
+        self.hold().stop().map_or(Ok(()), Err)
     }
 
     /// Like [`check`](Self::check), for a result that the application gets to see.
     pub(crate) fn observe(&self) -> Result<(), LostReason> {
-        self.check().inspect_err(|_| self.work.set_observed())
+        self.check().inspect_err(|_| _ = self.apply(HoldEvent::StopObserved))
     }
 }
