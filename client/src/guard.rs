@@ -303,10 +303,13 @@ impl LockGuard {
             // Check the clock instead of relying on `lost`. After a process pause, a timer in `work` can wake this future before
             // the keeper has signaled the loss.
             self.cell.check()?;
-            match lost.as_mut().poll(cx) {
-                Poll::Ready(reason) => Poll::Ready(Err(reason)),
-                Poll::Pending => work.as_mut().poll(cx).map(Ok),
+            if let Poll::Ready(reason) = lost.as_mut().poll(cx) {
+                return Poll::Ready(Err(reason));
             }
+            running.is_suspended = false;
+            let output = work.as_mut().poll(cx);
+            running.is_suspended = true;
+            output.map(Ok)
         });
         let output = output.await?;
         running.complete()?;

@@ -92,10 +92,13 @@ impl HoldState {
         let (mut action, mut report) = (None, None);
         match event {
             HoldEvent::Scoped => self.flags |= SCOPED,
-            HoldEvent::WorkBegan if self.stop().is_none() => self.running += 1,
+            HoldEvent::WorkBegan if self.stop().is_none() => {
+                self.running += 1;
+                // The application has dealt with any earlier cancellation, for example by retrying.
+                self.flags &= !DELAY_OWED;
+            }
             HoldEvent::WorkBegan | HoldEvent::StopObserved => self.flags |= STOP_OBSERVED,
             HoldEvent::WorkReturned => {
-                self.flags &= !DELAY_OWED;
                 // Work that noticed the close may have stopped early, so it must not set a done mark.
                 if self.is(CLOSING) && self.is(STOP_OBSERVED) {
                     self.end_with(ClientClosed);
@@ -106,9 +109,6 @@ impl HoldState {
                 if event == HoldEvent::WorkCanceled && self.is(HAS_LOCK_DELAY) && !self.is(ELECTION) {
                     self.flags |= DELAY_OWED;
                 }
-                if event == HoldEvent::WorkPanicked {
-                    self.flags &= !DELAY_OWED;
-                }
                 if event != HoldEvent::WorkEnded && self.is(CLOSING) {
                     self.end_with(ClientClosed);
                 }
@@ -116,7 +116,9 @@ impl HoldState {
                 action = self.release_if_unused();
             }
             HoldEvent::GuardDropped => action = self.drop_guard(),
-            HoldEvent::CallbackReturned if self.running > 0 => action = self.drop_guard(),
+            HoldEvent::CallbackReturned if self.running > 0 || self.is(DELAY_OWED) => {
+                action = self.drop_guard()
+            }
             HoldEvent::CallbackReturned | HoldEvent::Release => action = self.release(HoldAction::Release),
             HoldEvent::Finish => action = self.release(HoldAction::MarkDone),
             HoldEvent::Lost(reason) => _ = self.end_with(reason),

@@ -35,6 +35,8 @@ pub struct Work {
     request: AcquireId,
     handle: KeeperHandle,
     is_complete: bool,
+    /// Set while a future is between two polls. A panic then comes from another future, and cancels this work.
+    pub(crate) is_suspended: bool,
 }
 
 impl Work {
@@ -45,7 +47,7 @@ impl Work {
     ) -> Result<Work, Error> {
         cell.observe()?;
         cell.apply(HoldEvent::WorkBegan).0.stop().map_or(Ok(()), Err)?;
-        Ok(Work { cell, request, handle, is_complete: false })
+        Ok(Work { cell, request, handle, is_complete: false, is_suspended: false })
     }
 
     /// Records that the work has returned, whether it succeeded or failed.
@@ -65,7 +67,7 @@ impl Drop for Work {
     fn drop(&mut self) {
         let event = match self.is_complete {
             true => HoldEvent::WorkEnded,
-            false if std::thread::panicking() => HoldEvent::WorkPanicked,
+            false if std::thread::panicking() && !self.is_suspended => HoldEvent::WorkPanicked,
             false => HoldEvent::WorkCanceled,
         };
         self.handle.apply(&self.cell, self.request, event);
