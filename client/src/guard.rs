@@ -237,8 +237,8 @@ impl LockGuard {
         async move { cell.until_revoked().await }
     }
 
-    /// Returns a cancellation token that fires when the lock is lost or released. Pass it to worker tasks and threads. Canceling
-    /// it yourself does not affect the lock.
+    /// Returns a cancellation token that fires when the lock is lost or released, or when the `with_lock`, `once`, `every` or `lead`
+    /// call that owns the guard is canceled. Pass it to worker tasks and threads. Canceling it yourself does not affect the lock.
     ///
     /// Threads cannot be aborted, so a thread must check the cancellation token between steps. A step that is in progress when
     /// the lock is lost runs to completion.
@@ -318,7 +318,10 @@ impl LockGuard {
 
     /// Like [`run`](LockGuard::run), but `work` is called only if the lock is still held.
     pub(crate) async fn run_callback<T>(&self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T, Error> {
-        self.run(async { work(self).await }).await
+        let canceled = CancelOnDrop(&self.cell);
+        let output = self.run(async { work(self).await }).await;
+        std::mem::forget(canceled);
+        output
     }
 
     /// Releases the lock after a callback has returned. If the callback has left a [`Work`] running, that work releases it.
@@ -585,6 +588,14 @@ impl LockGuard {
 fn check_renewed(cell: &GuardCell) -> Result<(), Error> {
     cell.check()?;
     if cell.revocation().is_some() { Err(LostReason::Revoked.into()) } else { Ok(()) }
+}
+
+struct CancelOnDrop<'a>(&'a GuardCell);
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.apply(HoldEvent::CallbackCanceled);
+    }
 }
 
 impl Drop for LockGuard {

@@ -20,6 +20,8 @@ pub(crate) enum HoldEvent {
     StopObserved,
     /// The callback of `with_lock` or `lead` has returned, and gives up the guard.
     CallbackReturned,
+    /// A callback was dropped or has panicked, so nothing else will tell the work that it started to stop.
+    CallbackCanceled,
     GuardDropped,
     Release,
     Finish,
@@ -69,8 +71,9 @@ pub(crate) const CLOSING: u16 = 1 << 4;
 const STOP_OBSERVED: u16 = 1 << 5;
 /// Canceled work may have left a request in flight.
 const DELAY_OWED: u16 = 1 << 6;
-const ACTED: u16 = 1 << 7;
-pub(crate) const REPORTED: u16 = 1 << 8;
+const CALLBACK_CANCELED: u16 = 1 << 7;
+const ACTED: u16 = 1 << 8;
+pub(crate) const REPORTED: u16 = 1 << 9;
 
 impl HoldState {
     pub(crate) fn new(has_lock_delay: bool, is_election: bool) -> HoldState {
@@ -84,7 +87,9 @@ impl HoldState {
 
     /// Why the work must stop. The lock may still be held, until that work has ended.
     pub(crate) fn stop(self) -> Option<LostReason> {
-        self.end.or(self.is(CLOSING).then_some(ClientClosed))
+        self.end
+            .or(self.is(CLOSING).then_some(ClientClosed))
+            .or(self.is(CALLBACK_CANCELED).then_some(Released))
     }
 
     pub(crate) fn apply(&mut self, event: HoldEvent) -> HoldEffects {
@@ -115,6 +120,7 @@ impl HoldState {
                 self.running -= 1;
                 action = self.release_if_unused();
             }
+            HoldEvent::CallbackCanceled => self.flags |= CALLBACK_CANCELED,
             HoldEvent::GuardDropped => action = self.drop_guard(),
             HoldEvent::CallbackReturned if self.running > 0 || self.is(DELAY_OWED) => {
                 action = self.drop_guard()
