@@ -177,7 +177,9 @@ impl Tickets {
 
     /// Whether any release or cancellation is still awaiting the cluster's response.
     pub(crate) fn has_pending_releases(&self) -> bool {
-        self.entries.values().any(|entry| matches!(entry.phase, Phase::Canceling | Phase::Releasing(_)))
+        self.entries.values().any(|entry| {
+            entry.keep.is_some() || matches!(entry.phase, Phase::Canceling | Phase::Releasing(_))
+        })
     }
 
     /// The requests of all callers in this session, oldest first.
@@ -216,6 +218,10 @@ impl Tickets {
     pub(crate) fn finish(&mut self, request: AcquireId, keep: Duration) {
         if let Some(entry) = self.by_request.get(&request).and_then(|ticket| self.entries.get_mut(ticket)) {
             entry.keep = Some(keep);
+            // The mark carries the metadata, so the release follows the response to the last update.
+            if entry.update.is_some() {
+                return;
+            }
         }
         self.abandon(request);
     }
@@ -414,7 +420,7 @@ impl Tickets {
                 TicketResponse::Finished | TicketResponse::Forgotten | TicketResponse::NotHolder,
             ) => Effect::Lost(LostReason::NotHolder),
             // This is either the response to a metadata update or a duplicate response.
-            (Phase::Held(_), response) => {
+            (Phase::Held(token), response) => {
                 let effect = match response {
                     TicketResponse::Error(error) => Effect::Failed(error),
                     _ => Effect::Done,
@@ -425,6 +431,9 @@ impl Tickets {
                 }
                 let callers = sent.into_iter().flat_map(|update| update.callers);
                 effects.extend(callers.map(|caller| (caller, effect.clone())));
+                if entry.update.is_none() && entry.keep.is_some() {
+                    return self.enter(ticket, Phase::Releasing(token));
+                }
                 return self.await_response(ticket, None);
             }
 

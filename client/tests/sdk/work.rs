@@ -4,6 +4,7 @@ use std::future::pending;
 
 use crate::support::*;
 use raftlock::{Client, Error, LockGuard, LostReason};
+use raftlock_proto::v1::session_op::Op;
 use tokio::time::{Instant, timeout};
 
 async fn with_delay(stream: &mut Script, client: &Client) -> LockGuard {
@@ -140,4 +141,93 @@ async fn a_closed_client_retries_a_done_mark_for_the_rest_of_the_lease() {
     client.close().await;
     tokio::time::sleep(s(20.0)).await;
     assert!(!finishing.is_finished());
+}
+
+/// Grants the first request of a call that is running in another task.
+async fn grant(stream: &mut Script) {
+    stream.open(1).await;
+    stream.acquire().await;
+    stream.granted(1, 1, 5).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_callback_that_does_not_return_signals_the_work_that_it_leaves_behind() {
+    for end in ["returns", "is canceled", "panics"] {
+        let (_net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let (sender, left) = tokio::sync::oneshot::channel();
+        let block = client.lock("k").ttl(s(9.0)).with_lock(async move |guard| {
+            let _ = sender.send((guard.begin_work().unwrap(), guard.cancellation_token(), guard.lost()));
+            match end {
+                "returns" => {}
+                "panics" => panic!("a bad payment"),
+                _ => pending().await,
+            }
+        });
+        tokio::spawn(timeout(s(1.0), block));
+        grant(&mut stream).await;
+        let (mut work, stop, lost) = left.await.unwrap();
+        let lost = tokio::spawn(lost);
+        assert!(stream.is_quiet_for(s(30.0)).await);
+        assert_eq!([stop.is_cancelled(), lost.is_finished()], [end != "returns"; 2], "{end}");
+        work.complete().unwrap();
+        drop(work);
+        stream.release().await;
+        assert_eq!(lost.await.unwrap(), LostReason::Released);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_that_times_out_inside_a_callback_keeps_its_lock_delay_unless_it_is_retried() {
+    for (is_job, is_retried) in [(false, false), (true, false), (false, true), (true, true)] {
+        let (_net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let lock = client.lock("k").ttl(s(9.0)).lock_delay(s(20.0));
+        let charge = async move |guard: &LockGuard| {
+            timeout(s(1.0), guard.run(pending::<()>())).await.unwrap_err();
+            if is_retried {
+                guard.run(async {}).await?;
+            }
+            Err::<(), _>(Error::Stopped)
+        };
+        match is_job {
+            true => drop(tokio::spawn(lock.once(s(60.0), charge))),
+            false => drop(tokio::spawn(lock.with_lock(charge))),
+        }
+        grant(&mut stream).await;
+        let started = Instant::now();
+        stream.release().await;
+        assert_eq!(started.elapsed() < s(21.0), is_retried, "is_job: {is_job}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_skips_the_lock_delay_only_for_the_work_that_panicked() {
+    for is_own in [false, true] {
+        let (_net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let guard = with_delay(&mut stream, &client).await;
+        let work = async |panics: bool| if panics { panic!("a bad payment") } else { pending::<()>().await };
+        let batch = async move { tokio::join!(guard.run(work(is_own)), work(!is_own)) };
+        tokio::spawn(batch).await.unwrap_err();
+        let started = Instant::now();
+        stream.release().await;
+        assert_eq!(started.elapsed() < s(20.0), is_own);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_done_mark_waits_for_metadata_updates_that_were_not_awaited() {
+    let (_net, mut server, client) = pair().await;
+    let mut stream = open_stream(&mut server, &client).await;
+    let guard = stream.grant(&client, "k", s(9.0), 5).await;
+    drop((guard.annotate([("step", "1")]), guard.annotate([("step", "2")])));
+    drop(guard.finish(s(60.0)));
+    tokio::spawn(async move { client.close().await });
+    for step in ["1", "2"] {
+        let op = stream.op().await;
+        assert!(matches!(&op, Some(Op::Annotate(update)) if update.metadata["step"] == step), "{op:?}");
+        stream.granted(1, 1, 5).await;
+    }
+    assert_eq!(stream.release().await.keep_ms, 60_000);
 }
