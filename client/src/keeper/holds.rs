@@ -13,6 +13,7 @@ use super::{AcquireId, Keeper, ReplySender, Slot};
 use crate::error::{Error, LostReason};
 use crate::hold::{HoldAction, HoldEvent, REPORTED};
 use crate::lease::{GuardCell, Now};
+use crate::log::log;
 use crate::session::ClientSession;
 
 impl Keeper {
@@ -39,7 +40,11 @@ impl Keeper {
         match action {
             HoldAction::Release => self.abandon(slot, request),
             HoldAction::MarkDone => self.session(slot).tickets.finish(request, keep),
-            HoldAction::ReleaseAfterDelay => return self.session(slot).release_after_delay(now, request),
+            HoldAction::ReleaseAfterDelay => {
+                let (name, token) = (cell.name(), cell.token.get());
+                log!(self.reporter.log, INFO, [name], name, token, "lock stays held for its lock delay");
+                return self.session(slot).release_after_delay(now, request);
+            }
             // Forgetting the session also keeps a close from freeing the lock.
             HoldAction::LetExpire => return drop(self.forget(slot)),
         }
