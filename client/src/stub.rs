@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::builder::ClientBuilder;
 use crate::client::Client;
@@ -19,7 +20,7 @@ use crate::events::report::Reporter;
 use crate::guard::LockGuard;
 use crate::hold::HoldEvent;
 use crate::info::{FencingToken, Holder, LockInfo};
-use crate::keeper::{AcquireRequest, Acquired, KeeperCommand};
+use crate::keeper::{AcquireRequest, Acquired, CLOSE_LIMIT, KeeperCommand};
 use crate::lease::{BootTime, GuardCell, LeaseCell};
 use crate::locker::{Locker, LockerFuture};
 use crate::session::LeaseUse;
@@ -157,22 +158,28 @@ fn locked(state: &Mutex<StubState>) -> MutexGuard<'_, StubState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs until the client is closed, or it and all guards are dropped.
+/// Runs until the client is closed and its work has ended, or until it and all guards are dropped.
 async fn run(state: Arc<Mutex<StubState>>, mut commands: mpsc::UnboundedReceiver<KeeperCommand>) {
-    let _closer = loop {
+    let (mut is_closing, mut closers) = (false, Vec::new());
+    while !is_closing || !locked(&state).close() {
         let is_holding = !locked(&state).holds.is_empty();
         tokio::select! {
             command = commands.recv() => match command {
-                Some(KeeperCommand::Close { done }) => break Some(done),
+                Some(KeeperCommand::Close { done }) => {
+                    is_closing = true;
+                    closers.push((done, Instant::now()));
+                }
+                Some(command) if is_closing && !matches!(command, KeeperCommand::End { .. }) => {}
                 Some(command) => locked(&state).execute(command),
-                None => break None,
+                None => break,
             },
             () = tokio::time::sleep(TICK), if is_holding => {}
         }
         locked(&state).renew();
-    };
+        closers.retain(|(_, since)| since.elapsed() < CLOSE_LIMIT);
+    }
     drop(commands);
-    let delivered = locked(&state).close().delivered();
+    let delivered = std::mem::take(&mut locked(&state).reporter).delivered();
     delivered.await;
 }
 
@@ -184,7 +191,8 @@ impl StubState {
     fn holders(&self, name: &str) -> impl Iterator<Item = &StubHold> {
         let holds = self.holds.values();
         holds.filter(move |hold| {
-            hold.cell.lock.names.iter().any(|held| held == name) && hold.cell.check().is_ok()
+            hold.cell.lock.names.iter().any(|held| held == name)
+                && matches!(hold.cell.remaining(), Ok(_) | Err(LostReason::ClientClosed))
         })
     }
 
@@ -269,12 +277,15 @@ impl StubState {
         for hold in self.holds.values().filter(|hold| hold.kind != LeaseUse::Manual) {
             hold.cell.lease.set(now.plus(hold.ttl));
         }
-        let is_over = |_: &AcquireId, hold: &mut StubHold| {
-            hold.cell.remaining().is_err_and(|end| end != LostReason::Released)
-        };
-        for (_, hold) in Vec::from_iter(self.holds.extract_if(.., is_over)) {
-            self.settle(&hold.cell);
-        }
+        self.end_holds(|cell| {
+            !matches!(cell.remaining(), Ok(_) | Err(LostReason::Released | LostReason::ClientClosed))
+        });
+    }
+
+    fn end_holds(&mut self, is_over: impl Fn(&GuardCell) -> bool) {
+        let mut holds = std::mem::take(&mut self.holds);
+        holds.retain(|_, hold| is_over(&hold.cell).then(|| self.settle(&hold.cell)).is_none());
+        self.holds = holds;
     }
 
     fn settle(&self, cell: &GuardCell) {
@@ -286,10 +297,9 @@ impl StubState {
         );
     }
 
-    fn close(&mut self) -> Reporter {
-        for hold in std::mem::take(&mut self.holds).into_values() {
-            self.reporter.apply(self.now(), &hold.cell, HoldEvent::Exit, "");
-        }
-        std::mem::take(&mut self.reporter)
+    /// Ends the holds that no work needs. Returns whether all have ended.
+    fn close(&mut self) -> bool {
+        self.end_holds(|cell| cell.apply(HoldEvent::Close).1.action.is_some());
+        self.holds.is_empty()
     }
 }

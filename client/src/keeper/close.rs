@@ -18,7 +18,7 @@ use crate::lease::Now;
 use crate::session::ClientSession;
 
 /// How long `Client::close` waits, and how long the keeper waits for the cluster's responses once all work has ended.
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Closing {

@@ -40,6 +40,7 @@ use crate::tickets::{AcquireId, Effects};
 use crate::transport::{AcceptedStream, Conn, Connector, QueryResponse};
 use crate::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
 use calls::{Call, Timers};
+pub(crate) use close::CLOSE_LIMIT;
 use close::Closing;
 pub(crate) use command::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle, ReplySender};
 use probe::Probe;

@@ -50,3 +50,18 @@ async fn the_stub_supports_jobs_elections_maximum_hold_times_and_ttls() {
     assert!(renewed.is_held());
     assert_eq!(client.list("").await.unwrap_err().kind(), ErrorKind::Refused);
 }
+
+#[tokio::test]
+async fn closing_the_stub_keeps_a_lock_under_running_work() {
+    let stub = Stub::new();
+    let (client, idle) = (stub.client(), stub.acquire("idle", None).await.unwrap());
+    let guard = stub.acquire("k", None).await.unwrap();
+    let mut work = guard.begin_work().unwrap();
+    // The work does not end, so this returns at its time limit.
+    soon("the close", client.close()).await;
+    assert!(stub.is_held("k") && !stub.is_held("idle") && !idle.is_held());
+    assert_eq!(client.lock("later").await.unwrap_err().kind(), ErrorKind::Closed);
+    work.complete().unwrap();
+    guard.finish(s(60.0)).await.unwrap();
+    assert!(!stub.is_held("k"));
+}
