@@ -204,3 +204,6 @@ impl HoldState {
         HoldState { end, running: (bits >> 32) as u32, flags: (bits >> 8) as u16 }
     }
 }
+
+#[cfg(test)]
+mod tests;
