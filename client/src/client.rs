@@ -431,8 +431,8 @@ impl Client {
     /// Closes this client and all its clones. Every guard reports its lock as lost, and subsequent calls fail with
     /// [`Error::Closed`].
     ///
-    /// The lock of `with_lock`, `once`, `every`, `lead`, [`LockGuard::run`] or a [`Work`](crate::Work) is renewed until that work
-    /// returns or is dropped. Other locks are released immediately.
+    /// **Closing does not drain.** Async work under a lock is dropped the next time that its task is polled, so await your work first.
+    /// A lock is renewed while a thread, or a future that is no longer polled, still uses it. Other locks are released immediately.
     ///
     /// Waits up to 5 s for the work and the releases. A lock whose release is not confirmed is freed when its lease expires. Then
     /// waits up to 1 s for queued log lines, and for the [event hook](crate::ClientBuilder::on_event).

@@ -3,6 +3,8 @@
 //! A guard checks its deadline directly against the lease clock. For everything else, it sends a command to the keeper (the
 //! client's background thread). Nothing here blocks or needs a runtime.
 
+mod run_blocking;
+
 use std::fmt;
 use std::future::Future;
 use std::future::poll_fn;
@@ -239,26 +241,7 @@ impl LockGuard {
 
     /// Returns a cancellation token that fires when the lock is lost or released, or when the `with_lock`, `once`, `every` or `lead`
     /// call that owns the guard is canceled. Pass it to worker tasks and threads. Canceling it yourself does not affect the lock.
-    ///
-    /// Threads cannot be aborted, so a thread must check the cancellation token between steps. A step that is in progress when
-    /// the lock is lost runs to completion.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
-    /// # let guard = client.lock("import").await?;
-    /// # fn import_a_row() { std::thread::yield_now() }
-    /// let over = guard.cancellation_token();
-    /// let worker = tokio::task::spawn_blocking(move || {
-    ///     while !over.is_cancelled() {
-    ///         import_a_row();
-    ///     }
-    /// });
-    /// assert!(!worker.is_finished());
-    /// client.close().await; // the lock is lost
-    /// worker.await?;
-    /// # Ok(()) }
-    /// ```
+    /// For blocking code, prefer [`run_blocking`](LockGuard::run_blocking).
     pub fn cancellation_token(&self) -> CancellationToken {
         self.cell.apply(HoldEvent::StopObserved);
         self.watched_cell().over().child_token()
@@ -268,8 +251,7 @@ impl LockGuard {
     ///
     /// If the lock is lost, only `work` itself is dropped. **Tasks that it spawned keep running, concurrently with the next
     /// holder.** This applies even if `work` is the `JoinHandle` from [`tokio::spawn`] or `spawn_blocking`, because dropping a
-    /// handle only detaches the task. Abort the task instead, or pass it the
-    /// [`cancellation_token`](LockGuard::cancellation_token):
+    /// handle only detaches the task. Use [`run_blocking`](LockGuard::run_blocking) for a thread, and abort a task:
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {

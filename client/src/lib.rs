@@ -15,15 +15,21 @@
 //!
 //! let client = raftlock::Client::connect(servers).await?; // "n1:50051,n2:50051,n3:50051"
 //! let guard = client.lock("document:42").wait(Duration::from_secs(5)).await?;
-//! tokio::select! {
-//!     saved = save(guard.token()) => saved?,
-//!     why = guard.lost() => return Err(why.into()),
-//! }
+//! guard.run(save(guard.token())).await??; // canceled if the lock is lost
 //! guard.release().await?; // or drop the guard
 //! # assert!(client.get("document:42").await?.is_free());
 //! client.close().await; // or return from `main`, which also waits for pending releases
 //! # Ok(()) }
 //! ```
+//!
+//! Create one client per process and clone it, because each client has three threads.
+//!
+//! | To protect | Use |
+//! |---|---|
+//! | A future | [`LockGuard::run`], or [`Client::with_lock`], which also acquires and releases the lock |
+//! | Blocking code | [`LockGuard::run_blocking`] |
+//! | A job that must run once, or once per period | [`Client::once`] or [`Client::every`] |
+//! | A service with one active instance | [`LockBuilder::lead`] |
 //!
 //! # Behavior
 //!

@@ -26,6 +26,10 @@ pub(crate) fn under_lock<F: Future>(work: F) -> impl Future<Output = F::Output> 
     UNDER_LOCK.scope((), work)
 }
 
+pub(crate) fn blocking_under_lock<T>(work: impl FnOnce() -> T) -> T {
+    UNDER_LOCK.sync_scope((), work)
+}
+
 /// Returns the SIGTERM cancellation token if the caller is running under a lock. No locks are acquired after the signal, so a
 /// nested acquire must be canceled, or it would wait forever while holding the outer lock.
 pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {

@@ -9,11 +9,14 @@ use crate::lease::GuardCell;
 use crate::tickets::AcquireId;
 
 /// Work that is running under a lock, from [`LockGuard::begin_work`](crate::LockGuard::begin_work) until this value is dropped.
-/// [`LockGuard::run`](crate::LockGuard::run) does this for a future. Use `Work` for blocking code.
+/// Use it for threads that you manage yourself. Otherwise, prefer [`run_blocking`](crate::LockGuard::run_blocking).
 ///
 /// Neither dropping the guard nor [closing the client](crate::Client::close) releases the lock before the work has ended. Work
 /// that is dropped without [`complete`](Work::complete), except by a panic, counts as canceled: the release then waits for the
 /// [lock delay](crate::LockBuilder::lock_delay), unless it is explicit.
+///
+/// Dropping a guard, or returning from a callback, does not fire the guard's cancellation token while a `Work` exists. A thread
+/// that keeps its `Work` until that token fires then holds the lock forever.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,0 +1,76 @@
+//! Runs blocking code under a lock, on another thread.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use super::LockGuard;
+use crate::error::Error;
+use crate::sigterm;
+
+impl LockGuard {
+    /// Runs blocking `work` on tokio's blocking pool, or on a new thread if there is no tokio runtime. The lock stays held until
+    /// `work` returns, even if the guard is dropped, the client is closed, or `main` returns. Only an explicit release, a done
+    /// mark or a loss ends the hold sooner.
+    ///
+    /// A thread cannot be aborted, so `work` must check its cancellation token between steps. The token fires when the lock is
+    /// lost, the client is closed, or this future is dropped. A panic in `work` propagates to the caller.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # fn import_row(_: u32) {}
+    /// let guard = client.lock("import").await?;
+    /// let rows = guard.run_blocking(|stop| (0..500).take_while(|_| !stop.is_cancelled()).map(import_row).count()).await?;
+    /// assert_eq!(rows, 500);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Lost`] as soon as the lock is lost or the client is closed. The thread may still be running, so drop the guard
+    /// instead of releasing it. [`Error::System`] if the thread cannot be started, or [`Error::Stopped`] if the runtime shuts down
+    /// before `work` starts.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future counts as a cancellation, as for [`run`](LockGuard::run). The lock delay starts after `work` returns.
+    pub async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(CancellationToken) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let waiting = async {
+            let (mut running, cell, stop) =
+                (self.begin_work()?, self.cell.clone(), self.cancellation_token());
+            let _stops_on_drop = stop.clone().drop_guard();
+            // Owns `running`, so that the work has ended before the caller gets its output and releases the lock.
+            let run = move || {
+                // A busy pool can start this after a loss or a cancellation.
+                cell.check()?;
+                if stop.is_cancelled() {
+                    return Err(Error::Stopped);
+                }
+                let output = sigterm::blocking_under_lock(|| work(stop));
+                running.complete().map(|()| output)
+            };
+            let (sender, output) = oneshot::channel();
+            spawn(move || drop(sender.send(catch_unwind(AssertUnwindSafe(run)))))?;
+            output.await.map_err(|_| Error::Stopped)?.unwrap_or_else(|panic| resume_unwind(panic))
+        };
+        self.run(waiting).await?
+    }
+}
+
+/// Prefers tokio's pool, because a runtime waits for those threads when `main` returns.
+fn spawn(task: impl FnOnce() + Send + 'static) -> Result<(), Error> {
+    match Handle::try_current() {
+        Ok(runtime) => drop(runtime.spawn_blocking(task)),
+        Err(_) => {
+            drop(std::thread::Builder::new().spawn(task).map_err(|error| Error::System(Arc::new(error)))?)
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,85 @@
+//! Tests `LockGuard::run_blocking` with real threads.
+
+use std::sync::mpsc;
+
+use futures_util::FutureExt;
+use raftlock::{Client, Error, LockGuard, LostReason};
+use raftlock_testing::wait::soon;
+use raftlock_testing::{Cluster, Stub};
+use tokio::runtime::Builder;
+use tokio::sync::oneshot;
+
+use crate::support::s;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_keeps_its_lock_until_its_thread_returns() {
+    let cluster = Cluster::start(1).await;
+    let rival = cluster.connect().await;
+    for end in ["cancel", "close", "return from main"] {
+        let client = Client::connect(cluster.endpoints()).await.unwrap();
+        let ((began, has_begun), (finish, may_finish)) = (oneshot::channel(), mpsc::channel::<()>());
+        let work = move |stop| {
+            began.send(stop).unwrap();
+            let _ = may_finish.recv();
+        };
+        let job = client
+            .lock(end)
+            .ttl(s(600.0))
+            .once(s(60.0), async |guard: &LockGuard| guard.run_blocking(work).await);
+        let runtime = Builder::new_multi_thread().worker_threads(1).build().unwrap();
+        let job = runtime.spawn(job);
+        let (exit, exits) = mpsc::channel::<()>();
+        let main = tokio::task::spawn_blocking(move || drop((exits.recv(), runtime)));
+        let stop: raftlock::CancellationToken = soon("the work begins", has_begun).await.unwrap();
+        match end {
+            "cancel" => job.abort(),
+            "close" => drop(client.close().now_or_never()),
+            _ => exit.send(()).unwrap(),
+        }
+        soon("the work is told to stop", stop.cancelled()).await;
+        assert!(!matches!(job.await, Ok(Ok(_))));
+        assert!(matches!(rival.lock(end).wait(s(0.5)).await, Err(Error::WaitTimeout(_))), "{end}");
+        assert!(!main.is_finished());
+        drop((finish, exit));
+        drop(soon("the lock is free, without a done mark", rival.lock(end).acquire()).await.unwrap());
+    }
+}
+
+#[test]
+fn work_that_is_still_queued_at_a_loss_or_cancellation_never_starts() {
+    for is_lost in [false, true] {
+        let (stub, (ran, has_run)) = (Stub::new(), mpsc::channel());
+        Builder::new_current_thread().max_blocking_threads(1).build().unwrap().block_on(async {
+            let (unblock, blocked) = mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || blocked.recv());
+            let guard = stub.client().lock("k").await.unwrap();
+            let mut running = Box::pin(guard.run_blocking(move |_| ran.send(())));
+            assert!((&mut running).now_or_never().is_none());
+            if is_lost {
+                stub.lose("k");
+                assert!(matches!((&mut running).await, Err(Error::Lost(LostReason::Expired))));
+            }
+            drop((running, unblock));
+            assert!(has_run.recv().is_err());
+            assert_eq!(guard.cancellation_token().is_cancelled(), is_lost);
+        });
+    }
+}
+
+#[tokio::test]
+async fn a_panic_reaches_the_caller_and_releases_the_lock() {
+    let stub = Stub::new();
+    let guard = stub.client().lock("k").await.unwrap();
+    let task = tokio::spawn(async move { guard.run_blocking::<()>(|_| panic!("a bad row")).await });
+    assert_eq!(task.await.unwrap_err().into_panic().downcast_ref(), Some(&"a bad row"));
+    assert!(!stub.is_held("k"));
+}
+
+#[test]
+fn no_runtime_is_needed() {
+    let stub = Stub::new();
+    let mut job = Box::pin(stub.client().lock("k").with_lock(async |guard| guard.run_blocking(|_| 7).await));
+    let output = std::iter::repeat_with(std::thread::yield_now).find_map(|()| (&mut job).now_or_never());
+    assert_eq!(output.unwrap().unwrap().unwrap(), 7);
+    assert!(!stub.is_held("k"));
+}
