@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 
 from . import _raftlock
 from ._base import ClientBase, GuardBase, LockBase, ends_block, rest_of_wait
+from ._client import end_block
 from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, Revocation, may_run_again
 from ._warnings import deferred_work, lost_term, skipped_run, warn
 
@@ -344,7 +345,7 @@ class AsyncLock(LockBase["AsyncGuard"]):
                 guard._complete()
                 await (guard._end() if error is None else guard._end_quietly())
         finally:
-            guard._end_block()
+            end_block(guard)
         if is_cancelled:
             guard.check()
 

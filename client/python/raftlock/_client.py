@@ -64,13 +64,24 @@ def result(call: _raftlock.Call[T], until: float = math.inf) -> T:
             pool.wait(doorbell, left)
         return answer[0]
     except ClientClosed:
-        if _ends and threading.current_thread().daemon:
-            # Python stops this thread in a moment, and users want no traceback of that.
-            threading.Event().wait(2 * EXIT_LIMIT)
+        _park_at_exit()
         raise
     finally:
         call.cancel()
         pool.put(doorbell)
+
+
+def _park_at_exit() -> None:
+    """Blocks a daemon thread that Python is about to stop. Printing a traceback during finalization can abort the interpreter."""
+    if _ends and threading.current_thread().daemon:
+        threading.Event().wait(2 * EXIT_LIMIT)
+
+
+def end_block(guard: GuardBase) -> None:
+    guard._end_block()
+    # The exit still waits for this thread's outer blocks.
+    if _ends and not any(threading.current_thread() in client._open_blocks().values() for client in list(clients)):
+        _park_at_exit()
 
 
 def _wait_for_release(releases: Releases, release: Release) -> None:
@@ -261,7 +272,7 @@ class Lock(LockBase["Guard"]):
             else:
                 guard._end_quietly()
         finally:
-            guard._end_block()
+            end_block(guard)
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = None) -> Guard | None:
         """
