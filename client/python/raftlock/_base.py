@@ -125,6 +125,8 @@ class ClientBase(Generic[LockT]):
     def _close(self) -> _raftlock.Call[None]:
         for reader in self._readers:
             reader.detach_if_current()
+        for guard in self._open_blocks():
+            guard._is_closed = True
         return self._native.close()
 
     def lock(
@@ -220,6 +222,8 @@ class GuardBase:
         # The thread or task that has called `__enter__` itself.
         self._entered_by: object = None
         self._is_marked = False
+        # Whether the client was closed during this guard's block.
+        self._is_closed = False
 
     @property
     def name(self) -> str:
@@ -287,7 +291,9 @@ class GuardBase:
         return self.state == "released" and (error.cause not in ("not_holder", "revoked") or state == "revoked")
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} token={self.token} {self.state}>"
+        # Reading `state` would count as noticing the close, which forfeits a job's done mark.
+        state = "lost" if self._is_closed and self in _open_blocks else self.state
+        return f"<{type(self).__name__} {self.name!r} token={self.token} {state}>"
 
 
 class BlockExit:

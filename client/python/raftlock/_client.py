@@ -430,6 +430,7 @@ def close_clients() -> None:
     others = set(threading.enumerate()) - {threading.current_thread()}
     for client in list(clients):
         for guard, thread in client._open_blocks().items():
+            guard._is_closed = True
             if thread not in others:
                 guard._complete()
                 guard._end_block()
