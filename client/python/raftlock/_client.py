@@ -12,7 +12,7 @@ import time
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, rest_of_wait
+from ._base import ClientBase, GuardBase, LockBase, acquired, clients, ends_block, rest_of_wait
 from ._doorbell import current_pool
 from ._events import wait_for_readers
 from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, may_run_again
@@ -220,13 +220,15 @@ class Client(ClientBase["Lock"]):
         Close the client in this process. Every guard reports its lock as lost, and later calls raise `ClientClosed`. The lock of a block,
         a decorated function, `once`, `every` or `lead` is renewed until that work ends. Other locks are released immediately.
 
-        Wait up to 5 s for the work and the releases, and then up to 1 s for the event hook to receive the queued events. Do not
-        wait if called inside one of this client's blocks.
+        Wait up to 5 s for the work and the releases, and then up to 1 s for the event hook to receive the queued events. Inside
+        one of this client's blocks, wait 1 s if there are other locks to release, and otherwise return immediately.
         """
-        closing = self._close()
-        if threading.current_thread() in self._open_blocks().values():
-            # The caller, such as a signal handler, would wait for its own block. The first poll starts the close.
-            closing.poll(None, 0)
+        closing, threads = self._close(), set(self._open_blocks().values())
+        if threading.current_thread() in threads:
+            # The close cannot complete under the caller's own block. But a signal handler may terminate the process next.
+            has_others = len(threads) > 1 or self._releases.pending or any(guard._client is self for guard in acquired.copy())
+            with contextlib.suppress(TimeoutError):
+                result(closing, time.monotonic() + (RELEASE_LIMIT if has_others else 0))
         else:
             result(closing)
         current_pool().idle.clear()
@@ -413,6 +415,9 @@ class Guard(GuardBase):
         with contextlib.suppress(LockLost):
             self._end()
 
+
+#: How long `close` inside a block gives the other locks to be released, in seconds. A reachable cluster needs milliseconds.
+RELEASE_LIMIT = 1.0
 
 #: Longest wait for the cluster when Python ends, in seconds.
 EXIT_LIMIT = 1.0
