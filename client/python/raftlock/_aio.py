@@ -339,7 +339,8 @@ class AsyncLock(LockBase["AsyncGuard"]):
     async def __aexit__(self, guard: AsyncGuard, error: BaseException | None) -> None:
         is_cancelled = guard._loss is not None and guard._loss.has_cancelled(error)
         try:
-            if self._keeps_delay(error):
+            # A coroutine that is destroyed after its event loop has closed counts as canceled too.
+            if self._keeps_delay(error) or (isinstance(error, GeneratorExit) and guard._loss is not None and guard._loss.is_loop_closed()):
                 guard._native.discard()
             else:
                 guard._complete()

@@ -437,7 +437,9 @@ def close_clients() -> None:
         for guard, thread in client._open_blocks().items():
             guard._is_closed = True
             if thread not in others:
-                guard._complete()
+                # An asyncio block that is still open was interrupted at an `await`, so it counts as canceled.
+                if isinstance(guard, Guard):
+                    guard._complete()
                 guard._end_block()
     closing = [client._calls.close() for client in list(clients) if client._calls.is_started()]
     # The first poll sends it. So a cluster that does not answer keeps no other waiting.
