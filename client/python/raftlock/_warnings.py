@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from ._base import Seconds
-    from ._types import AlreadyDone
+    from ._types import AlreadyDone, LockLost
 
 #: The results of a function whose body has not run yet. The last is the base class of what `@contextmanager` functions return.
 _DEFERRED = (GeneratorType, AsyncGeneratorType, CoroutineType, contextlib._GeneratorContextManagerBase)
@@ -33,8 +33,8 @@ def skipped_run(done: AlreadyDone, period: Seconds) -> str | None:
     )
 
 
-def lost_term(lock: object, error: Exception) -> str:
-    return f"{lock}: lost leadership, waiting to reacquire the lock: {error}"
+def lost_term(lock: object, error: LockLost) -> str | None:
+    return None if error.cause == "closed" else f"{lock}: lost leadership, waiting to reacquire the lock: {error}"
 
 
 def deferred_work(name: str, output: object) -> str | None:

@@ -161,3 +161,78 @@ def test_a_release_after_a_failed_acquire_is_reported(
     with ThreadPoolExecutor(1) as other_thread:
         other_thread.submit(release).result()
     assert not lock.locked() and ("whose last acquire failed" in caplog.text) == has_failed
+
+
+def test_logging_the_guard_after_a_close_keeps_the_done_mark(client: raftlock.Client, name: str) -> None:
+    holder = raftlock.Client(connect_timeout=WAIT_SECONDS, default_ttl=LONG_TTL)
+    other = holder.lock(f"{name}/other").acquire()
+
+    def work(guard: raftlock.Guard) -> None:
+        holder.close()
+        assert other is not None and other.wait_until_lost(WAIT_SECONDS)
+        until("the guard shows the close", lambda: repr(guard).endswith(" lost>"))
+
+    assert holder.once(name, work, keep=600)
+
+
+def test_closing_inside_a_block_releases_the_other_locks_before_it_returns(client: raftlock.Client, name: str) -> None:
+    source = """
+# Enough locks that their releases cannot win the race with the signal.
+for number in range(200):
+    client.lock(f'{name}/other', shared=True).acquire()
+with client.lock(name):
+    client.close()
+    signal.raise_signal(signal.SIGTERM)
+"""
+    assert Program(source, name).end() == ""
+    until("the other lock is free", lambda: not client.lock(f"{name}/other").locked())
+    assert client.lock(name).locked()
+
+
+@pytest.mark.parametrize("target", ["work", "lambda: asyncio.run(async_work())"])
+def test_a_daemon_thread_that_notices_the_exit_prints_no_traceback(client: raftlock.Client, name: str, target: str) -> None:
+    source = f"""
+import asyncio
+began = threading.Event()
+def work():
+    with client.lock(name + '/outer'), client.lock(name) as guard:
+        began.set()
+        guard.wait_until_lost()
+        guard.check()
+async def async_work():
+    async with raftlock.AsyncClient(default_ttl={LONG_TTL}, connect_timeout={WAIT_SECONDS}).lock(name):
+        began.set()
+        await asyncio.Future()
+threading.Thread(target={target}, daemon=True).start()
+began.wait()
+"""
+    assert Program(source, name).end() == ""
+    assert not client.lock(name, f"{name}/outer").locked()
+
+
+@pytest.mark.parametrize("cleanup", ["pass", "loop.close(); block.close()"])
+def test_ctrl_c_in_run_until_complete_keeps_the_lock_delay(client: raftlock.Client, name: str, cleanup: str) -> None:
+    source = f"""
+import asyncio
+async def work():
+    async with raftlock.AsyncClient(connect_timeout={WAIT_SECONDS}).lock(name, lock_delay=60):
+        loop.call_soon(signal.raise_signal, signal.SIGINT)
+        await asyncio.sleep(600)
+loop, block = asyncio.new_event_loop(), work()
+try:
+    loop.run_until_complete(block)
+finally:
+    {cleanup}
+"""
+    assert "KeyboardInterrupt" in Program(source, name).end()
+    assert client.lock(name).locked()
+
+
+def test_closing_a_leader_logs_no_lost_leadership(client: raftlock.Client, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    def work(guard: raftlock.Guard) -> None:
+        client.close()
+        guard.wait_until_lost()
+
+    with pytest.raises(raftlock.ClientClosed):
+        client.lock(name).lead(work)
+    assert not caplog.text
