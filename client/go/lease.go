@@ -98,6 +98,20 @@ func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) 
 	return a, err == nil
 }
 
+// shortenToDelay makes a lease expire after its lock delay. The fencing token and the lease version keep a late request from
+// shortening another lease. If the call fails, or the cluster has no lease versions, the lease runs for its full length.
+func (c *Client) shortenToDelay(ctx context.Context, l lease) {
+	r := request{Name: l.name, Owner: c.owner, Token: l.token, Version: l.version, TTLMs: max(l.delay, time.Second).Milliseconds()}
+	// A renewal that was still in flight outdates the version. The response then has the current one.
+	for attempt := 0; attempt < 2 && r.Version != 0; attempt++ {
+		a, err := c.update(ctx, "Renew", r)
+		if err != nil || !a.Success || a.RemainingMs <= r.TTLMs {
+			return
+		}
+		r.Version = a.LeaseVersion
+	}
+}
+
 // unlock releases a lease, or cancels the wait if it has no fencing token yet. A nonzero keep marks the lock done.
 func (c *Client) unlock(ctx context.Context, l *lease, keep time.Duration) error {
 	r := request{Name: l.name, Owner: c.owner, ID: l.id, Token: l.token, KeepMs: keep.Milliseconds()}

@@ -72,7 +72,7 @@ func (l *Lock) beginRelease(keep, limit time.Duration) (rest func() error) {
 	}
 }
 
-// keepForDelay leaves a lock with a lock delay to expire, because the requests of its canceled work may still be in flight.
+// keepForDelay lets a lock expire after its lock delay, because the requests of its canceled work may still be in flight.
 func (l *Lock) keepForDelay() {
 	if l.leases[0].delay == 0 {
 		return
@@ -84,6 +84,10 @@ func (l *Lock) keepForDelay() {
 		l.end(ErrReleased)
 		l.isReleased = true
 		l.client.events.report(Event{Kind: EventReleased, Names: l.names, Token: l.Token(), Held: at - l.acquiredAt}, isVerbose)
+		for _, one := range l.leases {
+			last := *one
+			l.client.cleanUp(func(ctx context.Context) { l.client.shortenToDelay(ctx, last) })
+		}
 		l.abandon()
 	}
 }

@@ -46,6 +46,7 @@ type request struct {
 	Schedule  *schedule         `json:"schedule,omitempty"`
 	MarksDone bool              `json:"marksDone,omitempty"`
 	AtLeastMs int64             `json:"atLeastMs,omitempty"`
+	Version   uint64            `json:"leaseVersion,omitempty,string"`
 	Sequence  uint64            `json:"sequence,omitempty,string"`
 	Reason    string            `json:"reason,omitempty"`
 	Prefix    *string           `json:"prefix,omitempty"` // a watch must send it even if it is empty

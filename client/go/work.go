@@ -15,7 +15,7 @@ type Work func(ctx context.Context, lock *Lock) error
 // Do acquires the lock, calls work, and releases the lock, even if work panics. It returns the error from work, joined
 // with [ErrLost] if the lock was lost in the meantime. Failing to reach a server for the release is not an error.
 //
-// If work returns an error while its context is done, it was canceled. A lock with a [LockDelay] is then left to expire.
+// If work returns an error while its context is done, it was canceled. The lock then stays held for its [LockDelay].
 func (c *Client) Do(ctx context.Context, name string, work Work, options ...Option) error {
 	lock, err := c.holdForWork(ctx, c.newTerms(name, options))
 	if err != nil {

@@ -86,7 +86,7 @@ export interface LockOptions {
   autoRenew?: boolean;
   /**
    * How long the lock stays unavailable after its lease expires, up to 60,000 ms. A release before a loss skips the delay. If the work of
-   * `using`, `once` or `every` rejects under an aborted signal, or with an `AbortError` or `TimeoutError`, the lease is left to expire.
+   * `using`, `once` or `every` rejects under an aborted signal, or with an `AbortError` or `TimeoutError`, the delay applies too.
    * Default: 0.
    */
   lockDelay?: number;

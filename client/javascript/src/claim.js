@@ -14,6 +14,9 @@ const PART = 3000;
 
 /** @typedef {{ until: number, signal?: AbortSignal }} Bounds */
 
+/** The shortest TTL that servers accept. */
+const TTL_MIN = 1000;
+
 class Claim {
   /** The fencing token, or 0 until the lock is granted. */
   token = 0n;
@@ -184,6 +187,21 @@ class Claim {
     const outcome = await this.#callAsHolder({ ...bounds, method: "Renew", isUnary: true, adapt }, fields);
     if (outcome.answer.success && this.usable(outcome.answer) >= ttl) this.ttl = Math.max(this.ttl, ttl);
     return this.#record(outcome);
+  }
+
+  /**
+   * Makes the lease expire after its lock delay. The fencing token and the lease version keep a late request from shortening another
+   * lease. If the call fails, or the cluster has no lease versions, the lease runs for its full length. Never rejects.
+   */
+  async shortenToDelay() {
+    const [ttlMs, until] = [Math.max(this.#lockDelay, TTL_MIN), now() + CALL_LIMIT];
+    // A renewal that was still in flight outdates the version. The response then has the current one.
+    for (let attempt = 0; attempt < 2 && this.#version; attempt++) {
+      const fields = { ttlMs, leaseVersion: String(this.#version) };
+      const outcome = await this.#callAsHolder({ method: "Renew", until }, () => fields).catch(() => undefined);
+      if (!outcome?.answer.success || Number(outcome.answer.remainingMs) <= ttlMs) return;
+      this.#record(outcome);
+    }
   }
 
   /**

@@ -140,7 +140,7 @@ class Hold {
   }
 
   /**
-   * Leaves a lock with a lock delay to expire if its work was canceled, because that work's requests may still be in flight.
+   * Lets a lock expire after its lock delay if its work was canceled, because that work's requests may still be in flight.
    * @param {unknown} error What the work has thrown.
    */
   keepIfCanceled(error) {
@@ -148,6 +148,7 @@ class Hold {
     const isCanceled = this.#told || signal?.aborted || ["AbortError", "TimeoutError"].includes(Object(error).name);
     // A leader that stops hands over immediately.
     if (!isCanceled || lockDelay === 0 || candidate || !this.check() || this.loss) return;
+    for (const { claim } of this.leases) this.#owner.releases.add(claim.shortenToDelay());
     this.#end();
     this.#tell(undefined);
     this.#report(now(), undefined);

@@ -85,7 +85,7 @@ const commands = {
   annotate: (task, [entry]) => task.held.annotate(metadata(entry)).then(() => task.say("annotated")),
   mark: (task, [ms]) => task.held.finish(Number(ms)).then(() => task.say("marked")),
   remaining: (task) => task.say(`remaining ${task.held.remaining()}`),
-  block: (task, [name, ...words]) => job(task, words, (given, work) => client.using(name, given, work).then(() => true)),
+  block: (task, [names, ...words]) => job(task, words, (given, work) => client.using(names.split(","), given, work).then(() => true)),
   async once(task, [name, ...words]) {
     if (await job(task, words, (given, work) => client.once(name, { keep: 0, ...given }, work)) === false) task.say("done");
   },

@@ -247,7 +247,7 @@ class Driver:
                 await self.client.lock(name, **options).lead(lambda guard: self.term(key, guard))
                 say(key, "ran")
             elif kind == "block":
-                async with self.client.lock(name, **options) as guard:
+                async with self.client.lock(*name.split(","), **options) as guard:
                     await self.work(key, guard)
                 say(key, "ran")
             elif await getattr(self.client, kind)(name, lambda guard: self.work(key, guard), **options):
@@ -274,7 +274,7 @@ class Driver:
             if kind == "lead":
                 self.blocking_client.lock(name, **options).lead(work)
             elif kind == "block":
-                with self.blocking_client.lock(name, **options) as guard:
+                with self.blocking_client.lock(*name.split(","), **options) as guard:
                     work(guard)
             else:
                 getattr(self.blocking_client, kind)(name, work, **options)

@@ -8,6 +8,7 @@ use raftlock_harness::cluster::{eventually, soon};
 use tokio::time::Instant;
 
 use super::driver::{Driver, start};
+use crate::cli_support::{finish, raftlock};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Event {
@@ -169,12 +170,16 @@ async fn exiting_frees_no_lock_under_running_work() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_lock_of_canceled_work_is_free_after_the_lock_delay() {
-    let (_cluster, mut driver, sdk) = start(1).await;
-    driver.ask("job", "block charge ttl=5000 delay=2000", "working").await;
+    let (cluster, mut driver, sdk) = start(1).await;
+    driver.ask("job", "block charge,receipt ttl=600000 delay=2000", "working").await;
+    // Outdates a unary client's lease version, as a renewal in flight does. A session's lock rejects this call.
+    let owner = holder(&sdk, "receipt").await.expect("held").owner;
+    finish(raftlock(["renew", "receipt", "--id", &owner, "--ttl=10m", "--endpoints", &cluster.endpoints()]));
     let canceled = Instant::now();
     driver.ask("job", "cancel", "cancelled").await;
     let _next = soon("the lock is free", sdk.lock("charge").acquire()).await.expect("granted");
     assert!(canceled.elapsed() >= Duration::from_secs(2), "{:?}", canceled.elapsed());
+    drop(soon("the other lock is free", sdk.lock("receipt").acquire()).await.expect("granted"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

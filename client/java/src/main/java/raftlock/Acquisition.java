@@ -137,7 +137,7 @@ final class Acquisition {
         }
         // The last fencing token covers all locks, but only if the others were still held when it was granted. A renewal proves that.
         for (var earlier : leases.subList(0, leases.size() - 1)) {
-            if (confirm(renew(earlier, deadline)).isEmpty()) return false;
+            if (confirm(earlier, renew(earlier, deadline)).isEmpty()) return false;
         }
         return leases.stream().noneMatch(Lease::hasExpired);
     }
@@ -170,7 +170,7 @@ final class Acquisition {
     }
 
     private boolean begin(Lease lease, CompletableFuture<Call.Answer> renewal) throws InterruptedException {
-        var fresh = confirm(renewal);
+        var fresh = confirm(lease, renewal);
         fresh.ifPresent(proof -> lease.begin(proof.sent(), proof.json().number("remainingMs")));
         return fresh.isPresent();
     }
@@ -224,9 +224,10 @@ final class Acquisition {
         return lease.renewCall().start(Math.min(deadline.getAsLong(), Background.now() + terms.ttl()));
     }
 
-    private Optional<Call.Answer> confirm(CompletableFuture<Call.Answer> renewal) throws InterruptedException {
+    private Optional<Call.Answer> confirm(Lease lease, CompletableFuture<Call.Answer> renewal) throws InterruptedException {
         try {
             var answer = client.await(renewal);
+            lease.noteVersion(answer);
             return answer.json().is("success") ? Optional.of(answer) : Optional.empty();
         } catch (RaftLockException error) {
             if (error.kind() == Kind.UNAVAILABLE) return Optional.empty();

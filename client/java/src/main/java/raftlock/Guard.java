@@ -207,7 +207,7 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Like `close`, after the work has thrown. If the work was interrupted, a lock with a lock delay is left to expire, because the work's
+     * Like `close`, after the work has thrown. If the work was interrupted, the lock expires after its lock delay, because the work's
      * requests may still be in flight.
      */
     void closeUnlessCanceled(Throwable failure) {
@@ -215,6 +215,7 @@ public final class Guard implements AutoCloseable {
             close(failure);
         } else if (end(failure)) {
             hold.reportReleased();
+            hold.leases.forEach(Lease::shortenToDelay);
             abandon();
         }
     }

@@ -23,6 +23,8 @@ final class Lease {
     /** Renewal times are rounded to this many steps per TTL, so that they coincide. Waking a thread costs more than sending a renewal. */
     private static final long STEPS = 100;
     private static final long HURRY_MIN = 100;
+    /** The shortest TTL that servers accept. */
+    private static final long TTL_MIN = 1_000;
 
     final String name;
     /** The fields that identify this request in Lock and Unlock. */
@@ -42,7 +44,7 @@ final class Lease {
     /** The requested TTL, or the longest confirmed extension. */
     private long ttl;
     /** These three fields describe the newest lease: its version, when it was requested, and its length without the lock delay. */
-    private long version;
+    private volatile long version;
     private long sent;
     private long granted;
     /** The lease length that the client uses. Less than the TTL if another client has renewed the lock with a shorter one. */
@@ -64,6 +66,11 @@ final class Lease {
         length = ttl;
         renews = terms.renews();
         key = Map.of("resourceId", name, "clientId", client.owner, "requestId", UUID.randomUUID().toString());
+    }
+
+    /** Records the lease version of a renewal that the acquisition has made. */
+    void noteVersion(Call.Answer renewal) {
+        version = Math.max(version, renewal.json().number("leaseVersion"));
     }
 
     /** Counts the lease from `asked`, and renews it from now on. `remaining` is as the servers see it, with the lock delay. */
@@ -170,9 +177,32 @@ final class Lease {
         return client.finishBeforeClose(new LeaseCall("Unlock", fields).start(deadline));
     }
 
+    /**
+     * Makes the lease expire after its lock delay. The fencing token and the lease version keep a late request from shortening another
+     * lease. If the call fails, or the cluster has no lease versions, the lease runs for its full length.
+     */
+    void shortenToDelay() {
+        stop();
+        if (version == 0) return;
+        long wanted = Math.max(terms.delay(), TTL_MIN);
+        long deadline = Background.now() + Call.PATIENCE;
+        // A renewal that was still in flight outdates the version. The response then has the current one.
+        client.finishBeforeClose(shorten(wanted, version, deadline).thenCompose(json -> {
+            boolean isOutdated = json.is("success") && json.number("remainingMs") > wanted;
+            return isOutdated ? shorten(wanted, json.number("leaseVersion"), deadline) : CompletableFuture.completedFuture(json);
+        }));
+    }
+
+    private CompletableFuture<Json> shorten(long wanted, long leaseVersion, long deadline) {
+        var fields = new HashMap<String, Object>(grant());
+        fields.putAll(Map.of("ttlMs", wanted, "leaseVersion", Long.toUnsignedString(leaseVersion)));
+        return new LeaseCall("Renew", fields).start(deadline).thenApply(Call.Answer::json);
+    }
+
     /** Records a grant. Returns false if it comes from a cluster to which `undoAt` has sent an Unlock, which would release it. */
     boolean accept(Call.Answer grant) {
         token = grant.json().number("fencingToken");
+        version = grant.json().number("leaseVersion");
         return !undone.contains(grant.clusterId());
     }
 
