@@ -42,8 +42,7 @@ type acquisition struct {
 
 // acquire returns a new lease for each lock name. On failure, it releases whatever it has acquired.
 //
-// The first two rounds hold no lock while they wait. That would rarely get several busy locks, so every second round after them
-// waits for the locks in order.
+// Odd rounds hold no lock while they wait. That would rarely get several busy locks, so even rounds wait for the locks in order.
 func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*lease, error) {
 	q := &acquisition{c, t, began + t.wait, deadlockTimeoutMin}
 	c.cluster.awaitAddress(ctx)
@@ -61,7 +60,7 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 	for round := time.Duration(1); ; round++ {
 		var leases []*lease
 		var err error
-		if round > 2 && round%2 == 1 && len(t.names) > 1 && t.wait > 0 {
+		if round%2 == 0 && len(t.names) > 1 && t.wait > 0 {
 			leases, err = q.takeInOrder(ctx)
 		} else {
 			leases, err = q.takeAll(ctx, first)
@@ -94,7 +93,7 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 // takeInOrder waits for each lock in turn, sorted by UTF-8 bytes as in every client. On error, it returns the leases that the
 // caller must release.
 func (q *acquisition) takeInOrder(ctx context.Context) (leases []*lease, _ error) {
-	step := *q
+	step, began := *q, now()
 	for _, name := range slices.Sorted(slices.Values(q.names)) {
 		one, err := step.take(ctx, name, true)
 		if err != nil {
@@ -102,7 +101,8 @@ func (q *acquisition) takeInOrder(ctx context.Context) (leases []*lease, _ error
 		}
 		if leases = append(leases, one); len(leases) == 1 {
 			limit := min(deadlockTimeoutMax, q.ttl/3)
-			step.wait = min(jitter(q.deadlockTimeout), limit)
+			// The other queues are probably about as long as the first.
+			step.wait = min(max(jitter(q.deadlockTimeout), (now()-began)*3/2), limit)
 			step.deadline = min(q.deadline, now()+step.wait)
 			q.deadlockTimeout = min(2*q.deadlockTimeout, limit*2/3) // leaves room for the jitter
 		}

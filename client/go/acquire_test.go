@@ -101,16 +101,16 @@ func TestLateGrantThatIsGoneIsNotReturned(t *testing.T) {
 	want(t, next(t, f.seen["Lock"]).ID == next(t, f.seen["Lock"]).ID, false)
 }
 
-func TestSeveralNamesWaitWithEmptyHands(t *testing.T) {
+func TestSeveralNamesAreGivenBackBeforeTheOrderedRound(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{"Lock": inTurn(say(granted), say(`{}`), say(`{"success":true,"fencingToken":"8"}`), say(`{"success":true,"fencingToken":"9"}`))})
 	lock := mustLock(t, connect(t, f), Also("b"))
-	want(t, [4]uint64{lock.Token(), lock.TokenOf("a"), lock.TokenOf("b"), lock.TokenOf("c")}, [4]uint64{9, 9, 8, 0})
+	want(t, [4]uint64{lock.Token(), lock.TokenOf("a"), lock.TokenOf("b"), lock.TokenOf("c")}, [4]uint64{9, 8, 9, 0})
 	want(t, len(f.seen["Renew"]) >= 2, true)
 	released := next(t, f.seen["Unlock"]).at
-	for i, name := range []string{"a", "b", "b", "a"} {
+	for i, name := range []string{"a", "b", "a", "b"} {
 		c := next(t, f.seen["Lock"])
-		want(t, [3]any{c.Name, c.WaitMs > 0, c.at.After(released)}, [3]any{name, i%2 == 0, i >= 2})
+		want(t, [3]any{c.Name, c.WaitMs > 0, c.at.After(released)}, [3]any{name, i != 1, i >= 2})
 	}
 }
 

@@ -1,5 +1,5 @@
-// Acquires all of the requested lock names, or none. The first two rounds wait for one lock while holding none, and only try the others.
-// That would rarely get several busy locks, so every second round after them waits for the locks in order.
+// Acquires all of the requested lock names, or none. Odd rounds wait for one lock while holding none, and only try the others.
+// That would rarely get several busy locks, so even rounds wait for the locks in order.
 "use strict";
 const { isOutOfCapacity } = require("./capacity.js");
 const { Claim } = require("./claim.js");
@@ -34,12 +34,12 @@ async function acquire(cluster, { names, wait, fields, lockDelay, signal, schedu
   const sorted = [...names].sort((one, other) => Buffer.compare(Buffer.from(one), Buffer.from(other)));
   let [first] = sorted;
   for (let round = 1; ; round++) {
-    const isOrdered = round > 2 && round % 2 === 1 && names.length > 1 && wait > 0;
+    const isOrdered = round % 2 === 0 && names.length > 1 && wait > 0;
     const order = isOrdered ? sorted : [first, ...names.filter((name) => name !== first)];
     const claims = order.map((name) => new Claim(cluster, name, { fields, lockDelay, scheduled, marksDone }));
     let answers;
     try {
-      answers = await (isOrdered ? askInOrder(claims, end, (round - 3) / 2, bounds) : ask(claims, wait > 0 ? end : undefined, bounds));
+      answers = await (isOrdered ? askInOrder(claims, end, round / 2 - 1, bounds) : ask(claims, wait > 0 ? end : undefined, bounds));
       if (answers.every((answer) => answer?.success) && await confirm(claims, bounds)) return claims;
     } catch (error) {
       for (const claim of claims) claim.abandon();
@@ -85,8 +85,12 @@ async function ask([first, ...others], waitEnd, bounds) {
  * @param {Bounds} bounds
  */
 async function askInOrder([first, ...others], waitEnd, earlier, bounds) {
+  const began = now();
   const answers = [await first.ask(waitEnd, bounds)];
-  const timeout = Math.min(1.5 * DEADLOCK_TIMEOUT_MIN * 2 ** earlier, DEADLOCK_TIMEOUT_MAX, first.ttl / 3) * (1 - Math.random() / 3);
+  const limit = Math.min(DEADLOCK_TIMEOUT_MAX, first.ttl / 3);
+  const least = Math.min(1.5 * DEADLOCK_TIMEOUT_MIN * 2 ** earlier, limit) * (1 - Math.random() / 3);
+  // The other queues are probably about as long as the first.
+  const timeout = Math.min(Math.max(least, 1.5 * (now() - began)), limit);
   const end = Math.min(waitEnd, now() + timeout);
   for (const claim of others) {
     if (answers.at(-1)?.success) answers.push(await claim.ask(end, bounds));

@@ -129,11 +129,11 @@ describe("calls", TOGETHER, () => {
     assert.notEqual(server.calls.Lock.at(-1)?.requestId, requestId);
   });
 
-  it("holds no name while it waits for another", async (t) => {
+  it("gives its first name back before it waits for the names in order", async (t) => {
     const { client, calls } = await fake(t, { Lock: (_, count) => (count === 2 ? BUSY : { success: true, fencingToken: String(count) }) });
     assert.equal((await client.lock(["b", "a"])).token, 4n);
     const asked = calls.Lock.map((call) => `${call.waitMs ? "wait" : "try"} ${call.resourceId}`);
-    assert.deepEqual(asked, ["wait a", "try b", "wait b", "try a"]);
+    assert.deepEqual(asked, ["wait a", "try b", "wait a", "wait b"]);
     assert.ok(calls.Unlock[0].at < calls.Lock[2].at);
     assert.equal(calls.Renew.length, 2);
   });

@@ -17,12 +17,31 @@ async fn queue_has(sdk: &Client, name: &str, length: u32) {
     eventually(&format!("{length} wait for {name}"), has_length).await;
 }
 
-/// Takes `next` and releases `held`, so that the driver's round fails. Returns once the driver waits for `next`.
-async fn spoil_round(sdk: &Client, held: LockGuard, next: &str) -> LockGuard {
-    let guard = sdk.lock(next).await.expect("it is free");
-    held.release().await.expect("it was held");
-    queue_has(sdk, next, 1).await;
-    guard
+/// Lets the driver, which waits for `a`, fail its first round on `b`. Returns both locks once the driver waits for `a` again.
+async fn spoil_round(sdk: &Client, a: LockGuard) -> (LockGuard, LockGuard) {
+    let b = sdk.lock("b").await.expect("it is free");
+    let again = tokio::spawn(sdk.lock("a").acquire());
+    queue_has(sdk, "a", 2).await;
+    a.release().await.expect("it was held");
+    let a = soon("the round fails", again).await.expect("no panic").expect("granted");
+    queue_has(sdk, "a", 1).await;
+    (a, b)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn a_multi_lock_call_keeps_its_first_lock_while_it_passes_through_a_similar_queue() {
+    let (_cluster, mut driver, sdk) = start(1).await;
+    let a = sdk.lock("a").await.expect("it is free");
+    driver.tell("transfer", "lock b,a ttl=60000");
+    queue_has(&sdk, "a", 1).await;
+    let (a, b) = spoil_round(&sdk, a).await;
+    sleep(Duration::from_secs(4)).await;
+    a.release().await.expect("it was held");
+    queue_has(&sdk, "b", 1).await;
+    sdk.lock("a").wait(Duration::from_secs(1)).await.expect_err("the driver keeps it for 6 s");
+    drop(b);
+    driver.says("transfer", "held").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,9 +71,9 @@ async fn a_deadlock_with_reverse_nesting_or_an_atomic_request_resolves_itself() 
         let a = sdk.lock("a").await.expect("it is free");
         driver.tell(id, "lock b,a");
         queue_has(&sdk, "a", 1).await;
-        // In its third round, the driver keeps `a` while it waits for `b`.
-        let a = spoil_round(&sdk, spoil_round(&sdk, a, "b").await, "a").await;
-        let b = if is_atomic { None } else { Some(sdk.lock("b").await.expect("it is free")) };
+        // In its second round, the driver keeps `a` while it waits for `b`.
+        let (a, b) = spoil_round(&sdk, a).await;
+        let b = (!is_atomic).then_some(b);
         let rival =
             tokio::spawn(sdk.lock_all(["a", "b"].into_iter().take(1 + usize::from(is_atomic))).acquire());
         queue_has(&sdk, "a", 2).await;

@@ -14,8 +14,8 @@ import java.util.function.LongSupplier;
 import raftlock.RaftLockException.Kind;
 
 /**
- * Acquires all locks of a request, or none, on the caller's thread. The first two rounds wait for one lock while holding none, and
- * only try the others. That would rarely get several busy locks, so every second round after them waits for the locks in order.
+ * Acquires all locks of a request, or none, on the caller's thread. Odd rounds wait for one lock while holding none, and
+ * only try the others. That would rarely get several busy locks, so even rounds wait for the locks in order.
  */
 final class Acquisition {
     /** The average pause between rounds. It is randomized, so that two clients that want the same locks do not collide again. */
@@ -129,7 +129,7 @@ final class Acquisition {
 
     private boolean round(LongSupplier deadline) throws InterruptedException {
         refusal = null;
-        if (++rounds > 2 && rounds % 2 == 1 && names.size() > 1 && waitEnd != 0) return orderedRound(deadline);
+        if (++rounds % 2 == 0 && names.size() > 1 && waitEnd != 0) return orderedRound(deadline);
         var first = obstacle;
         if (!take(first, waitEnd, deadline)) return false;
         for (var name : names) {
@@ -144,11 +144,15 @@ final class Acquisition {
 
     private boolean orderedRound(LongSupplier deadline) throws InterruptedException {
         long until = waitEnd;
+        long asked = Background.now();
         for (var name : names.stream().sorted(ORDER).toList()) {
             if (request(name, until, deadline).isEmpty()) return false;
             if (leases.size() > 1) continue;
-            long longest = Math.min(deadlockTimeout, Math.min(DEADLOCK_TIMEOUT_MAX, terms.ttl() / 3));
-            until = Math.min(waitEnd, Background.now() + longest - ThreadLocalRandom.current().nextLong(longest / 3));
+            long limit = Math.min(DEADLOCK_TIMEOUT_MAX, terms.ttl() / 3);
+            long longest = Math.min(deadlockTimeout, limit);
+            // The other queues are probably about as long as the first.
+            long timeout = Math.max(longest - ThreadLocalRandom.current().nextLong(longest / 3), (Background.now() - asked) * 3 / 2);
+            until = Math.min(waitEnd, Background.now() + Math.min(timeout, limit));
             deadlockTimeout = 2 * longest;
         }
         var renewals = leases.stream().map(lease -> renew(lease, deadline)).toList();

@@ -71,7 +71,7 @@ final class CallChecks {
         equal(List.of(""), server.seen("Unlock", "fencingToken"));
     }
 
-    static void severalNamesHoldNothingWhileTheyWait(FakeServer server) throws Exception {
+    static void severalNamesAreGivenBackBeforeTheOrderedRound(FakeServer server) throws Exception {
         var freed = new CompletableFuture<List<String>>();
         server.on("Lock", (request, count) -> {
             if (request.text("resourceId").equals("a")) return YES;
@@ -81,7 +81,7 @@ final class CallChecks {
         });
         server.client().lock("a", "b").acquire().close();
         equal(true, freed.get().contains("a"));
-        equal(List.of("b"), server.seen("Renew", "resourceId"));
+        equal(List.of("a", "b"), server.seen("Renew", "resourceId").stream().sorted().toList());
     }
 
     static void eachNameHasItsOwnFencingToken(FakeServer server) throws Exception {
