@@ -6,7 +6,7 @@
 //! also confirmed with a checkpoint, whose result shows whether a WAL exists.
 
 use super::schema::{self, DatabaseFile, pragma};
-use super::{StoreError, StoreOptions, wal};
+use super::{StoreError, StoreOptions, refusal, wal};
 use rusqlite::config::DbConfig;
 use rusqlite::types::Value;
 use rusqlite::{Connection, OpenFlags};
@@ -48,10 +48,15 @@ pub(super) fn connect(
     set(&db, file.name, "locking_mode", "EXCLUSIVE", &text("exclusive"))?;
     // Reject a foreign file or a newer format before changing anything.
     let is_new = schema::is_new(&db, file)?;
+    // A simulated disk has no directory for the marker.
+    let has_marker = file.name == schema::RAFT.name && options.vfs.is_none();
     if !is_new {
         // Commits that `snapshots.db` has lost are noticed later, if they matter: the current snapshot is then missing.
         let wal = if file.name == schema::RAFT.name { wal::check(&db) } else { Ok(()) };
+        let wal = if has_marker { refusal::check(&options.dir, wal) } else { wal };
         wal.and_then(|()| schema::check(&db, file)).or_else(on_loss)?;
+    } else if has_marker {
+        refusal::forget(&options.dir)?;
     }
     // On macOS, a plain fsync does not flush the disk's cache. Other systems ignore this setting.
     set(&db, file.name, "fullfsync", "ON", &Value::Integer(1))?;

@@ -2,6 +2,7 @@
 //!
 //! A simulated disk has no directory in the operating system; then these functions check and change nothing.
 
+use super::fsync::sync;
 use super::space::Space;
 use super::{StoreError, StoreOptions, schema};
 #[cfg(unix)]
@@ -218,14 +219,6 @@ fn failed(doing: &'static str) -> impl Fn(io::Error) -> StoreError {
 
 fn denied(dir: &Path, doing: &'static str) -> impl Fn(io::Error) -> StoreError {
     move |e| StoreError::Access { what: dir.display().to_string(), doing, source: Arc::new(e) }
-}
-
-/// Does nothing on Windows, which cannot sync a directory, and needs a writable handle to sync a file. SQLite still syncs there.
-fn sync(path: &Path) -> io::Result<()> {
-    if cfg!(windows) {
-        return Ok(());
-    }
-    fs::File::open(path)?.sync_all()
 }
 
 /// Writes real bytes, because deleting a sparse file would free no space.
