@@ -86,7 +86,8 @@ pub(super) fn create(db: &Connection, file: &DatabaseFile) -> Result<(), StoreEr
 /// Compares the stored schema with the expected one. SQLite has no checksum for its text, and one flipped bit in `PRIMARY KEY` hides
 /// every row.
 pub(super) fn check(db: &Connection, file: &DatabaseFile) -> Result<(), StoreError> {
-    let rows = "SELECT hex(type), hex(name), hex(tbl_name), hex(sql) FROM sqlite_schema";
+    // ANALYZE adds tables of statistics, which change no data.
+    let rows = "SELECT hex(type), hex(name), hex(tbl_name), hex(sql) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_stat[1-4]'";
     let fresh = Connection::open_in_memory()
         .map_err(|e| StoreError::from_sqlite(file.name, "checking the schema", e))?;
     create(&fresh, file)?;
