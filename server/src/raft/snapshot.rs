@@ -84,12 +84,16 @@ impl Transfers {
 
 /// Sends `snapshot` to `target`, and waits until it is installed there. Returns the receiver's vote, which tells openraft whether
 /// the receiver has seen a newer term. Calls `stored` with the number of chunks that the receiver has.
+///
+/// The transfer blocks compaction only from the receiver's first reply on. A receiver that is dead, frozen or has a hung disk sends
+/// none. If the snapshot was deleted before that reply, the transfer fails, and openraft retries with the current snapshot.
 pub async fn send(
     links: &ClusterLinks,
     target: u64,
     address: &str,
     vote: Vote,
     snapshot: SnapshotRef,
+    transfers: &Transfers,
     stored: impl Fn(u64),
 ) -> Result<Vote, PeerCallError> {
     let SnapshotRef { store, info } = snapshot;
@@ -108,7 +112,7 @@ pub async fn send(
     let failed = |status| links.links.failed(Lane::Snapshot, address, &connection, status);
     let replies = peer.client.snapshot(ReceiverStream::new(outgoing));
     let mut replies = within(address, replies).await?.map_err(failed)?.into_inner();
-    let mut next_to_send = None;
+    let (mut next_to_send, mut under_way) = (None, None);
     loop {
         let reply = within(address, replies.message()).await?.map_err(failed)?;
         let reply =
@@ -117,6 +121,9 @@ pub async fn send(
         if reply.vote.is_some() {
             let theirs = checked_vote(reply.vote, vote.leader_id.term);
             return theirs.map_err(|why| failed(Status::data_loss(why.to_string())));
+        }
+        if under_way.is_none() {
+            under_way = Some(transfers.begin().await);
         }
         stored(reply.next_chunk);
         let next = next_to_send.get_or_insert(reply.next_chunk);

@@ -1,6 +1,7 @@
 //! Scripted tests of whole clusters in simulated time. `tests/sim/README.md` explains how to write one.
 
 mod batching;
+mod compaction;
 mod corruption;
 mod failover;
 mod members;

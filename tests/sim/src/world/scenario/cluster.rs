@@ -261,9 +261,14 @@ impl Cluster {
 impl Cluster {
     /// An SDK client that knows all servers.
     pub fn client(&self, owner: &str) -> Client {
+        self.client_of(owner, &SERVERS)
+    }
+
+    /// An SDK client that knows only these servers.
+    pub fn client_of(&self, owner: &str, servers: &[Server]) -> Client {
         self.client_seed.update(|seed| seed + 1);
         let seed = self.client_seed.get();
-        let builder = sdk_builder(self.network.clone(), &SERVERS, OPERATOR, 1.0, Freezer::default(), seed);
+        let builder = sdk_builder(self.network.clone(), servers, OPERATOR, 1.0, Freezer::default(), seed);
         builder.owner(owner).lazy().expect("valid settings")
     }
 
