@@ -8,9 +8,11 @@
 //! distant tiebreaker) is merely slow, whereas a failed transfer is an outage. Such a leader therefore waits for a consistently
 //! healthy successor, and backs off if leadership keeps coming back.
 //!
-//! The same applies to a leader with corrupt data, to one that commits through its followers while its own disk hangs, and to an
-//! *unreachable* leader, to which the followers cannot connect, for example because of a firewall. Raft
-//! would never replace that leader, whose outbound connections still work.
+//! The same applies to a leader with corrupt data, and to an *unreachable* leader, to which the followers cannot connect, for
+//! example because of a firewall. Raft would never replace that leader, whose outbound connections still work.
+//!
+//! A leader whose disk hangs keeps leading, and commits through its followers. It could not store its successor's vote, so it would
+//! never learn where to forward requests. `raft/quorum.rs` replaces such a leader if its commits stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -118,6 +120,7 @@ impl<'a> Placement<'a> {
             _ if ranks.disk_is_low() => self.leave_low_disk().await,
             _ if self.is_unreachable() => self.leave_unreachable(previous).await,
             LeaderRank::Normal => {}
+            _ if ranks.disk().is_stalled => {}
             rank => self.leave_worse_rank(rank, previous).await,
         }
         let checks = if ranks.own() > LeaderRank::Normal { ELECTION_CHECKS } else { 1 };
@@ -217,7 +220,7 @@ impl<'a> Placement<'a> {
             }
             _ => tracing::warn!(
                 to,
-                "the leader's disk is stalled or has corrupt data: transferring leadership"
+                "the leader has corrupt data, or has failed to replicate: transferring leadership"
             ),
         }
         self.proposer.hand_over(raft, Some(target), self.election_max).await;

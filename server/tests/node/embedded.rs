@@ -5,8 +5,10 @@ use std::time::Duration;
 use raftlock::{Client, LostReason};
 use raftlock_harness::cluster::eventually;
 use raftlock_server::NodeBuilder;
+use raftlock_server::config::Config;
 use raftlock_server::members::MemberEvent;
 use raftlock_server::node::{Environment, Node, NodeError};
+use raftlock_server::store::{Valve, WriterMode};
 use raftlock_testing::Cluster;
 
 use crate::coordinator::in_time;
@@ -203,4 +205,25 @@ async fn a_dropped_server_leaves_nothing_running() {
     let info = in_time(again.client().get("k")).await.expect("a response");
     assert_eq!(info.holders[0].token, token, "the lock survived the restart");
     again.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_client_of_a_leader_with_a_stalled_disk_keeps_its_lock() {
+    let disks = [(); 3].map(|()| Valve::default());
+    let writers = disks.clone().map(WriterMode::Behind);
+    // Any election during the stall would strand the client, so a busy machine must not cause one.
+    let patient = |config: &mut Config| {
+        (config.election_min, config.election_max) = (Duration::from_secs(3), Duration::from_secs(4))
+    };
+    let trio =
+        Cluster::start_on(3, patient, move |at, rest| Environment { writer: writers[at].clone(), ..rest })
+            .await;
+    let leader = trio.leader().await;
+    let guard = trio.node(leader).client().lock("k").ttl(Duration::from_secs(9)).await.expect("granted");
+    disks[leader].shut();
+    let stall = Duration::from_secs(raftlock_harness::sweep_size(30, 60));
+    tokio::time::timeout(stall, guard.lost()).await.expect_err("the lock stays held");
+    disks[leader].open();
+    guard.release().await.expect("it was held");
+    trio.end().await;
 }

@@ -138,11 +138,32 @@ fn any_one_connection_may_go_silent() {
 }
 
 #[test]
-fn a_leader_with_a_hung_disk_transfers_leadership() {
+fn a_leader_with_a_hung_disk_keeps_serving_a_client_that_knows_no_other_server() {
     scenario(async |cluster| {
         let [leader, ..] = connected(cluster).await;
-        assert_survives(cluster, async || drop(cluster.stall_disk(leader))).await;
-        assert_ne!(cluster.leader().await, leader);
+        let held = cluster.client_of("local", &[leader]).lock("local").await.expect("granted");
+        assert_survives_for(60 * SECOND, cluster, async || drop(cluster.stall_disk(leader))).await;
+        assert!(held.is_held());
+    });
+}
+
+/// The leader must store the new boot count of a restarted follower before that follower's responses count.
+#[test]
+fn a_leader_whose_hung_disk_blocks_commits_is_replaced() {
+    scenario(async |cluster| {
+        let [leader, follower, other] = connected(cluster).await;
+        assert_survives(cluster, async || {
+            cluster.stall_disk(leader);
+            cluster
+                .until("the stall is reported", || {
+                    cluster.member(other, leader).unwrap().disk_problem == "stalled"
+                })
+                .await;
+            cluster.kill(follower).await;
+            cluster.start(follower).await;
+        })
+        .await;
+        assert_ne!(cluster.status(other).leader_name, leader);
     });
 }
 
