@@ -421,6 +421,8 @@ pub enum DiskState {
     Corrupt = 2,
     /// A write has been pending for seconds.
     Stalled = 3,
+    /// A data file was deleted while the server had it open.
+    Deleted = 4,
 }
 impl DiskState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -433,6 +435,7 @@ impl DiskState {
             Self::Slow => "DISK_STATE_SLOW",
             Self::Corrupt => "DISK_STATE_CORRUPT",
             Self::Stalled => "DISK_STATE_STALLED",
+            Self::Deleted => "DISK_STATE_DELETED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -442,6 +445,7 @@ impl DiskState {
             "DISK_STATE_SLOW" => Some(Self::Slow),
             "DISK_STATE_CORRUPT" => Some(Self::Corrupt),
             "DISK_STATE_STALLED" => Some(Self::Stalled),
+            "DISK_STATE_DELETED" => Some(Self::Deleted),
             _ => None,
         }
     }

@@ -1763,8 +1763,8 @@ pub struct MemberStatus {
     /// dead member, and before enough pings have returned.
     #[prost(uint64, optional, tag = "12")]
     pub round_trip_us: ::core::option::Option<u64>,
-    /// The worst problem that the member reports for its disk: `stalled` (a write has been pending for seconds), `corrupt`, or `slow` (fsyncs
-    /// take too long for the election timeout). Empty if there is none, or if the member runs version 0.1.2 or earlier.
+    /// The worst problem that the member reports for its disk: `stalled` (a write has been pending for seconds), `corrupt`, `deleted` (a data
+    /// file is gone), or `slow` (fsyncs take too long for the election timeout). Empty if there is none.
     #[prost(string, tag = "13")]
     pub disk_problem: ::prost::alloc::string::String,
 }

@@ -157,6 +157,7 @@ impl AdminService {
                 disk_problem: match disk {
                     DiskState::Ok => "",
                     DiskState::Slow => "slow",
+                    DiskState::Deleted => "deleted",
                     DiskState::Corrupt => "corrupt",
                     DiskState::Stalled => "stalled",
                 }

@@ -9,7 +9,7 @@
 //! - Above the high watermark, it returns to normal.
 //!
 //! If the data directory is emptied while the server runs, the open files keep working, but a restart would lose its votes and
-//! acknowledged entries. Such a server should not lead or accept new locks either, so it is treated as low on space.
+//! acknowledged entries. Such a server should not lead or accept new locks either, so it also counts as low on space.
 
 use std::time::Duration;
 
@@ -36,11 +36,16 @@ pub async fn run(
     let mut failing = false;
     let mut ballast_gone = false;
     loop {
-        match free.space(store) {
+        let is_emptied = store.is_emptied();
+        raft.ranks().disk().has_deleted_files = is_emptied;
+        // A deleted directory cannot be measured.
+        let no_space =
+            |error| if is_emptied { Ok(Space { free_bytes: 0, total_bytes: 0 }) } else { Err(error) };
+        match free.space(store).or_else(no_space) {
             Ok(space) => {
                 let marks =
                     Watermarks::of(space.total_bytes, config.snapshot_log_bytes, raft.snapshot_bytes());
-                let (was, is_emptied) = (raft.disk_is_low(), store.is_emptied());
+                let was = raft.disk_is_low();
                 let low = gauge.observe(space, marks) || is_emptied;
                 raft.ranks().note_own_disk(space, low);
                 // Stop writing the optional lock history (`--history`) well before new locks have to be rejected.
@@ -49,8 +54,8 @@ pub async fn run(
                     report(was, low, space, marks);
                 } else if emptied.pass().is_some() {
                     tracing::error!(
-                        "the data directory was emptied while this server was running, so it rejects new \
-                         locks. Restart the server: it will rejoin like a server that lost its disk"
+                        "the data directory was emptied, or has lost a file, so this server rejects new locks. \
+                         Run `raftlock health` for the next step"
                     );
                 }
                 if space.free_bytes < marks.critical_bytes && !ballast_gone {

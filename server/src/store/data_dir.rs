@@ -139,9 +139,9 @@ impl FileLocation {
         }
     }
 
-    /// Whether `raft.db` has been deleted. The process can still write to the open file, but the next start would not find it.
+    /// Whether a database or its WAL has been deleted. The process can still write to the open file, but the next start would not find it.
     pub(super) fn is_emptied(&self) -> bool {
-        matches!(self, Self::Directory(dir) if !dir.join(schema::RAFT.name).exists())
+        matches!(self, Self::Directory(dir) if files(dir).any(|file| matches!(file.try_exists(), Ok(false))))
     }
 
     /// Deletes the ballast file, so that a full disk has room for a final checkpoint. Returns `false` if there is no such file.
@@ -165,13 +165,18 @@ impl FileLocation {
     }
 }
 
+/// The files that an open store has.
+fn files(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    [schema::RAFT.name, schema::SNAPSHOTS.name]
+        .into_iter()
+        .flat_map(|name| [dir.join(name), dir.join(format!("{name}-wal"))])
+}
+
 /// Rejects a directory or a store file that this process may not write. SQLite would open such a file read-only, and then
 /// report that it cannot lock it, as if the disk had failed.
 #[cfg(unix)]
 fn check_permissions(dir: &Path) -> Result<(), StoreError> {
-    let files = [schema::RAFT.name, schema::SNAPSHOTS.name];
-    let files = files.into_iter().flat_map(|name| [dir.join(name), dir.join(format!("{name}-wal"))]);
-    for path in std::iter::once(dir.to_owned()).chain(files) {
+    for path in std::iter::once(dir.to_owned()).chain(files(dir)) {
         // Do not open the file: closing any descriptor of it would release this process's locks on it.
         let checked = accessat(CWD, &path, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS);
         match checked.map_err(io::Error::from) {

@@ -260,7 +260,7 @@ impl Store {
         self.inner.location.space()
     }
 
-    /// Returns whether the data directory was emptied while the store was open.
+    /// Returns whether a data file was deleted while the store was open.
     pub fn is_emptied(&self) -> bool {
         self.inner.location.is_emptied()
     }

@@ -3,12 +3,13 @@
 #![cfg(target_os = "linux")]
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use raftlock_harness::cluster::eventually;
 use raftlock_harness::http::get;
 
-use crate::cli_support::{finish, raftlock};
+use crate::cli_support::{Server, finish, raftlock};
 use crate::support::Processes;
 
 #[tokio::test]
@@ -36,6 +37,62 @@ async fn a_server_with_a_corrupt_wal_exits_with_74_and_can_still_be_listed() {
     let listed = finish(raftlock(["list", "--stopped", data.to_str().expect("ASCII")])).exits(0);
     assert!(listed.stdout.contains("kept"), "{listed:?}");
     assert!(listed.stderr.contains("warning: recent changes may be missing"), "{listed:?}");
+
+    // SQLite drops the commits after the corrupt frame, and deletes the WAL.
+    execute(&data, "PRAGMA integrity_check");
+    assert!(!data.join("raft.db-wal").exists());
+    cluster.kill(0);
+    cluster.spawn(0);
+    assert_eq!(eventually("the server exits again", async || cluster.ended(0)).await, Some(74));
+    finish(raftlock(["list", "--stopped", data.to_str().expect("ASCII")])).exits(0);
+
+    fs::remove_file(data.join("raft.db")).expect("removed");
+    for _ in 0..2 {
+        cluster.kill(0);
+        cluster.spawn(0);
+        cluster.ready().await;
+    }
+}
+
+fn execute(data: &Path, sql: &str) {
+    let db = rusqlite::Connection::open(data.join("raft.db")).expect("a SQLite file");
+    db.prepare(sql).and_then(|mut statement| statement.exists([])).expect("valid SQL");
+}
+
+#[test]
+fn analyzing_a_stopped_servers_database_is_not_corruption() {
+    let mut server = Server::start();
+    server.run(["lock", "kept", "--ttl=1h"]).exits(0);
+    server.stop(libc::SIGTERM);
+    execute(&server.data, "ANALYZE");
+    server.start_with(|_| {});
+    server.run(["unlock", "kept"]).exits(0);
+}
+
+#[tokio::test]
+async fn a_voter_whose_files_were_deleted_must_restart_first() {
+    let mut cluster = Processes::start(3, &[]).await;
+    let endpoints = cluster.endpoints();
+    let health = |flags: &[&str]| finish(raftlock([&["health", "--endpoints", &endpoints], flags].concat()));
+    let may_restart = async || health(&["--before-restart"]).code.filter(|code| *code == 0);
+    let deletions =
+        [|data: &Path| fs::remove_file(data.join("raft.db-wal")), |data: &Path| fs::remove_dir_all(data)];
+    for delete in deletions {
+        eventually("the restart check passes", may_restart).await;
+        let leader = cluster.leader().await;
+        let name = cluster.servers[leader].name.clone();
+        delete(&cluster.servers[leader].data).expect("deleted");
+        let advice = format!("{name} has lost its data files: restart it next");
+        eventually("health names the server", async || health(&[]).stderr.find(&advice)).await;
+        eventually("another server leads", async || (cluster.leader().await != leader).then_some(())).await;
+        let is_allowed =
+            async || health(&["--before-restart", "--restart-first", &name]).code.filter(|code| *code == 0);
+        eventually("that server may restart", is_allowed).await;
+        health(&["--before-restart"]).exits(69).complains(&[&format!("voter {name} has lost")]);
+        cluster.terminate(leader).await;
+        cluster.spawn(leader);
+    }
+    eventually("the restart has repaired the server", may_restart).await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! What `raftlock health` says about disks that are stalled, corrupt or too slow.
+//! What `raftlock health` says about disks that are stalled, corrupt, emptied or too slow.
 
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 use raftlock_server::LAG_MAX;
@@ -11,6 +11,7 @@ pub fn problem(member: &MemberStatus) -> Option<&'static str> {
         "" => None,
         "stalled" => Some("has a stalled disk"),
         "corrupt" => Some("has corrupt data"),
+        "deleted" => Some("has lost its data files"),
         "slow" => Some("has a disk that is too slow for the election timeout"),
         _ => Some("has a disk problem"),
     }
@@ -43,22 +44,23 @@ pub fn warnings(view: &StatusResponse) -> Vec<String> {
     let is_up = |member: &MemberStatus| {
         member.state == "alive" && member.disk_problem != "stalled" && member.lag <= Some(LAG_MAX)
     };
-    let has_copy = voters().any(|voter| is_up(voter) && voter.disk_problem != "corrupt");
+    let is_damaged = |member: &MemberStatus| matches!(&*member.disk_problem, "corrupt" | "deleted");
+    let has_copy = voters().any(|voter| is_up(voter) && !is_damaged(voter));
     let is_spare = |member: &MemberStatus| {
         let others = || voters().filter(|voter| voter.id != member.id);
         others().all(is_up)
             && 2 * others().filter(|voter| voter.disk_problem != "slow").count() > voters().count()
     };
-    let next = affected
-        .iter()
-        .find(|member| member.disk_problem == "corrupt" && is_spare(member))
-        .map(|member| member.id);
+    let next = affected.iter().find(|member| is_damaged(member) && is_spare(member)).map(|member| member.id);
     let advice = |member: &MemberStatus| match &*member.disk_problem {
-        "corrupt" if !has_copy => {
+        "corrupt" | "deleted" if !has_copy => {
             "do not restart or wipe it, because no healthy voter is up to date. Add a server first"
         }
         "corrupt" if next == Some(member.id) => "replace it next; do not restart it with its current data",
-        "corrupt" => {
+        "deleted" if next == Some(member.id) => {
+            "restart it next, with SIGTERM. If it crashes or refuses to start, wipe its data directory"
+        }
+        "corrupt" | "deleted" => {
             "do not restart it. Replace it once the other voters are up to date and form a quorum without it"
         }
         "stalled" => {
@@ -117,6 +119,15 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_voter_without_its_files_is_no_healthy_copy() {
+        assert!(
+            warnings_for("corrupt deleted deleted")
+                .iter()
+                .all(|warning| warning.contains("do not restart or wipe"))
+        );
     }
 
     #[test]
