@@ -32,6 +32,9 @@ pub enum Rejection {
     /// The command exceeds a limit or a quota, or was delayed for too long to be executed safely.
     #[error("REFUSED {0}")]
     Refused(String),
+    /// The cluster rejects a `Lock` call because an `Unlock` has canceled its claim.
+    #[error("REFUSED {0}")]
+    Canceled(String),
     /// Redis Cluster has the same code, so some clients retry by themselves.
     #[error("TRYAGAIN the gateway or the cluster is overloaded; retry after a pause")]
     Overloaded,

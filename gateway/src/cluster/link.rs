@@ -184,6 +184,7 @@ fn classify(status: &Status) -> Miss {
     let Some(info) = status.get_details_error_info() else { return Miss::Unknown(message) };
     match (status.code(), info.reason.as_str()) {
         (_, reason::NO_LEADER | reason::NOT_LEADER | reason::NOT_CONFIGURED) => Miss::NotExecuted(message),
+        (_, reason::REQUEST_ID_FINISHED) => Miss::Rejected(Rejection::Canceled(message)),
         (_, reason::QUEUE_BUSY) => Miss::Busy(message),
         // UNAVAILABLE does not prove that nothing was executed: a server also uses it to end running calls, for example when a
         // JWT expires.

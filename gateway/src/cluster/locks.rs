@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raftlock_proto::REDIS_REQUEST_ID;
 use raftlock_proto::v1::{
-    GetLockRequest, GetLockResponse, LockRequest, RenewRequest, UnlockRequest, UnlockResponse,
+    GetLockRequest, GetLockResponse, LockRequest, LockResponse, RenewRequest, UnlockRequest, UnlockResponse,
 };
 use tokio::time::Instant;
 
@@ -114,6 +114,12 @@ impl Caller {
         let (sent, request) = (Instant::now(), lock_request(name, claim, ttl));
         let Called { response, has_lost_attempt } =
             self.call_for(Purpose::Acquire { has_hung_up }, request, Batcher::lock).await;
+        let response = match response {
+            Ok(denial) if !denial.success && has_lost_attempt => {
+                Box::pin(self.settle_denial(name, claim, ttl, denial)).await
+            }
+            response => response,
+        };
         let response = response.map(|lock| match lock.success {
             true => {
                 let lease = Lease::unconfirmed(name.to_owned(), claim.clone(), lock.fencing_token, ttl);
@@ -124,6 +130,30 @@ impl Caller {
             false => Acquired::Taken(Hold::opaque(&lock.holder, lock.fencing_token)),
         });
         Called { response, has_lost_attempt }
+    }
+
+    /// Makes sure that a lost attempt cannot acquire the lock after the client has been denied. Returns the grant if it already has.
+    async fn settle_denial(
+        &self,
+        name: &str,
+        claim: &Claim,
+        ttl: Duration,
+        denial: LockResponse,
+    ) -> Result<LockResponse, Rejection> {
+        // A fencing token that cannot match cancels the claim unless it holds the lock. Token 0 would free a hold that the client
+        // may have adopted through another connection.
+        let resent = match self.unlock(name, claim, u64::MAX).await.response {
+            Ok(_) => self.call(lock_request(name, claim, ttl), Batcher::lock).await.response,
+            Err(rejection) => Err(rejection),
+        };
+        match resent {
+            Ok(grant) if grant.success => Ok(grant),
+            Err(Rejection::Canceled(_)) => Ok(denial),
+            _ => Err(Rejection::NoLeader(
+                "an attempt got no response and could not be canceled, so the outcome is unknown; retry"
+                    .to_owned(),
+            )),
+        }
     }
 
     /// Renews each lease that is running low, until none is. If a hold is gone, returns the name of its lock.

@@ -1,11 +1,12 @@
 //! The properties of a history. They are stronger than linearizability, which lets a command that timed out take effect at any
-//! later time. Each exception here is listed under "Timeouts and retries" in `docs/guides/redis.md`.
+//! later time. Each exception here is listed in `docs/reference/redis.md`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftlock::Holder;
 
-use super::client::{History, Kind, SHORT_TTL, Step};
+use super::client::{History, Kind, RIVAL, SHORT_TTL, Step};
 use crate::redis_faults::redis::Reply;
 
 /// The gateway's tolerance for a hold that is newer than a release.
@@ -17,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// The release of a younger hold can be rejected if responses are slow, as they can be on a busy machine.
 const YOUNG: Duration = Duration::from_millis(800);
 
-pub const PROPERTIES: usize = 5;
+pub const PROPERTIES: usize = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Property {
@@ -29,11 +30,23 @@ pub enum Property {
     Accepted,
     /// The lock is free after a release.
     Freed,
+    /// A value whose acquires were all denied does not hold the lock.
+    Denied,
 }
 
 /// The properties that apply to a history, and whether each is kept. `holder` is the final holder of the lock.
 pub fn properties(History { steps, .. }: &History, holder: Option<&Holder>) -> Vec<(Property, bool)> {
     let mut properties = Vec::new();
+    let holder = holder.filter(|holder| holder.metadata["redis-value"] != RIVAL);
+    for value in steps.iter().map(|step| &step.value).collect::<BTreeSet<_>>() {
+        let mut acquires = steps.iter().filter(|step| step.acquires() && step.value == *value);
+        if acquires.all(|step| matches!(step.reply, Some(Reply::Nil | Reply::Integer(0)))) {
+            properties.push((
+                Property::Denied,
+                holder.is_none_or(|holder| holder.metadata["redis-value"] != *value),
+            ));
+        }
+    }
     for (at, step) in steps.iter().enumerate() {
         if step.reduces() && step.reply.is_some() && must_be_accepted(step, &steps[..at]) {
             let is_rejected =

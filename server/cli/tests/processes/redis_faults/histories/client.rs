@@ -11,9 +11,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::redis_faults::redis::{EXTEND, REENTER, RELEASE, RedisConnection, Reply};
 
-/// Ten hours and one hour, so that no lease expires during a test.
+/// Ten hours and one hour, so that only a rival's lease expires during a test.
 const LONG_TTL_MS: &str = "36000000";
 pub const SHORT_TTL: Duration = Duration::from_secs(3_600);
+
+/// The rival's value.
+pub const RIVAL: &str = "rival";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -59,6 +62,14 @@ pub async fn warm_up(connection: &mut RedisConnection) {
         let mut succeeds = async || matches!(connection.call(&words).await, Ok(Reply::Integer(_)));
         eventually("the gateway serves", async || succeeds().await.then_some(())).await;
     }
+}
+
+/// Like [`generate`], but a rival holds the lock at first, until its short lease expires.
+pub async fn generate_with_rival(key: String, gateways: [String; 2], mut rng: StdRng) -> History {
+    let mut rival = RedisConnection::open(&gateways[1]).await.expect("the gateway listens");
+    let ttl_ms = rng.random_range(1_000..2_500).to_string();
+    rival.call(&["SET", &key, RIVAL, "NX", "PX", &ttl_ms]).await.expect("the gateway is up");
+    generate(key, gateways, rng).await
 }
 
 pub async fn generate(key: String, gateways: [String; 2], mut rng: StdRng) -> History {

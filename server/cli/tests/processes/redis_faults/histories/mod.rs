@@ -1,5 +1,6 @@
 //! Generated histories. In each round, many clients send seeded sequences of commands to two gateways while a fault occurs. Each
-//! client has a lock of its own. `client.rs` generates a history, and `check.rs` compares it with the final state of its lock.
+//! client has a lock of its own, which a rival may hold at first.
+//! `client.rs` generates a history, and `check.rs` compares it with the final state of its lock.
 //!
 //! Runs with real processes are not exactly reproducible. `SEED` selects the sequences of the long run. `RAFTLOCK_PROGRAM` selects
 //! another binary, such as a release with known faults.
@@ -19,7 +20,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use self::client::{History, generate};
+use self::client::{History, generate, generate_with_rival};
 use super::calls::connect;
 use super::gateway::GatewayProcess;
 use super::interceptor::{CaughtCall, Interceptor};
@@ -27,6 +28,9 @@ use super::redis::Reply;
 use crate::support::{Processes, chosen_binary};
 
 const CLIENTS: usize = 120;
+
+/// Further clients, which have a rival. They start shortly before the fault.
+const RIVALED_CLIENTS: usize = 60;
 
 /// Concurrent reads share a round of heartbeats, so they cost far less than sequential ones.
 const READERS: usize = 32;
@@ -50,9 +54,12 @@ enum Fault {
     DelayCalls(&'static str),
     /// The first gateway's releases reach the leader only after the fault.
     StallReleases,
+    /// Half of the first gateway's attempts to acquire fail, and reach the leader only after the fault.
+    DeliverLate,
 }
 
-const SHORT_FAULTS: [Fault; 4] = [
+const SHORT_FAULTS: [Fault; 5] = [
+    Fault::DeliverLate,
     Fault::FreezeLeader,
     Fault::StallResponses(FAULT),
     Fault::DelayCalls("Unlock Batch"),
@@ -92,13 +99,16 @@ impl Lab {
             client::warm_up(&mut connect(gateway).await).await;
         }
         let (started, mut clients) = (Instant::now(), JoinSet::new());
-        for client in 0..CLIENTS {
+        for client in 0..CLIENTS + RIVALED_CLIENTS {
             let gateways = self.gateways.each_ref().map(|gateway| gateway.address().to_owned());
-            clients.spawn(generate(
-                format!("{number}-{client}"),
-                gateways,
-                StdRng::seed_from_u64(rng.random()),
-            ));
+            let (key, rng) = (format!("{number}-{client}"), StdRng::seed_from_u64(rng.random()));
+            clients.spawn(async move {
+                if client < CLIENTS {
+                    return generate(key, gateways, rng).await;
+                }
+                sleep(CALM * 3 / 4).await;
+                generate_with_rival(key, gateways, rng).await
+            });
         }
         sleep_until(started + CALM).await;
         self.inject(fault, leader, rng).await;
@@ -122,6 +132,7 @@ impl Lab {
             Fault::StallResponses(length) => ("Lock Renew Unlock Batch GetLock", length),
             Fault::DelayCalls(methods) => (methods, FAULT),
             Fault::StallReleases => ("Unlock Batch", LONG_FAULT),
+            Fault::DeliverLate => ("Lock Batch", FAULT),
         };
         let (mut trap, end, mut calls) =
             (self.interceptors[leader].trap(methods), Instant::now() + length, JoinSet::new());
@@ -129,6 +140,11 @@ impl Lab {
             let (executed, answered) = match fault {
                 Fault::StallResponses(_) => (Instant::now(), end),
                 Fault::StallReleases => (end + Duration::from_millis(rng.random_range(0..1_000)), end),
+                Fault::DeliverLate if rng.random_bool(0.5) => {
+                    call.fail();
+                    (end + Duration::from_millis(rng.random_range(500..1_500)), end)
+                }
+                Fault::DeliverLate => (Instant::now(), Instant::now()),
                 _ => (Instant::now() + Duration::from_millis(rng.random_range(0..1_000)), Instant::now()),
             };
             calls.spawn(async move {
@@ -200,5 +216,5 @@ async fn generated_histories_lose_no_lock_and_reject_no_release() {
 #[ignore = "takes minutes; `.ci/run long-impatient-redis` runs it"]
 async fn many_histories_with_all_faults() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    run(seed, SHORT_FAULTS.into_iter().chain(OTHER_FAULTS).cycle().take(24)).await;
+    run(seed, SHORT_FAULTS.into_iter().chain(OTHER_FAULTS).cycle().take(27)).await;
 }
