@@ -2,9 +2,10 @@
 //!
 //! Each invocation has a new random request ID, so the server can tell its retries from a later invocation.
 
+use std::cell::Cell;
 use std::time::Duration;
 
-use raftlock_proto::v1::{LockRequest, LockResponse, Mode};
+use raftlock_proto::v1::{LockRequest, LockResponse, Mode, UnlockRequest};
 
 use crate::args::lease::{HoldArgs, LeaseArgs};
 use crate::args::target::Target;
@@ -62,7 +63,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         metadata: args.hold.metadata.into_iter().collect(),
         ..LockRequest::default()
     };
+    let is_retry = Cell::new(false);
     let result = calls::idempotent(target, wait, async |mut attempt: calls::Attempt| {
+        is_retry.set(attempt.is_retry);
         // A retry waits only for the remaining time.
         let wait_ms = millis(wait.saturating_sub(attempt.elapsed));
         let request = attempt.request(LockRequest { wait_ms, ..request.clone() });
@@ -77,7 +80,15 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     });
     let unknown =
         format!("{resource} may be held by {} until its lease expires; check with `raftlock get`", target.id);
-    let response = result.await.map_err(|reason| reason.into_failure(&unknown))?;
+    let result = result.await;
+    let is_denied =
+        matches!(result, Ok(LockResponse { success: false, .. }) | Err(calls::NoResponse::Rejected(_)));
+    if is_denied && is_retry.get() && !cancel(&request, target).await && result.is_ok() {
+        return Err(Failure::NoLeader(format!(
+            "an attempt got no response and could not be canceled: {unknown}"
+        )));
+    }
+    let response = result.map_err(|reason| reason.into_failure(&unknown))?;
     if args.json {
         print::json(&json::about(&resource, "LockResponse", &response))?;
     }
@@ -92,6 +103,17 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         ))?;
     }
     Ok(())
+}
+
+/// Keeps an attempt that got no response from acquiring the lock later. Returns whether the cluster has confirmed that.
+async fn cancel(request: &LockRequest, target: &Target) -> bool {
+    let LockRequest { resource_id, client_id, request_id, .. } = request.clone();
+    let request = UnlockRequest { resource_id, client_id, request_id, ..UnlockRequest::default() };
+    let unlock = async |mut attempt: calls::Attempt| {
+        let request = attempt.request(request.clone());
+        attempt.client.unlock(request).await
+    };
+    calls::idempotent(target, Duration::ZERO, unlock).await.is_ok()
 }
 
 /// Converts a duration to milliseconds for a request. The server checks the range.

@@ -3,6 +3,7 @@
 //! ```text
 //! calls        one lost, delayed or duplicated call per test
 //! abandoned    commands whose client has given up
+//! denied       acquires that are denied while an earlier attempt is still in flight
 //! order        commands that wait for an abandoned command of another connection
 //! pipelined    replies that wait behind a slow command
 //! histories    generated sequences of commands, timeouts and faults, checked for lost locks and rejected releases
@@ -21,6 +22,7 @@ mod calls;
 mod chaos;
 #[cfg(target_os = "linux")]
 mod contenders;
+mod denied;
 #[cfg(target_os = "linux")]
 mod deployment;
 mod gateway;
