@@ -49,10 +49,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         keys.malformed.iter().for_each(|why| print::aside(format_args!("warning: {why}; servers skip it")));
         return print::line(format_args!("{path} is a valid JWKS file (signing keys: {})", keys.count()));
     }
-    // An ACL file has only tables at its top level.
-    let is_settings =
-        text.parse::<toml::Table>().is_ok_and(|keys| keys.values().any(|value| !value.is_table()));
-    if is_settings && args.may.is_empty() {
+    if args.may.is_empty() && is_configuration(&text).map_err(wrong)? {
         serve::settings::check(&text).map_err(wrong)?;
         return print::line(format_args!(
             "{path} is a valid configuration file (files it refers to were not checked)"
@@ -80,4 +77,18 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     file.warnings().for_each(|warning| print::aside(format_args!("warning: {warning}")));
     let principals = file.principals().count();
     print::line(format_args!("{path} is a valid ACL file (principals: {principals})"))
+}
+
+/// Tells a configuration file from an ACL file, which has only tables at its top level. A syntax error is not quoted, because the
+/// line may contain a secret.
+fn is_configuration(text: &str) -> Result<bool, String> {
+    if text.len() > serve::settings::FILE_BYTES_MAX {
+        return Ok(false);
+    }
+    let keys = text.parse::<toml::Table>().map_err(|error| {
+        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
+        format!("line {}, column {column}: {}", before.matches('\n').count() + 1, error.message())
+    })?;
+    Ok(keys.values().any(|value| !value.is_table()))
 }

@@ -228,10 +228,16 @@ fn default_threads(cores: usize) -> usize {
     cores.saturating_sub(1).clamp(1, 16)
 }
 
+/// Far more than any configuration needs. Parsing takes about 30 times as much memory, even if the first line is invalid.
+pub const FILE_BYTES_MAX: usize = 1 << 20;
+
 /// Parses a configuration file. The error quotes no long text, because a wrong file may be huge or contain a secret.
 pub fn parse(text: &str) -> Result<ServeSettings, String> {
     const WORD_BYTES_MAX: usize = 40;
     const WORDS_MAX: usize = 100;
+    if text.len() > FILE_BYTES_MAX {
+        return Err(format!("a configuration file may have at most 1 MiB, got {} bytes", text.len()));
+    }
     toml::from_str(text).map_err(|error| {
         let words =
             error.message().split(' ').map(|word| if word.len() > WORD_BYTES_MAX { "…" } else { word });
