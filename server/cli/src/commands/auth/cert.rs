@@ -10,7 +10,10 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
 };
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
+use crate::args::env;
 use crate::output::failure::Failure;
 use crate::output::print;
 
@@ -28,9 +31,9 @@ const SLOW_CLOCK: Duration = Duration::from_secs(60 * 60);
 const EXAMPLES: &str = "\
 Examples:
   # Create a CA and certificates for three servers
-  raftlock cert certs --node n1.example.com,n2.example.com,n3.example.com
+  raftlock cert certs --cluster-name prod --node n1.example.com,n2.example.com,n3.example.com
   # Add two client certificates, signed by the same CA
-  raftlock cert certs --client billing,ops";
+  raftlock cert certs --cluster-name prod --client billing,ops";
 
 /// Create TLS certificates for servers and clients.
 ///
@@ -46,7 +49,7 @@ Examples:
 pub struct Args {
     /// Directory for the CA and the certificates. Created if it does not exist.
     dir: PathBuf,
-    /// Cluster name. Must match `raftlock serve --cluster-name`.
+    /// Cluster name. Must match `raftlock serve --cluster-name`. Required to replace a certificate of another cluster.
     #[arg(long, value_name = "NAME", default_value = "raftlock")]
     cluster_name: String,
     /// Servers to create certificates for, by the host name or IP address that clients and peers connect to.
@@ -74,6 +77,9 @@ pub fn execute(args: Args) -> Result<(), Failure> {
             "{name} is listed in both --node and --client; use different names"
         )));
     }
+    if env::source("cluster-name").is_none() {
+        args.node.iter().chain(&args.client).try_for_each(|name| check_replaceable(&args, name))?;
+    }
     // Show the CA and the cluster name: a mistyped directory or a forgotten --cluster-name yields certificates that the cluster
     // rejects.
     let which = if args.dir.join("ca.key").exists() { "the existing CA" } else { "a new CA" };
@@ -97,6 +103,22 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         ca.certify(&args.dir, client, params, vec![ExtendedKeyUsagePurpose::ClientAuth])?;
     }
     Ok(())
+}
+
+/// Fails if `name` already has a certificate, but not for this cluster. Servers would reload its replacement, and reject it.
+fn check_replaceable(args: &Args, name: &str) -> Result<(), Failure> {
+    let (path, cluster) = (args.dir.join(name).join("tls.crt"), &args.cluster_name);
+    let pem = raftlock::small_file::read(&path).unwrap_or_default();
+    let Ok(der) = CertificateDer::from_pem_slice(&pem) else { return Ok(()) };
+    // DER stores these names as plain ASCII.
+    let contains = |text: String| der.windows(text.len()).any(|bytes| bytes == text.as_bytes());
+    if contains(peer_certificate_name(cluster)) || contains(client_certificate_name(cluster, name)) {
+        return Ok(());
+    }
+    Err(Failure::Usage(format!(
+        "{} does not belong to the default cluster, {cluster}; to replace it, pass your cluster's name with --cluster-name",
+        path.display()
+    )))
 }
 
 /// Checks that `name` is safe to use in a host name and in a path.

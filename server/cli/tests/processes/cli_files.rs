@@ -1,0 +1,49 @@
+//! `check`, `serve --config` and `cert`, given the wrong file or directory.
+
+use std::fs;
+
+use crate::cli_support::{Done, finish, raftlock};
+
+fn in_dir(dir: &tempfile::TempDir, line: &str) -> Done {
+    let mut command = raftlock(line.split(' '));
+    command.current_dir(dir);
+    finish(command)
+}
+
+#[test]
+fn check_names_the_line_of_a_syntax_error_without_quoting_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::write(dir.path().join("file"), "cluster-name = 'prod'\r\n\r\nsecret = 'secret\r\n").expect("written");
+    let checked = in_dir(&dir, "check file").exits(2).complains(&["line 3"]);
+    assert!(!checked.stderr.contains("secret"), "{checked:?}");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_large_csv_file_is_rejected_with_little_memory() {
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::write(dir.path().join("file"), "1,2,3,4,5\n".repeat(2_000_000)).expect("written");
+    for (line, error) in [("check file", "line 1"), ("serve --config file", "at most 1 MiB")] {
+        let script = format!("ulimit -d 200000; exec \"$0\" {line}");
+        let mut command =
+            crate::cli_support::clean_command("sh".as_ref(), ["-c", &script, env!("CARGO_BIN_EXE_raftlock")]);
+        command.current_dir(&dir);
+        finish(command).exits(2).complains(&[error]);
+    }
+}
+
+#[test]
+fn cert_replaces_another_clusters_certificate_only_with_a_cluster_name() {
+    for flag in ["--node", "--client"] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let certificate = |name: &str| fs::read(dir.path().join(name).join("tls.crt")).ok();
+        in_dir(&dir, &format!("cert . {flag} old --cluster-name raftlock-prod")).exits(0);
+        let before = certificate("old");
+        in_dir(&dir, &format!("cert . {flag} new,old"))
+            .exits(2)
+            .complains(&["old/tls.crt", "--cluster-name"]);
+        assert_eq!((certificate("old"), certificate("new")), (before, None));
+        in_dir(&dir, &format!("cert . {flag} old --cluster-name raftlock")).exits(0);
+        in_dir(&dir, &format!("cert . {flag} old")).exits(0);
+    }
+}
