@@ -1,0 +1,302 @@
+//! Starts the command under a held lock, and terminates it before the lock is lost.
+
+use std::io;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use raftlock::{LockGuard, Revocation};
+use tokio::time::Instant;
+
+use super::plan::{Next, Plan};
+use super::terminal::Terminal;
+use super::tree::{self, Tree};
+use super::watchdog::{Message, Remaining, Reports, Watchdog};
+use super::{CommandArgs, POLL_INTERVAL, exit_code};
+use crate::os::signals::{self, SignalRequest, Signals};
+use crate::output::failure::Failure;
+use crate::output::print;
+
+/// Killed processes exit within milliseconds. A process that survives this long belongs to another user, or is stuck in the
+/// kernel.
+const KILLED_LIMIT: Duration = Duration::from_secs(2);
+
+/// The exit code of a command that SIGKILL terminated.
+const KILLED: i32 = 128 + libc::SIGKILL;
+
+/// How often the command's processes are checked while they are being terminated.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// After the command exits, its leftover processes have this long to exit before they get SIGTERM. For example, in `cmd | tee
+/// log`, `tee` still has to write its last line.
+const FINISH_LIMIT: Duration = Duration::from_secs(1);
+
+pub async fn hold(
+    args: &CommandArgs,
+    ttl: Duration,
+    guard: &LockGuard,
+    signals: &mut Signals,
+    mut watchdog: Watchdog,
+) -> Result<ExitCode, Failure> {
+    // Listen for SIGCHLD before the watchdog can exit, or its exit would be missed.
+    signals.add_job_control_signals()?;
+    let lost_before =
+        || Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()));
+    let plan = Plan::new(ttl, args.kill_after);
+    watchdog.kill_at(guard.remaining(), plan.watchdog_at());
+    // This process may have been suspended (by SIGSTOP, for example) since the grant, so check the lease again.
+    if !matches!(plan.next(guard.remaining()), Next::Run { .. }) {
+        return Err(lost_before());
+    }
+    let reports = watchdog.reports().map_err(watchdog_failed)?;
+    // The watchdog may have been killed during a long wait. No command is running then, so the lock can be released.
+    if !matches!(watchdog.left(), Remaining::StillRunning) {
+        return Err(watchdog_failed(io::Error::other("exited before it could start the command")));
+    }
+    watchdog.start(guard.token().get());
+    let started = tokio::select! {
+        started = reports.next() => started,
+        _ = guard.lost() => None,
+    };
+    let group = match started {
+        Some(Message::Started(group)) => group,
+        Some(Message::NotStarted(error)) => {
+            return Err(not_started(args, &io::Error::from_raw_os_error(error)));
+        }
+        // The watchdog was killed before it could report, and may already have started the command.
+        None if !watchdog.has_killed() => return Err(watchdog_killed(guard.name())),
+        _ => return Err(lost_before()),
+    };
+    let tree = Tree { watchdog: watchdog.id, group };
+    let (terminal, kill_after) = (Terminal::of_stdin(), args.kill_after);
+    let supervisor =
+        Supervisor { guard, plan, tree, signals, terminal, watchdog, reports, kill_after, revoked: None };
+    supervisor.run().await
+}
+
+/// The failure to report if the watchdog was killed, so that the command may still be running.
+fn watchdog_killed(name: &str) -> Failure {
+    Failure::NotReleased(format!(
+        "the watchdog process was killed and the command may still be running, so the lock {name} is not released; it will be free \
+         when its lease expires"
+    ))
+}
+
+pub fn watchdog_failed(error: io::Error) -> Failure {
+    Failure::Other(format!("watchdog process: {error}"))
+}
+
+fn not_started(args: &CommandArgs, error: &io::Error) -> Failure {
+    let program = args.command[0].to_string_lossy();
+    let mut text = format!("cannot start {program}: {error}");
+    if args.command.len() == 1 && program.contains(' ') {
+        text += "; the command runs without a shell: remove the quotes, or use sh -c '…'";
+    }
+    match error.kind() {
+        io::ErrorKind::NotFound => Failure::CommandNotFound(text),
+        _ => Failure::CommandNotStarted(text),
+    }
+}
+
+/// Supervises a running command. Its invariants:
+///
+/// - All of the command's processes are killed before the lease expires.
+/// - The lock is not released before all of them have exited.
+struct Supervisor<'a> {
+    guard: &'a LockGuard,
+    plan: Plan,
+    tree: Tree,
+    signals: &'a mut Signals,
+    terminal: Option<Terminal>,
+    watchdog: Watchdog,
+    reports: Reports,
+    kill_after: Duration,
+    /// Set if the lock was revoked.
+    revoked: Option<Revocation>,
+}
+
+impl Supervisor<'_> {
+    async fn run(mut self) -> Result<ExitCode, Failure> {
+        let ended = self.wait_for_exit().await;
+        // Determine whether the command exited within its lease, before doing anything slow.
+        let held = self.guard.is_held();
+        let patience = match ended {
+            Some(_) => FINISH_LIMIT,
+            None => {
+                self.report_termination();
+                Duration::ZERO
+            }
+        };
+        let left = self.terminate_all(patience).await;
+        if let Some(terminal) = self.terminal {
+            terminal.take_back_from(self.tree.group);
+        }
+        let name = self.guard.name();
+        match (ended, left) {
+            (Some(code), Remaining::AllExited) if held => Ok(exit_code(code)),
+            (_, Remaining::Unknown) => {
+                // The watchdog was killed, so the command's descendants can no longer be tracked. Kill at least its process
+                // group. Only Linux kills the command along with the watchdog, so elsewhere the command itself may still be
+                // running.
+                let _ = self.tree.signal_group(libc::SIGKILL);
+                Err(watchdog_killed(name))
+            }
+            _ => Err(Failure::Lost(match &self.revoked {
+                Some(why) => format!("the lock {name} was revoked by {why}"),
+                None => format!("the lock {name} was lost while the command was running"),
+            })),
+        }
+    }
+
+    /// Waits until the command exits, and returns its exit code. Returns `None` if the command must be terminated now.
+    async fn wait_for_exit(&mut self) -> Option<i32> {
+        loop {
+            let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else { return None };
+            self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
+            tokio::select! {
+                report = self.reports.next() => match report {
+                    // This process was suspended and could not renew, so the watchdog killed the command before the lease
+                    // expired.
+                    Some(Message::Ended(KILLED)) | None if self.watchdog.has_killed() => return None,
+                    Some(Message::Ended(code)) => return Some(code),
+                    // The watchdog was killed, and the kernel killed the command.
+                    None => return Some(KILLED),
+                    Some(Message::Stopped) => self.suspended_by_terminal(),
+                    Some(_) => {}
+                },
+                request = self.signals.next() => match request {
+                    SignalRequest::Forward(signal) => self.forward(signal),
+                    SignalRequest::Suspend => self.suspend(signals::stop_this_process),
+                    SignalRequest::CheckChild => {}
+                },
+                _ = self.guard.lost() => {}
+                why = self.guard.revoked() => {
+                    self.revoked = Some(why);
+                    return None;
+                }
+                () = tokio::time::sleep(at_most.min(POLL_INTERVAL)) => {}
+            }
+        }
+    }
+
+    /// Terminates all of the command's processes: sends SIGTERM after `patience`, and SIGKILL after `kill_after` or when the
+    /// lease is about to expire. Keeps forwarding signals until no process is left.
+    ///
+    /// A process that survives SIGKILL may continue its work. So the lock stays held and renewed, and this function returns
+    /// `StillRunning` only when the lock is lost.
+    async fn terminate_all(&mut self, patience: Duration) -> Remaining {
+        let (began, mut terminated, mut killed, mut has_warned) = (Instant::now(), None, None, false);
+        loop {
+            let left = self.watchdog.left();
+            if left != Remaining::StillRunning {
+                return left;
+            }
+            self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
+            let is_time = self.plan.next(self.guard.remaining()) == Next::Kill;
+            // Skip SIGTERM if SIGKILL is already due. The watchdog sends SIGCONT along with SIGTERM, so that a suspended command
+            // can handle the signal. A command that was resumed now could run past the end of its lease.
+            if terminated.is_none() && !is_time && began.elapsed() >= patience {
+                if !patience.is_zero() {
+                    self.report_leftovers();
+                }
+                self.watchdog.terminate();
+                terminated = Some(Instant::now());
+            }
+            let is_time = is_time || terminated.is_some_and(|at| at.elapsed() >= self.kill_after);
+            if killed.is_none() && is_time {
+                self.watchdog.kill();
+                killed = Some(Instant::now());
+            }
+            if killed.is_some_and(|at| at.elapsed() >= KILLED_LIMIT) {
+                let held = self.guard.is_held();
+                if !held || !has_warned {
+                    self.report_unkillable(held);
+                }
+                if !held {
+                    return left;
+                }
+                has_warned = true;
+            }
+            tokio::select! {
+                request = self.signals.next() => if let SignalRequest::Forward(signal) = request {
+                    self.forward(signal);
+                },
+                () = tokio::time::sleep(if has_warned { POLL_INTERVAL } else { EXIT_POLL_INTERVAL }) => {}
+            }
+        }
+    }
+
+    /// Sends a signal to the command's process group, as a shell does.
+    fn forward(&self, signal: i32) {
+        let sent = self.tree.signal_group(signal);
+        if sent.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+            print::aside(format_args!(
+                "raftlock: signal {signal} did not reach the command, which runs as another user; the lock {} stays held \
+                 until the command exits",
+                self.guard.name()
+            ));
+        }
+    }
+
+    /// Handles the watchdog's report that the command was suspended. Ctrl-Z reaches only the command, which is in the foreground.
+    /// This process must then suspend itself and the rest of its shell job, so that the shell shows its prompt again.
+    ///
+    /// `suspend` also causes such a report, which is read only after the command has resumed. So a report is ignored if the
+    /// command is running.
+    fn suspended_by_terminal(&mut self) {
+        if self.terminal.is_some() && self.tree.is_command_stopped() {
+            self.suspend(signals::suspend_job);
+        }
+    }
+
+    /// Suspends the command's process group and then this process, so that the command never runs while the lease is unmonitored.
+    /// `stop` suspends this process, and returns after SIGCONT. If the lease has nearly expired by then, the command is not
+    /// resumed here, and `Supervisor::run` terminates it.
+    fn suspend(&mut self, stop: fn()) {
+        let _ = self.tree.signal_group(libc::SIGSTOP);
+        if let Some(terminal) = self.terminal {
+            terminal.take_back_from(self.tree.group);
+        }
+        stop();
+        if !self.may_keep_running() {
+            return;
+        }
+        // If the shell resumed this job in the foreground (`fg`), give the terminal back to the command.
+        if let Some(terminal) = self.terminal.filter(|terminal| terminal.is_ours()) {
+            terminal.give_to(self.tree.group);
+        }
+        let _ = self.tree.signal_group(libc::SIGCONT);
+    }
+
+    fn may_keep_running(&self) -> bool {
+        matches!(self.plan.next(self.guard.remaining()), Next::Run { .. })
+    }
+
+    fn report_termination(&self) {
+        let (name, left) = (self.guard.name(), print::brief(self.guard.remaining()));
+        let what = match &self.revoked {
+            Some(why) => format!("was revoked by {why}"),
+            None => "could not be renewed".to_owned(),
+        };
+        print::aside(format_args!(
+            "raftlock: the lock {name} {what}; terminating the command ({left} left on the lease)"
+        ));
+    }
+
+    fn report_leftovers(&self) {
+        print::aside(format_args!(
+            "raftlock: the command left {} running; terminating leftover processes before releasing the lock",
+            tree::names(&self.tree.living())
+        ));
+    }
+
+    fn report_unkillable(&self, held: bool) {
+        let (left, name) = (tree::names(&self.tree.living()), self.guard.name());
+        let then = match held {
+            true => format!("The lock {name} stays held until all processes exit"),
+            false => format!("The lock {name} is lost, but the command may still be running"),
+        };
+        print::aside(format_args!(
+            "raftlock: cannot kill {left}: owned by another user, or stuck in the kernel. {then}"
+        ));
+    }
+}
