@@ -136,6 +136,8 @@ fn main() -> ExitCode {
         ExitCode::from(failure.exit_code())
     });
     stderr::flush();
+    #[cfg(unix)]
+    run::ctrl_c::pass_on(code);
     code
 }
 

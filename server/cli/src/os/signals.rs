@@ -45,6 +45,8 @@ pub enum SignalRequest {
     Forward(i32),
     /// Stop until SIGCONT.
     Suspend,
+    /// SIGTTIN or SIGTTOU: a process in this group was stopped for using the terminal.
+    ReturnTerminal,
 }
 
 /// The signals that this process handles. Signals that were ignored at its start, as with `nohup`, stay ignored, here and in the
@@ -78,7 +80,8 @@ impl Signals {
         self.add(libc::SIGTSTP, SignalRequest::Suspend)
     }
 
-    fn add(&mut self, number: i32, request: SignalRequest) -> Result<(), Failure> {
+    /// Also listens for the signal `number`.
+    pub fn add(&mut self, number: i32, request: SignalRequest) -> Result<(), Failure> {
         let failed = |error: io::Error| Failure::Other(format!("cannot install signal handlers: {error}"));
         if !is_ignored(number).map_err(failed)? {
             let stream = signal(SignalKind::from_raw(number)).map_err(failed)?;
@@ -126,15 +129,27 @@ impl Signals {
         }
     }
 
-    /// The last termination signal received. Waits briefly first: a service manager signals all processes of a service together,
-    /// so this process may notice its command's exit before its own signal.
-    pub async fn asked_to_end(&mut self) -> Option<i32> {
+    /// The signals that have already been delivered.
+    pub async fn pending(&mut self) -> Vec<SignalRequest> {
+        let mut pending = Vec::new();
         let all = async {
             loop {
-                self.next().await;
+                pending.push(self.next().await);
             }
         };
         let _ = tokio::time::timeout(REPORT_LIMIT, all).await;
+        pending
+    }
+
+    /// Counts a Ctrl-C that only the command got as a termination signal.
+    pub fn note_ctrl_c(&mut self) {
+        self.ending = Some(libc::SIGINT);
+    }
+
+    /// The last termination signal received. Waits briefly first: a service manager signals all processes of a service together,
+    /// so this process may notice its command's exit before its own signal.
+    pub async fn asked_to_end(&mut self) -> Option<i32> {
+        self.pending().await;
         self.ending
     }
 
@@ -225,6 +240,13 @@ pub fn end_on_signals() {
     }
 }
 
+/// Terminates this process with `signal`. PID 1 exits with 128 + `signal` instead.
+pub fn die_of(signal: i32) {
+    end_on(signal);
+    // SAFETY: `raise` takes no pointers.
+    unsafe { libc::raise(signal) };
+}
+
 /// Makes `signal` terminate this process.
 fn end_on(signal: i32) {
     extern "C" fn end(signal: i32) {
@@ -236,7 +258,7 @@ fn end_on(signal: i32) {
     unsafe { libc::signal(signal, action) };
 }
 
-fn is_ignored(number: i32) -> io::Result<bool> {
+pub fn is_ignored(number: i32) -> io::Result<bool> {
     // SIGCHLD must never stay ignored, because the kernel would discard the command's exit status.
     if number == libc::SIGCHLD {
         return Ok(false);
@@ -256,19 +278,19 @@ pub fn stop_this_process() {
     unsafe { libc::raise(libc::SIGSTOP) };
 }
 
-/// Stops this process's whole job, as Ctrl-Z does. Returns after SIGCONT. Returns immediately if no shell could resume the job,
+/// Stops this process's whole job with `signal`. Returns after SIGCONT. Returns immediately if no shell could resume the job,
 /// because the kernel does not stop an orphaned process group.
-pub fn suspend_job() {
+pub fn suspend_job(signal: i32) {
     // SAFETY: as in `is_ignored`.
     let (mut default, mut before): (libc::sigaction, libc::sigaction) = unsafe { std::mem::zeroed() };
     default.sa_sigaction = libc::SIG_DFL;
-    // SAFETY: both structs outlive the calls. SIGTSTP has its default action between the two calls of `sigaction`, and the old
+    // SAFETY: both structs outlive the calls. The signal has its default action between the two calls of `sigaction`, and the old
     // handler afterwards.
     unsafe {
-        libc::sigaction(libc::SIGTSTP, &raw const default, &raw mut before);
-        libc::kill(0, libc::SIGTSTP);
+        libc::sigaction(signal, &raw const default, &raw mut before);
+        libc::kill(0, signal);
         // Keep the default action until the signal has taken effect, which takes a moment if another thread receives it.
         std::thread::sleep(Duration::from_millis(10));
-        libc::sigaction(libc::SIGTSTP, &raw const before, std::ptr::null_mut());
+        libc::sigaction(signal, &raw const before, std::ptr::null_mut());
     }
 }

@@ -38,6 +38,14 @@ static JOBS: LazyLock<SyncSender<StderrJob>> = LazyLock::new(|| {
 });
 
 fn write_all(waiting: &Receiver<StderrJob>) {
+    // `run` handles SIGTTOU. With `stty tostop`, a write from the background would raise that signal and be retried forever.
+    #[cfg(unix)]
+    // SAFETY: all zeros is an empty set, which outlives the calls.
+    unsafe {
+        let mut blocked: libc::sigset_t = std::mem::zeroed();
+        libc::sigaddset(&raw mut blocked, libc::SIGTTOU);
+        libc::pthread_sigmask(libc::SIG_BLOCK, &raw const blocked, std::ptr::null_mut());
+    }
     let mut stderr = io::stderr();
     for job in waiting {
         match job {

@@ -49,6 +49,8 @@ fn with_signals_denied(command: &mut Command) {
     // SAFETY: between fork and exec the closure makes system calls only. The kernel copies the filter, which the closure owns.
     unsafe {
         command.pre_exec(move || {
+            // On a terminal, the filter would also keep the watchdog from dismissing its listener.
+            libc::setsid();
             let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
             let is_set = libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
                 && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) == 0;

@@ -6,12 +6,13 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::{FromRawFd, OwnedFd};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::ptr::{null, null_mut};
 use std::sync::{Arc, Mutex};
 
+use crate::cli_run_support::{STUBBORN, is_dead, kill};
 use crate::cli_support::{Server, until, with_default_signals};
 use tempfile::TempDir;
 
@@ -26,9 +27,13 @@ struct Script {
 impl Script {
     /// Starts the script. `$RAFTLOCK` is the binary, and the environment names the server.
     fn start(server: &Server, script: &str) -> Script {
+        Script::in_shell("sh", server, script)
+    }
+
+    fn in_shell(shell: &str, server: &Server, script: &str) -> Script {
         let dir = tempfile::tempdir().expect("a directory");
         let (master, slave) = pseudo_terminal();
-        let mut command = Command::new("sh");
+        let mut command = Command::new(shell);
         command.args(["-c", script]).current_dir(dir.path());
         command.env("RAFTLOCK", env!("CARGO_BIN_EXE_raftlock")).env("RAFTLOCK_ENDPOINTS", &server.address);
         let dup = || Stdio::from(slave.try_clone().expect("a descriptor"));
@@ -64,6 +69,12 @@ impl Script {
             let shown = self.screen.lock().expect("not poisoned");
             String::from_utf8_lossy(&shown).contains(text)
         });
+    }
+
+    #[track_caller]
+    fn is_interrupted(&mut self) {
+        until("the script ends", || self.shell.try_wait().expect("our child").is_some());
+        assert_eq!(self.shell.wait().expect("it has ended").signal(), Some(libc::SIGINT));
     }
 
     /// Waits until the script has written a PID to the file `name`, and returns the PID.
@@ -178,5 +189,155 @@ fn a_resumed_job_gets_the_terminal_back() {
         script.types("one\n");
         script.shows("the command read <one>");
         script.shows("the job ended");
+    }
+}
+
+const CTRL_C: &str = "\x03";
+
+/// Prompts on the terminal, as `psql -W` does.
+const PROMPT: &str =
+    r#"sh -c 'stty -echo < /dev/tty; echo "password:"; read x < /dev/tty; echo "read <$x>"'"#;
+
+fn is_free(server: &Server, name: &str) -> bool {
+    server.run(["get", name, "--json"]).exits(0).json()["free"] == true
+}
+
+#[test]
+fn ctrl_c_releases_the_lock_and_stops_the_calling_script() {
+    let server = Server::start();
+    let job = "$RAFTLOCK run k --ttl 1h -- tail -f ready";
+    for shell in ["sh", "bash"] {
+        for line in
+            [job.to_owned(), format!("{job} < /dev/null"), format!("$RAFTLOCK once outer --keep 1h -- {job}")]
+        {
+            let mut script =
+                Script::in_shell(shell, &server, &format!("echo began > ready; {line}; echo next"));
+            script.shows("began");
+            script.types(CTRL_C);
+            script.is_interrupted();
+            until("the locks are free", || is_free(&server, "k") && is_free(&server, "outer"));
+        }
+    }
+}
+
+#[test]
+fn ctrl_c_stops_the_script_during_the_wait_and_with_a_lock_delay() {
+    let server = Server::start();
+    let line = "echo began > ready; $RAFTLOCK run k --ttl 1h --lock-delay 1m -- tail -f ready; echo next";
+    for state in ["began", "waiting for k"] {
+        let mut script = Script::in_shell("bash", &server, line);
+        script.shows(state);
+        script.types(CTRL_C);
+        script.is_interrupted();
+    }
+}
+
+#[test]
+fn a_sigint_from_the_command_does_not_stop_the_script() {
+    let server = Server::start();
+    Script::start(&server, "$RAFTLOCK run k -- sh -c 'kill -INT 0'; echo code $?").shows("code 130");
+}
+
+#[test]
+fn a_command_with_piped_input_can_prompt() {
+    let server = Server::start();
+    for outer in ["", "$RAFTLOCK run outer --"] {
+        let mut script = Script::start(
+            &server,
+            &format!("echo | {outer} $RAFTLOCK run k -- {PROMPT}; read y; echo \"then <$y>\""),
+        );
+        script.shows("password:");
+        script.types("one\ntwo\n");
+        script.shows("read <one>");
+        script.shows("then <two>");
+    }
+}
+
+#[test]
+fn a_pager_gets_the_terminal_while_the_command_keeps_running() {
+    let server = Server::start();
+    let job = "sh -c 'echo; until [ -e paged ]; do sleep 0.05; done; echo finished'";
+    let line =
+        format!("set -m; $RAFTLOCK run k -- {job} | (read first; {PROMPT}; touch paged; cat); echo code $?");
+    let mut script = Script::in_shell("bash", &server, &line);
+    script.shows("password:");
+    script.types("j\n");
+    script.shows("read <j>\r\nfinished");
+    script.shows("code 0");
+}
+
+#[test]
+fn a_job_that_exits_with_0_after_ctrl_c_is_not_marked_done() {
+    let server = Server::start();
+    for inner in ["", "$RAFTLOCK run inner --"] {
+        let job = r#"sh -c 'trap "exit 0" INT; echo began; while :; do sleep 0.05; done'"#;
+        let mut script = Script::start(
+            &server,
+            &format!("trap : INT; $RAFTLOCK once k --keep 1h -- {inner} {job}; echo code $?"),
+        );
+        script.shows("began");
+        script.types(CTRL_C);
+        script.shows("code 130");
+        assert!(is_free(&server, "k"));
+    }
+}
+
+#[test]
+fn timeout_terminates_a_command_that_waits_for_the_terminal() {
+    let server = Server::start();
+    let job = "sh -c 'echo $$ > child.new; mv child.new child; read x < /dev/tty'";
+    let script =
+        Script::start(&server, &format!("timeout 1h $RAFTLOCK run k --ttl 1h -- {job}; echo code $?"));
+    let run = parent(script.process("child")).and_then(parent).expect("it runs");
+    until("the job is suspended", || crate::cli_run_support::state(run) == Some('T'));
+    crate::support::signal_process(parent(run).expect("timeout runs").cast_unsigned(), libc::SIGALRM);
+    script.shows("code 124");
+    assert!(is_free(&server, "k"));
+}
+
+#[test]
+fn a_loss_or_a_kill_ends_the_command_but_not_the_script() {
+    let server = Server::start();
+    for (end, code) in [("revoke", 76), ("run", 137), ("watchdog", 76)] {
+        let job = shlex::try_quote(STUBBORN).expect("no NUL");
+        let line = format!(
+            "$RAFTLOCK run {end} --signal-command-only --kill-after 0 -- sh -c {job}; echo code $?; exec sleep 600"
+        );
+        let script = Script::start(&server, &line);
+        let [child, grandchild, daemon] = ["child", "grandchild", "daemon"].map(|name| script.process(name));
+        let watchdog = parent(child).expect("it runs");
+        match end {
+            "revoke" => drop(server.run(["revoke", end]).exits(0)),
+            "run" => kill(parent(watchdog).expect("it runs")),
+            _ => kill(watchdog),
+        }
+        script.shows(&format!("code {code}"));
+        // Only the watchdog can find a process that has left the command's group.
+        until("the command is dead", || {
+            is_dead(child) && is_dead(grandchild) && (end == "watchdog" || is_dead(daemon))
+        });
+    }
+}
+
+#[test]
+fn with_signal_command_only_a_services_workers_get_no_signal() {
+    let server = Server::start();
+    let service = r#"sh -c 'trap "echo reloaded" HUP; trap "echo stopping" TERM
+        (until [ -e done ]; do sleep 0.05; done; echo "worker finished") &
+        echo $$ > child.new; mv child.new child; until wait; do :; done'"#;
+    // A service manager provides no terminal.
+    for manager in ["", "setsid -w"] {
+        let script = Script::start(
+            &server,
+            &format!("{manager} $RAFTLOCK elect k --signal-command-only -- {service}; echo code $?"),
+        );
+        let elect = parent(script.process("child")).and_then(parent).expect("it runs");
+        for (signal, reaction) in [(libc::SIGHUP, "reloaded"), (libc::SIGTERM, "stopping")] {
+            crate::support::signal_process(elect.cast_unsigned(), signal);
+            script.shows(reaction);
+        }
+        fs::write(script.dir.path().join("done"), "").expect("written");
+        script.shows("worker finished");
+        script.shows("code 0");
     }
 }

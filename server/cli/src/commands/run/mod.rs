@@ -31,6 +31,7 @@ use self::lock::CommandLock;
 use self::mode::PermitsArgs;
 use self::retention::Keep;
 use self::supervisor::{hold, watchdog_failed};
+pub use self::terminal::ctrl_c;
 use self::watchdog::Watchdog;
 pub use self::watchdog::kill_with_parent;
 use crate::args::env::{NAME, OWNER, TOKEN};
@@ -145,6 +146,7 @@ pub fn hold_while(
     let runtime = crate::os::runtime::runtime()?;
     let outcome = runtime.block_on(async {
         let mut signals = Signals::listen()?;
+        ctrl_c::watch();
         let lock = CommandLock::new(&args, mode, ttl, wait, at_end, &target)?;
         // If the lock must be left to expire, the client is not closed below, because closing it would release the lock.
         let (outcome, stays_held) = run(&args, ttl, &lock, watchdog, &mut signals).await;

@@ -8,11 +8,11 @@ use raftlock::{LockGuard, Revocation};
 use tokio::time::Instant;
 
 use super::plan::{Next, Plan};
-use super::terminal::Terminal;
+use super::terminal::{self, JobControl, ctrl_c};
 use super::tree::{self, Tree};
 use super::watchdog::{Message, Remaining, Reports, Watchdog};
 use super::{CommandArgs, POLL_INTERVAL, exit_code};
-use crate::os::signals::{self, SignalRequest, Signals};
+use crate::os::signals::{SignalRequest, Signals};
 use crate::output::failure::Failure;
 use crate::output::print;
 
@@ -39,12 +39,18 @@ pub async fn hold(
 ) -> Result<ExitCode, Failure> {
     // Listen for SIGCHLD before the watchdog can exit, or its exit would be missed.
     signals.add_job_control_signals()?;
+    if terminal::serves_own_group() {
+        terminal::REQUESTS
+            .into_iter()
+            .try_for_each(|signal| signals.add(signal, SignalRequest::ReturnTerminal))?;
+    }
     let lost_before =
         || Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()));
     let plan = Plan::new(ttl, args.kill_after);
     watchdog.kill_at(guard.remaining(), plan.watchdog_at());
     // This process may have been suspended (by SIGSTOP, for example) since the grant, so check the lease again.
-    if !matches!(plan.next(guard.remaining()), Next::Run { .. }) {
+    let may_run = || matches!(plan.next(guard.remaining()), Next::Run { .. });
+    if !may_run() {
         return Err(lost_before());
     }
     let reports = watchdog.reports().map_err(watchdog_failed)?;
@@ -67,10 +73,10 @@ pub async fn hold(
         _ => return Err(lost_before()),
     };
     let tree = Tree { watchdog: watchdog.id, group };
-    let (terminal, kill_after) = (Terminal::of_stdin(), args.kill_after);
-    let supervisor =
-        Supervisor { guard, plan, tree, signals, terminal, watchdog, reports, kill_after, revoked: None };
-    supervisor.run().await
+    let job = JobControl::new(tree, &may_run);
+    Supervisor { guard, plan, tree, signals, job, watchdog, reports, args, has_exited: false, revoked: None }
+        .run()
+        .await
 }
 
 /// The failure to report if the watchdog was killed, so that the command may still be running.
@@ -106,10 +112,12 @@ struct Supervisor<'a> {
     plan: Plan,
     tree: Tree,
     signals: &'a mut Signals,
-    terminal: Option<Terminal>,
+    job: JobControl<'a>,
     watchdog: Watchdog,
     reports: Reports,
-    kill_after: Duration,
+    args: &'a CommandArgs,
+    /// Whether the command has exited, so that its process ID may be reused.
+    has_exited: bool,
     /// Set if the lock was revoked.
     revoked: Option<Revocation>,
 }
@@ -127,9 +135,13 @@ impl Supervisor<'_> {
             }
         };
         let left = self.terminate_all(patience).await;
-        if let Some(terminal) = self.terminal {
-            terminal.take_back_from(self.tree.group);
+        // The listener can report after the command has exited.
+        while left == Remaining::AllExited
+            && let Some(report) = self.reports.next().await
+        {
+            self.note(report);
         }
+        self.job.take_back();
         let name = self.guard.name();
         match (ended, left) {
             (Some(code), Remaining::AllExited) if held => Ok(exit_code(code)),
@@ -153,21 +165,24 @@ impl Supervisor<'_> {
             let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else { return None };
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             tokio::select! {
-                report = self.reports.next() => match report {
+                report = self.reports.next() => match report.inspect(|&report| self.note(report)) {
                     // This process was suspended and could not renew, so the watchdog killed the command before the lease
                     // expired.
                     Some(Message::Ended(KILLED)) | None if self.watchdog.has_killed() => return None,
                     Some(Message::Ended(code)) => return Some(code),
                     // The watchdog was killed, and the kernel killed the command.
                     None => return Some(KILLED),
-                    Some(Message::Stopped) => self.suspended_by_terminal(),
+                    Some(Message::Stopped(signal)) => {
+                        // After `timeout` or `kill %1`, the report is stale, and must not suspend the job again.
+                        for request in self.signals.pending().await {
+                            self.handle(request);
+                        }
+                        self.job.command_stopped(signal);
+                    }
                     Some(_) => {}
                 },
-                request = self.signals.next() => match request {
-                    SignalRequest::Forward(signal) => self.forward(signal),
-                    SignalRequest::Suspend => self.suspend(signals::stop_this_process),
-                    SignalRequest::CheckChild => {}
-                },
+                request = self.signals.next() => self.handle(request),
+                () = self.job.wake_again() => {}
                 _ = self.guard.lost() => {}
                 why = self.guard.revoked() => {
                     self.revoked = Some(why);
@@ -201,7 +216,7 @@ impl Supervisor<'_> {
                 self.watchdog.terminate();
                 terminated = Some(Instant::now());
             }
-            let is_time = is_time || terminated.is_some_and(|at| at.elapsed() >= self.kill_after);
+            let is_time = is_time || terminated.is_some_and(|at| at.elapsed() >= self.args.kill_after);
             if killed.is_none() && is_time {
                 self.watchdog.kill();
                 killed = Some(Instant::now());
@@ -217,17 +232,42 @@ impl Supervisor<'_> {
                 has_warned = true;
             }
             tokio::select! {
-                request = self.signals.next() => if let SignalRequest::Forward(signal) = request {
-                    self.forward(signal);
+                request = self.signals.next() => match request {
+                    SignalRequest::Forward(signal) => self.forward(signal),
+                    SignalRequest::ReturnTerminal => _ = self.job.serve_own_group(),
+                    SignalRequest::Suspend | SignalRequest::CheckChild => {}
                 },
+                Some(report) = self.reports.next() => self.note(report),
                 () = tokio::time::sleep(if has_warned { POLL_INTERVAL } else { EXIT_POLL_INTERVAL }) => {}
             }
         }
     }
 
+    fn note(&mut self, report: Message) {
+        self.has_exited |= matches!(report, Message::Ended(_));
+        if report == Message::CtrlC {
+            self.signals.note_ctrl_c();
+            ctrl_c::note_missed();
+        }
+    }
+
+    fn handle(&mut self, request: SignalRequest) {
+        match request {
+            SignalRequest::Forward(signal) => self.forward(signal),
+            SignalRequest::ReturnTerminal if self.job.serve_own_group() => {}
+            SignalRequest::ReturnTerminal | SignalRequest::Suspend => self.job.suspend(),
+            SignalRequest::CheckChild => {}
+        }
+    }
+
     /// Sends a signal to the command's process group, as a shell does.
-    fn forward(&self, signal: i32) {
-        let sent = self.tree.signal_group(signal);
+    fn forward(&mut self, signal: i32) {
+        let to_command = |signal| if self.has_exited { Ok(()) } else { tree::kill(self.tree.group, signal) };
+        // The listener accepts any signal for the group, so also probe the command.
+        let sent = self.tree.signal_group(signal).and_then(|()| to_command(0));
+        if signal == libc::SIGTERM {
+            self.job.wake(); // A stopped command cannot handle the signal.
+        }
         if sent.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
             print::aside(format_args!(
                 "raftlock: signal {signal} did not reach the command, which runs as another user; the lock {} stays held \
@@ -235,40 +275,6 @@ impl Supervisor<'_> {
                 self.guard.name()
             ));
         }
-    }
-
-    /// Handles the watchdog's report that the command was suspended. Ctrl-Z reaches only the command, which is in the foreground.
-    /// This process must then suspend itself and the rest of its shell job, so that the shell shows its prompt again.
-    ///
-    /// `suspend` also causes such a report, which is read only after the command has resumed. So a report is ignored if the
-    /// command is running.
-    fn suspended_by_terminal(&mut self) {
-        if self.terminal.is_some() && self.tree.is_command_stopped() {
-            self.suspend(signals::suspend_job);
-        }
-    }
-
-    /// Suspends the command's process group and then this process, so that the command never runs while the lease is unmonitored.
-    /// `stop` suspends this process, and returns after SIGCONT. If the lease has nearly expired by then, the command is not
-    /// resumed here, and `Supervisor::run` terminates it.
-    fn suspend(&mut self, stop: fn()) {
-        let _ = self.tree.signal_group(libc::SIGSTOP);
-        if let Some(terminal) = self.terminal {
-            terminal.take_back_from(self.tree.group);
-        }
-        stop();
-        if !self.may_keep_running() {
-            return;
-        }
-        // If the shell resumed this job in the foreground (`fg`), give the terminal back to the command.
-        if let Some(terminal) = self.terminal.filter(|terminal| terminal.is_ours()) {
-            terminal.give_to(self.tree.group);
-        }
-        let _ = self.tree.signal_group(libc::SIGCONT);
-    }
-
-    fn may_keep_running(&self) -> bool {
-        matches!(self.plan.next(self.guard.remaining()), Next::Run { .. })
     }
 
     fn report_termination(&self) {

@@ -4,10 +4,14 @@
 //! children, and all descendants are found, even after a double fork or in another process group or session. On other systems
 //! orphans become children of init, and only the command's process group is known.
 
+use std::ffi::CStr;
 use std::fmt;
 use std::io;
 
 use crate::output::failure::Failure;
+
+/// The process name of `terminal/listener.rs`.
+pub const LISTENER_NAME: &CStr = c"rl-listener";
 
 /// All descendants of the watchdog.
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +57,11 @@ impl Tree {
         living
     }
 
+    /// Whether the command or one of its descendants leads this process group.
+    pub fn has_group(&self, group: i32) -> bool {
+        group == self.group || below(self.watchdog).iter().any(|process| process.id == group)
+    }
+
     /// Whether the command is stopped now. Always true on systems other than Linux, where the state cannot be read.
     pub fn is_command_stopped(&self) -> bool {
         let stat = std::fs::read(format!("/proc/{}/stat", self.group)).unwrap_or_default();
@@ -79,7 +88,10 @@ impl fmt::Display for Process {
 /// Formats a list of processes for a message. Names the first five, and counts the rest.
 pub fn names(processes: &[Process]) -> String {
     const NAMED_MAX: usize = 5;
-    let mut names: Vec<String> = processes.iter().take(NAMED_MAX).map(Process::to_string).collect();
+    let processes = Vec::from_iter(
+        processes.iter().filter(|process| process.name.as_bytes() != LISTENER_NAME.to_bytes()),
+    );
+    let mut names: Vec<String> = processes.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     match processes.len() {
         0 => names.push("a process not visible to this user".to_owned()),
         count if count > NAMED_MAX => names.push(format!("{} more", count - NAMED_MAX)),
@@ -88,7 +100,7 @@ pub fn names(processes: &[Process]) -> String {
     names.join(", ")
 }
 
-fn kill(id: i32, signal: i32) -> io::Result<()> {
+pub fn kill(id: i32, signal: i32) -> io::Result<()> {
     // SAFETY: sends a signal, and touches no memory.
     match unsafe { libc::kill(id, signal) } {
         0 => Ok(()),

@@ -9,6 +9,7 @@
 //! `run` that all processes have exited. If the watchdog itself is killed, the kernel kills the command, but the command's
 //! descendants may keep running.
 
+use std::ffi::CStr;
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
@@ -19,7 +20,7 @@ use std::time::Duration;
 use raftlock::environment::{ClientEnvironment, LeaseClock};
 
 use super::TOKEN;
-use super::terminal::Terminal;
+use super::terminal::{Terminal, listener};
 use super::tree::{self, Tree};
 use crate::output::{print, stderr};
 
@@ -51,8 +52,10 @@ pub enum Message {
     Started(i32),
     /// To `run`: the command could not be started, with this `errno`.
     NotStarted(i32),
-    /// To `run`: a signal stopped the command.
-    Stopped,
+    /// To `run`: this signal stopped the command, or a process in its group.
+    Stopped(i32),
+    /// To `run`: the command's process group got Ctrl-C.
+    CtrlC,
     /// To `run`: the command exited with this code. As in a shell, 128+n means signal n.
     Ended(i32),
 }
@@ -65,8 +68,9 @@ impl Message {
             Message::Terminate => (3, 0),
             Message::Started(group) => (4, u64::from(group.unsigned_abs())),
             Message::NotStarted(error) => (5, u64::from(error.unsigned_abs())),
-            Message::Stopped => (6, 0),
+            Message::Stopped(signal) => (6, u64::from(signal.unsigned_abs())),
             Message::Ended(code) => (7, u64::from(code.unsigned_abs())),
+            Message::CtrlC => (8, 0),
         };
         let mut bytes = [0; MESSAGE_BYTES];
         bytes[..8].copy_from_slice(&u64::to_le_bytes(kind));
@@ -84,8 +88,9 @@ impl Message {
             3 => Some(Message::Terminate),
             4 => Some(Message::Started(small()?)),
             5 => Some(Message::NotStarted(small()?)),
-            6 => Some(Message::Stopped),
+            6 => Some(Message::Stopped(small()?)),
             7 => Some(Message::Ended(small()?)),
+            8 => Some(Message::CtrlC),
             _ => None,
         }
     }
@@ -208,26 +213,29 @@ impl Reports {
 
 /// The main loop of the watchdog. Returns if the command was not started, or when `run` has died. Otherwise [`reap`] exits the
 /// process.
-fn watch(socket: &UnixStream, run: u32, clock: &LeaseClock, mut command: Command) {
+fn watch(socket: &UnixStream, run: u32, clock: &LeaseClock, command: Command) {
+    let mut command = Some(command);
     let signals = block_signals();
-    set_name();
+    // `killall -9 raftlock` must kill `run` but not the watchdog, which then kills the command.
+    set_name(c"rl-watchdog");
     tree::adopt_orphans();
     let mut tree = None;
     let mut orders = PendingMessages::default();
     loop {
         match (orders.next(socket, clock), tree) {
-            (NextStep::Start(token), _) => match start(command.env(TOKEN, token.to_string()), signals) {
-                Ok(group) => {
-                    let started = Tree { watchdog: std::process::id().cast_signed(), group };
-                    let reports = socket.try_clone().expect("the watchdog has few open files");
-                    tell(socket, Message::Started(group));
-                    std::thread::spawn(move || reap(&reports, started));
-                    tree = Some(started);
+            (NextStep::Start(token), _) => {
+                let mut command = command.take().expect("`run` sends one `Start`");
+                command.env(TOKEN, token.to_string());
+                match start(socket, command, signals) {
+                    Ok(started) => tree = Some(started),
+                    Err(error) => {
+                        return tell(
+                            socket,
+                            Message::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL)),
+                        );
+                    }
                 }
-                Err(error) => {
-                    return tell(socket, Message::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL)));
-                }
-            },
+            }
             (NextStep::Terminate, Some(tree)) => {
                 tree.signal_all(libc::SIGTERM);
                 // Continue stopped processes, so that they handle SIGTERM.
@@ -293,8 +301,28 @@ impl PendingMessages {
     }
 }
 
+/// Starts the listener, the command, and the thread that reaps them.
+fn start(socket: &UnixStream, mut command: Command, signals: libc::sigset_t) -> io::Result<Tree> {
+    let reports = socket.try_clone()?;
+    let watchdog = std::process::id();
+    let prepare = || {
+        set_name(tree::LISTENER_NAME);
+        kill_with_parent(watchdog)
+    };
+    let report =
+        |signal| tell(socket, if signal == libc::SIGINT { Message::CtrlC } else { Message::Stopped(signal) });
+    let (listener, invitation) = listener::fork(prepare, report)?.unzip();
+    let group = spawn(&mut command, signals, invitation)?;
+    let tree = Tree { watchdog: watchdog.cast_signed(), group };
+    tell(socket, Message::Started(group));
+    // This closes the invitation, so the listener's reports follow `Started`.
+    drop(command);
+    std::thread::spawn(move || reap(&reports, tree, listener));
+    Ok(tree)
+}
+
 /// Starts the command as the leader of a process group, and in the foreground if `run` is in the foreground.
-fn start(command: &mut Command, signals: libc::sigset_t) -> io::Result<i32> {
+fn spawn(command: &mut Command, signals: libc::sigset_t, invitation: Option<UnixStream>) -> io::Result<i32> {
     // If `run` is in the background, the command stays there too, and is stopped when it reads from the terminal.
     let terminal = Terminal::of_stdin().filter(|terminal| terminal.is_ours());
     let parent = std::process::id();
@@ -306,6 +334,7 @@ fn start(command: &mut Command, signals: libc::sigset_t) -> io::Result<i32> {
             if libc::setpgid(0, 0) != 0 {
                 return Err(io::Error::last_os_error());
             }
+            invitation.as_ref().map_or(Ok(()), listener::invite)?;
             if let Some(terminal) = terminal {
                 terminal.give_to(libc::getpid());
             }
@@ -327,7 +356,7 @@ fn start(command: &mut Command, signals: libc::sigset_t) -> io::Result<i32> {
 }
 
 /// Reaps all children, reports the command's state changes to `run`, and exits this process when no child is left.
-fn reap(socket: &UnixStream, tree: Tree) {
+fn reap(socket: &UnixStream, tree: Tree, mut listener: Option<i32>) {
     loop {
         let mut status = 0;
         // SAFETY: `status` outlives the call. No other thread of this process waits for children.
@@ -338,10 +367,14 @@ fn reap(socket: &UnixStream, tree: Tree) {
                 let change = match (status.code(), status.signal()) {
                     (Some(code), _) => Message::Ended(code),
                     (None, Some(signal)) => Message::Ended(128 + signal),
-                    (None, None) => Message::Stopped,
+                    (None, None) => Message::Stopped(status.stopped_signal().unwrap_or(libc::SIGSTOP)),
                 };
                 tell(socket, change);
+                if let (Message::Ended(_), Some(id)) = (change, listener) {
+                    listener::dismiss(id);
+                }
             }
+            process if Some(process) == listener && !libc::WIFSTOPPED(status) => listener = None,
             _ => {}
         }
     }
@@ -394,12 +427,12 @@ fn block_signals() -> libc::sigset_t {
     }
 }
 
-/// Renames this process, so that `killall -9 raftlock` kills `run` but not the watchdog, which then kills the command.
-fn set_name() {
+/// Renames this process, on Linux.
+fn set_name(_name: &CStr) {
     #[cfg(target_os = "linux")]
-    // SAFETY: the kernel copies the constant string, which is NUL-terminated and within the limit of 16 bytes.
+    // SAFETY: the kernel copies at most 16 bytes of the string, which is NUL-terminated.
     unsafe {
-        libc::prctl(libc::PR_SET_NAME, c"rl-watchdog".as_ptr());
+        libc::prctl(libc::PR_SET_NAME, _name.as_ptr());
     }
 }
 
@@ -491,7 +524,7 @@ mod tests {
     #[test]
     fn messages_round_trip_through_their_encoding() {
         use Message::*;
-        let to_run = [Started(4711), NotStarted(2), Stopped, Ended(137)];
+        let to_run = [Started(4711), NotStarted(2), Stopped(21), CtrlC, Ended(137)];
         for message in [Start(u64::MAX), KillAt(u64::MAX), Terminate].into_iter().chain(to_run) {
             assert_eq!(Message::decode(message.encode()), Some(message));
         }

@@ -1,29 +1,36 @@
-//! Hands the controlling terminal to the command and back. Only the foreground process group may read from a terminal, and only
-//! that group gets its signals.
-//!
-//! `raftlock run` starts the command in its own process group. As a background group, it would be suspended on its first read
-//! from the terminal. So if `run` is in the foreground, it moves the command there, as shells do. Ctrl-Z then reaches the
-//! command, not `run`.
+//! Reads and sets the foreground process group of the controlling terminal.
 
-/// The file descriptor of the terminal.
-const STDIN: i32 = libc::STDIN_FILENO;
+use std::fs::File;
+use std::os::fd::{AsRawFd, RawFd};
+use std::sync::LazyLock;
 
-/// The controlling terminal, on stdin.
+/// The controlling terminal.
 #[derive(Clone, Copy, Debug)]
-pub struct Terminal(());
+pub struct Terminal(RawFd);
 
 impl Terminal {
     /// Returns `None` unless stdin is the controlling terminal.
     pub fn of_stdin() -> Option<Terminal> {
-        // SAFETY: `tcgetpgrp` takes no pointers. It returns -1 if stdin is not the controlling terminal.
-        let owner = unsafe { libc::tcgetpgrp(STDIN) };
-        (owner != -1).then_some(Terminal(()))
+        Some(Terminal(libc::STDIN_FILENO)).filter(|terminal| terminal.foreground() != -1)
+    }
+
+    /// The controlling terminal, even if stdin is redirected. Always `None` outside Linux, where there is no listener.
+    pub fn shared() -> Option<Terminal> {
+        static TTY: LazyLock<Option<File>> =
+            LazyLock::new(|| File::open("/dev/tty").ok().filter(|_| cfg!(target_os = "linux")));
+        TTY.as_ref().map(|tty| Terminal(tty.as_raw_fd()))
+    }
+
+    /// The foreground process group, or -1.
+    pub fn foreground(self) -> i32 {
+        // SAFETY: `tcgetpgrp` takes no pointers.
+        unsafe { libc::tcgetpgrp(self.0) }
     }
 
     /// Whether this process's group is in the foreground.
     pub fn is_ours(self) -> bool {
-        // SAFETY: these calls take no pointers.
-        unsafe { libc::tcgetpgrp(STDIN) == libc::getpgrp() }
+        // SAFETY: `getpgrp` takes no arguments.
+        self.foreground() == unsafe { libc::getpgrp() }
     }
 
     /// Moves `group` to the foreground. May be called between fork and exec, because it neither allocates nor locks.
@@ -36,7 +43,7 @@ impl Terminal {
             libc::sigemptyset(&raw mut writing);
             libc::sigaddset(&raw mut writing, libc::SIGTTOU);
             libc::pthread_sigmask(libc::SIG_BLOCK, &raw const writing, &raw mut before);
-            libc::tcsetpgrp(STDIN, group);
+            libc::tcsetpgrp(self.0, group);
             libc::pthread_sigmask(libc::SIG_SETMASK, &raw const before, std::ptr::null_mut());
         }
     }
@@ -44,8 +51,7 @@ impl Terminal {
     /// Returns to the foreground, but only if `group` is there now. If `run` is a background job, the shell must keep the
     /// terminal.
     pub fn take_back_from(self, group: i32) {
-        // SAFETY: `tcgetpgrp` takes no pointers.
-        if unsafe { libc::tcgetpgrp(STDIN) } == group {
+        if self.foreground() == group {
             self.take_back();
         }
     }

@@ -1,0 +1,52 @@
+//! Lets Ctrl-C stop the script that called `run`. bash stops only if it gets SIGINT itself, and its child then dies of SIGINT.
+
+use std::os::unix::process::parent_id;
+use std::process::ExitCode;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+
+use super::super::{exit_code, tree};
+use super::Terminal;
+use crate::os::signals;
+
+/// Whether Ctrl-C went to the command's process group instead of ours.
+static IS_MISSED: AtomicBool = AtomicBool::new(false);
+
+/// Whether the last SIGINT came from anyone but our parent. A parent that sends SIGINT expects the exit code 130.
+static IS_FROM_OTHERS: AtomicBool = AtomicBool::new(false);
+
+/// Starts recording who sends SIGINT.
+pub fn watch() {
+    if Terminal::shared().is_some() && is_handled() {
+        // SAFETY: the handler makes one async-signal-safe call, and stores an atomic. `si_pid` is 0 for a signal from the terminal.
+        // If the registration fails, `run` exits with 130 instead of dying of the signal.
+        let _ = unsafe {
+            signal_hook_registry::register_sigaction(libc::SIGINT, |info| {
+                IS_FROM_OTHERS.store(info.si_pid().cast_unsigned() != parent_id(), SeqCst);
+            })
+        };
+    }
+}
+
+pub fn note_missed() {
+    IS_MISSED.store(true, SeqCst);
+}
+
+/// Call this last, after the lock is released and all output is written. Does nothing without a terminal.
+pub fn pass_on(code: ExitCode) {
+    let is_missed = IS_MISSED.load(SeqCst);
+    if is_missed {
+        // Tells the listener of an outer `once`. Other processes ignore this signal by default.
+        let _ = tree::kill(0, libc::SIGURG);
+        if code != ExitCode::SUCCESS {
+            let _ = tree::kill(0, libc::SIGINT);
+        }
+    }
+    if code == exit_code(128 + libc::SIGINT) && (is_missed || IS_FROM_OTHERS.load(SeqCst)) && is_handled() {
+        signals::die_of(libc::SIGINT);
+    }
+}
+
+fn is_handled() -> bool {
+    signals::is_ignored(libc::SIGINT).is_ok_and(|is_ignored| !is_ignored)
+}
