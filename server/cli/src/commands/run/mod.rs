@@ -118,6 +118,10 @@ pub struct CommandArgs {
     /// about to expire. A SIGTERM sent to raftlock itself is forwarded to CMD, and is not followed by SIGKILL.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::duration)]
     kill_after: Duration,
+    /// Forward signals to CMD alone, instead of its whole process group. Use this for a service that manages its own workers. Losing the
+    /// lock still terminates every process.
+    #[arg(long)]
+    signal_command_only: bool,
     /// Command to run, and its arguments. Executed directly, without a shell.
     #[arg(value_name = "CMD", required = true, trailing_var_arg = true)]
     command: Vec<OsString>,

@@ -260,11 +260,14 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Sends a signal to the command's process group, as a shell does.
+    /// Sends a signal to the command's process group, as a shell does, or to the command alone.
     fn forward(&mut self, signal: i32) {
         let to_command = |signal| if self.has_exited { Ok(()) } else { tree::kill(self.tree.group, signal) };
-        // The listener accepts any signal for the group, so also probe the command.
-        let sent = self.tree.signal_group(signal).and_then(|()| to_command(0));
+        let sent = match self.args.signal_command_only {
+            true => to_command(signal),
+            // The listener accepts any signal for the group, so also probe the command.
+            false => self.tree.signal_group(signal).and_then(|()| to_command(0)),
+        };
         if signal == libc::SIGTERM {
             self.job.wake(); // A stopped command cannot handle the signal.
         }
