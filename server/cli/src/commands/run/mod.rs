@@ -114,6 +114,10 @@ pub struct CommandArgs {
     /// apply when CMD exits on its own, or when `elect` is told to stop.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = values::duration)]
     lock_delay: Duration,
+    /// Terminate CMD when it has held the lock for this long, as if the lock were lost. `run` and `once` then exit with 76 and set no done
+    /// mark, and `elect` rejoins the queue. --kill-after and --lock-delay apply. Default: no limit.
+    #[arg(long, value_name = "TIME", value_parser = max_hold)]
+    max_hold: Option<Duration>,
     /// Grace period between SIGTERM and SIGKILL when terminating CMD or processes that CMD left behind. Shortened if the lease is
     /// about to expire. A SIGTERM sent to raftlock itself is forwarded to CMD, and is not followed by SIGKILL.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::duration)]
@@ -125,6 +129,12 @@ pub struct CommandArgs {
     /// Command to run, and its arguments. Executed directly, without a shell.
     #[arg(value_name = "CMD", required = true, trailing_var_arg = true)]
     command: Vec<OsString>,
+}
+
+fn max_hold(text: &str) -> Result<Duration, String> {
+    Some(values::duration(text)?)
+        .filter(|limit| !limit.is_zero())
+        .ok_or("must be greater than 0; omit the flag for no limit".to_owned())
 }
 
 /// Waits for the lock, runs the command, and returns its exit code.

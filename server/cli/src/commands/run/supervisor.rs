@@ -4,7 +4,7 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use raftlock::{LockGuard, Revocation};
+use raftlock::LockGuard;
 use tokio::time::Instant;
 
 use super::plan::{Next, Plan};
@@ -46,6 +46,7 @@ pub async fn hold(
     }
     let lost_before =
         || Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()));
+    let hold_limit = args.max_hold.map(|limit| watchdog.now().saturating_add(limit));
     let plan = Plan::new(ttl, args.kill_after);
     watchdog.kill_at(guard.remaining(), plan.watchdog_at());
     // This process may have been suspended (by SIGSTOP, for example) since the grant, so check the lease again.
@@ -74,9 +75,21 @@ pub async fn hold(
     };
     let tree = Tree { watchdog: watchdog.id, group };
     let job = JobControl::new(tree, &may_run);
-    Supervisor { guard, plan, tree, signals, job, watchdog, reports, args, has_exited: false, revoked: None }
-        .run()
-        .await
+    Supervisor {
+        guard,
+        plan,
+        tree,
+        signals,
+        job,
+        watchdog,
+        reports,
+        args,
+        has_exited: false,
+        hold_limit,
+        cause: None,
+    }
+    .run()
+    .await
 }
 
 /// The failure to report if the watchdog was killed, so that the command may still be running.
@@ -118,8 +131,10 @@ struct Supervisor<'a> {
     args: &'a CommandArgs,
     /// Whether the command has exited, so that its process ID may be reused.
     has_exited: bool,
-    /// Set if the lock was revoked.
-    revoked: Option<Revocation>,
+    /// When the maximum hold time is reached, on the lease clock. `None` without a limit, and after it.
+    hold_limit: Option<Duration>,
+    /// What has happened to a lock that was revoked or has reached that limit, as the rest of a sentence.
+    cause: Option<String>,
 }
 
 impl Supervisor<'_> {
@@ -152,8 +167,8 @@ impl Supervisor<'_> {
                 let _ = self.tree.signal_group(libc::SIGKILL);
                 Err(watchdog_killed(name))
             }
-            _ => Err(Failure::Lost(match &self.revoked {
-                Some(why) => format!("the lock {name} was revoked by {why}"),
+            _ => Err(Failure::Lost(match &self.cause {
+                Some(cause) => format!("the lock {name} {cause}"),
                 None => format!("the lock {name} was lost while the command was running"),
             })),
         }
@@ -163,6 +178,7 @@ impl Supervisor<'_> {
     async fn wait_for_exit(&mut self) -> Option<i32> {
         loop {
             let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else { return None };
+            let at_most = at_most.min(self.hold_time_left()?);
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             tokio::select! {
                 report = self.reports.next() => match report.inspect(|&report| self.note(report)) {
@@ -185,7 +201,7 @@ impl Supervisor<'_> {
                 () = self.job.wake_again() => {}
                 _ = self.guard.lost() => {}
                 why = self.guard.revoked() => {
-                    self.revoked = Some(why);
+                    self.cause = Some(format!("was revoked by {why}"));
                     return None;
                 }
                 () = tokio::time::sleep(at_most.min(POLL_INTERVAL)) => {}
@@ -206,6 +222,7 @@ impl Supervisor<'_> {
                 return left;
             }
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
+            self.hold_time_left();
             let is_time = self.plan.next(self.guard.remaining()) == Next::Kill;
             // Skip SIGTERM if SIGKILL is already due. The watchdog sends SIGCONT along with SIGTERM, so that a suspended command
             // can handle the signal. A command that was resumed now could run past the end of its lease.
@@ -241,6 +258,18 @@ impl Supervisor<'_> {
                 () = tokio::time::sleep(if has_warned { POLL_INTERVAL } else { EXIT_POLL_INTERVAL }) => {}
             }
         }
+    }
+
+    /// Returns `None` at the maximum hold time. From then on, not even an unkillable process keeps the lock beyond its current lease.
+    fn hold_time_left(&mut self) -> Option<Duration> {
+        let left =
+            self.hold_limit.map_or(Some(Duration::MAX), |limit| limit.checked_sub(self.watchdog.now()));
+        if let (None, Some(limit)) = (left, self.args.max_hold) {
+            self.hold_limit = None;
+            self.guard.expire("--max-hold");
+            self.cause.get_or_insert(format!("reached its maximum hold time of {}", print::brief(limit)));
+        }
+        left
     }
 
     fn note(&mut self, report: Message) {
@@ -282,10 +311,7 @@ impl Supervisor<'_> {
 
     fn report_termination(&self) {
         let (name, left) = (self.guard.name(), print::brief(self.guard.remaining()));
-        let what = match &self.revoked {
-            Some(why) => format!("was revoked by {why}"),
-            None => "could not be renewed".to_owned(),
-        };
+        let what = self.cause.as_deref().unwrap_or("could not be renewed");
         print::aside(format_args!(
             "raftlock: the lock {name} {what}; terminating the command ({left} left on the lease)"
         ));

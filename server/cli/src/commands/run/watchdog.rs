@@ -162,6 +162,11 @@ impl Watchdog {
         self.kill_at(Duration::ZERO, Duration::ZERO);
     }
 
+    /// The time on the lease clock, which keeps running while this machine is suspended.
+    pub fn now(&self) -> Duration {
+        (self.clock)()
+    }
+
     /// Whether a deadline has passed. A renewal after that changes nothing.
     pub fn has_killed(&self) -> bool {
         self.deadline.is_some_and(|at| at <= (self.clock)())
