@@ -39,3 +39,10 @@ fn only_a_leader_hands_over_immediately_when_it_is_told_to_stop() {
         assert_eq!(is_held(&server, command), stays_held, "{command}");
     }
 }
+
+#[test]
+fn a_command_that_timeout_terminates_keeps_its_lock() {
+    let server = Server::start();
+    finish(holder(&server, &["run", "k"], "exit 124")).exits(124);
+    assert!(is_held(&server, "k"));
+}

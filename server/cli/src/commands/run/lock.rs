@@ -26,6 +26,9 @@ const REPORT_HOLDER_AFTER: Duration = Duration::from_secs(1);
 /// that starts during the restart still runs.
 const SERVERS_LIMIT: Duration = Duration::from_secs(60);
 
+/// The exit code of `timeout` after it has terminated its command.
+const TIMED_OUT: i32 = 124;
+
 /// The highest signal number.
 const SIGNAL_MAX: i32 = 64;
 
@@ -226,6 +229,7 @@ impl CommandLock {
             {
                 false
             }
+            Ok(code) if *code == exit_code(TIMED_OUT) => self.has_delay,
             // A shell also exits with such a code if a signal has terminated its child.
             Ok(code) => self.has_delay && (1..=SIGNAL_MAX).any(|signal| *code == exit_code(128 + signal)),
             Err(Failure::NotReleased(_)) => true,

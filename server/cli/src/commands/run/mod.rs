@@ -109,7 +109,7 @@ pub struct CommandArgs {
     /// Metadata to attach to the lock, such as addr=10.0.0.7:8080. Visible to other clients. At most 4 KiB in total. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     metadata: Vec<(String, String)>,
-    /// If the lock is lost or revoked, or a signal terminates CMD (exit code 129 to 192), keep the lock unavailable for at least this long,
+    /// If the lock is lost or revoked, or a signal terminates CMD (exit code 124, or 129 to 192), keep the lock unavailable for at least this long,
     /// from 0s to 60s. This lets CMD's in-flight requests drain when the protected service does not check fencing tokens. Does not
     /// apply when CMD exits on its own, or when `elect` is told to stop.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = values::duration)]
