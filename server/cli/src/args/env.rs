@@ -26,8 +26,9 @@ pub fn with_variables(command: Command) -> Command {
 }
 
 /// The (command, flag) pairs that have no variable, because a value left over in the environment would be dangerous.
-const FLAG_ONLY: [(&str, &str); 7] = [
+const FLAG_ONLY: [(&str, &str); 8] = [
     ("backup", "stopped"),
+    ("run", "conflict-exit-code"),
     ("run", "shared"),
     ("run", "permits"),
     ("elect", "permits"),

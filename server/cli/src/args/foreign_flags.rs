@@ -41,7 +41,7 @@ fn equivalent(command: &str, argument: &str) -> Option<&'static str> {
         ("run" | "once" | "elect", Some("c" | "command" | "shell")) => {
             "to run a shell command, use `-- sh -c 'COMMAND'`"
         }
-        ("run", Some("E" | "conflict-exit-code")) => "`run` exits with 75 if the lock is not acquired",
+        ("run", Some("E")) => "use `--conflict-exit-code N` to exit with N instead of 75 if the lock is held",
         ("run", Some("child-exit-code")) => "`run` passes through the command's exit code by default",
         ("elect", Some("n")) => "use `--permits 1/N` to elect N leaders",
         ("elect", Some("shared" | "s")) => {

@@ -39,6 +39,7 @@ pub struct CommandLock {
     request: LockBuilder,
     ttl: Duration,
     wait: Option<Duration>,
+    conflict_exit_code: Option<u8>,
     has_delay: bool,
     at_end: AtEnd,
     clock: Arc<dyn Clock>,
@@ -74,21 +75,46 @@ impl CommandLock {
         let has_delay = !args.lock_delay.is_zero();
         let clock = SystemClock::shared();
         let started = clock.monotonic();
-        Ok(CommandLock { name, client, request, ttl, wait, has_delay, at_end, clock, started })
+        Ok(CommandLock {
+            name,
+            client,
+            request,
+            ttl,
+            wait,
+            conflict_exit_code: args.conflict_exit_code,
+            has_delay,
+            at_end,
+            clock,
+            started,
+        })
     }
 
-    /// Waits for the lock. Returns `None` if `once` finds the lock marked done.
-    pub async fn acquire(&self) -> Result<Option<LockGuard>, Failure> {
+    /// Waits for the lock. If the command must not run, returns the outcome of this process instead.
+    pub async fn acquire(&self) -> Result<LockGuard, Result<ExitCode, Failure>> {
         tokio::select! {
             acquired = self.acquire_and_renew() => match acquired {
-                Err(Error::Done(done)) if self.marks_done() => {
-                    self.report_skip(&done);
-                    Ok(None)
-                }
-                acquired => Ok(Some(acquired?)),
+                Ok(guard) => Ok(guard),
+                Err(error) => Err(self.not_acquired(error).await),
             },
-            failure = self.held_by_parent() => Err(failure),
+            failure = self.held_by_parent() => Err(Err(failure)),
             () = self.report_holder() => unreachable!("`report_holder` never returns"),
+        }
+    }
+
+    async fn not_acquired(&self, error: Error) -> Result<ExitCode, Failure> {
+        match (&error, self.conflict_exit_code) {
+            (Error::Done(done), _) if self.marks_done() => {
+                self.report_skip(done);
+                Ok(ExitCode::SUCCESS)
+            }
+            // A wait that ends during an outage does not show that the lock is still held.
+            (Error::WaitTimeout(timeout), Some(code)) if timeout.unreachable.is_empty() => {
+                if code != 0 {
+                    print::aside(format_args!("error: {}", Failure::from(error)));
+                }
+                Ok(code.into())
+            }
+            _ => Err(error.into()),
         }
     }
 
@@ -202,6 +228,7 @@ impl CommandLock {
         // `once` reports only on a terminal. Waiting is routine for it, and cron would email the message on every run.
         let is_wanted = !self.marks_done() || std::io::stderr().is_terminal();
         if is_wanted
+            && self.conflict_exit_code != Some(0)
             && let Ok(lock) = self.client.get(&self.name).await
             && let Some(holder) = lock.holders.first()
         {

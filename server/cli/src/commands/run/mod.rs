@@ -83,11 +83,16 @@ pub struct Args {
     /// Maximum time to wait for the lock. Within this time, `run` also retries while a quota is full. Default: wait indefinitely.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     wait: Option<Duration>,
+    /// Exit with N instead of 75 if another client still holds the lock after --wait. With 0, print nothing, so that cron sends no mail.
+    /// An unavailable cluster is still an error.
+    #[arg(long, value_name = "N", requires = "wait")]
+    conflict_exit_code: Option<u8>,
 }
 
 pub fn execute(args: Args, target: Target) -> Result<ExitCode, Failure> {
     let mode = if args.shared { Mode::Shared } else { args.permits.mode() };
-    hold_while(args.command, mode, args.wait, AtEnd::Release, target)
+    let command = CommandArgs { conflict_exit_code: args.conflict_exit_code, ..args.command };
+    hold_while(command, mode, args.wait, AtEnd::Release, target)
 }
 
 /// What happens after the command and all its descendants have exited.
@@ -126,6 +131,9 @@ pub struct CommandArgs {
     /// lock still terminates every process.
     #[arg(long)]
     signal_command_only: bool,
+    /// Only `run` has this flag.
+    #[arg(skip)]
+    conflict_exit_code: Option<u8>,
     /// Command to run, and its arguments. Executed directly, without a shell.
     #[arg(value_name = "CMD", required = true, trailing_var_arg = true)]
     command: Vec<OsString>,
@@ -196,7 +204,10 @@ async fn run(
         acquired = lock.acquire() => acquired,
         signal = signals.next_to_stop_service() => return (Ok(exit_code(128 + signal)), false),
     };
-    let Ok(Some(guard)) = acquired else { return (acquired.map(|_| ExitCode::SUCCESS), false) };
+    let guard = match acquired {
+        Ok(guard) => guard,
+        Err(outcome) => return (outcome, false),
+    };
     let outcome = hold(args, ttl, &guard, signals, watchdog).await;
     let asked_to_end = if lock.depends_on_signals() { signals.asked_to_end().await } else { None };
     if lock.stays_held(&outcome, asked_to_end) {
