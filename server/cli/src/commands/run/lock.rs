@@ -7,12 +7,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftlock::{Client, DEFAULT_CONNECT_TIMEOUT, Done, Error, LockBuilder, LockGuard, Mode};
+use raftlock::{Client, DEFAULT_CONNECT_TIMEOUT, Error, LockBuilder, LockGuard, Mode};
 use raftlock_server::clock::{Clock, SystemClock};
 use tokio::time::Instant;
 
 use super::retention::Keep;
-use super::{AtEnd, CommandArgs, NAME, POLL_INTERVAL, TOKEN, capacity, exit_code};
+use super::{AtEnd, CommandArgs, NAME, POLL_INTERVAL, TOKEN, capacity, exit_code, skips};
 use crate::args::target::Target;
 use crate::commands::hold::{close, release};
 use crate::os::signals::Signals;
@@ -35,6 +35,7 @@ const SIGNAL_MAX: i32 = 64;
 /// The command's lock, with its own dedicated client.
 pub struct CommandLock {
     name: String,
+    target: Target,
     client: Client,
     request: LockBuilder,
     ttl: Duration,
@@ -77,6 +78,7 @@ impl CommandLock {
         let started = clock.monotonic();
         Ok(CommandLock {
             name,
+            target: target.clone(),
             client,
             request,
             ttl,
@@ -103,8 +105,8 @@ impl CommandLock {
 
     async fn not_acquired(&self, error: Error) -> Result<ExitCode, Failure> {
         match (&error, self.conflict_exit_code) {
-            (Error::Done(done), _) if self.marks_done() => {
-                self.report_skip(done);
+            (Error::Done(done), _) if let AtEnd::Finish(keep) = self.at_end => {
+                skips::report(done, keep, self.clock.monotonic() - self.started, &self.target).await;
                 Ok(ExitCode::SUCCESS)
             }
             // A wait that ends during an outage does not show that the lock is still held.
@@ -115,25 +117,6 @@ impl CommandLock {
                 Ok(code.into())
             }
             _ => Err(error.into()),
-        }
-    }
-
-    /// Reports that `once` skipped the job, but only on a terminal or if the skip is unexpected. Skips are routine, since only
-    /// one host runs the job each time, and cron sends an email whenever a job prints anything.
-    fn report_skip(&self, done: &Done) {
-        let (name, owner, next) = (&done.name, &done.owner, print::in_utc(done.remaining));
-        match (self.at_end, done.last_run) {
-            (AtEnd::Finish(keep), Some(ago)) if keep.is_unexpected_skip(ago) => print::aside(format_args!(
-                "raftlock: skipped {name}: its last run, by {owner}, started {} before this one, and it is marked done until {next}; \
-                 if runs start late, lower --min-gap",
-                print::brief(ago)
-            )),
-            _ if std::io::stderr().is_terminal() => {
-                print::aside(format_args!(
-                    "raftlock: {name} was marked done by {owner}; it can run again after {next}"
-                ));
-            }
-            _ => {}
         }
     }
 

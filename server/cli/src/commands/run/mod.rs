@@ -14,6 +14,7 @@ pub mod once;
 mod plan;
 mod reexec;
 mod retention;
+mod skips;
 mod supervisor;
 mod terminal;
 mod tree;

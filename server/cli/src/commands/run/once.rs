@@ -27,12 +27,12 @@ const EXAMPLES: &str = "Examples:
 ///
 /// Run the same command line on every host. One host runs CMD while the others wait. When CMD succeeds, the lock is marked done and
 /// the waiting hosts exit with 0, as does any host that starts during the retention period. If CMD fails, its host crashes, or `once`
-/// receives SIGTERM, the next host runs CMD.
+/// receives SIGTERM or Ctrl-C, the next host runs CMD.
 ///
 /// A typical crontab entry is `0 2 * * * raftlock once report --every 1d -- ./report.sh`.
 ///
-/// Exits with CMD's exit code on the host that ran CMD, with 0 if the job is already done (with a warning if the last run started more
-/// than half a period ago), and with 75 if another host is still
+/// Exits with CMD's exit code on the host that ran CMD, with 0 if the job is already done (with a warning if that looks like a
+/// mistake), and with 75 if another host is still
 /// running the job after --wait. Environment variables, signals and child processes are handled as in `raftlock run`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

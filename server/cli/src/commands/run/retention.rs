@@ -47,6 +47,12 @@ impl Keep {
     pub fn is_unexpected_skip(self, last_run: Duration) -> bool {
         matches!(self, Keep::Every { schedule, .. } if last_run > schedule.period() / 2)
     }
+
+    /// Whether a done mark is too short to come from this job, whose marks last for the minimum gap from the start of their run.
+    /// `lasts` is that time for the mark, less any `--started-at` of this run.
+    pub fn is_mark_of_another_job(self, lasts: Duration) -> bool {
+        matches!(self, Keep::Every { schedule, backdated } if lasts.saturating_add(backdated) < schedule.gap() / 2)
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,45 @@
+//! Warns when a job is probably skipped by mistake. A routine skip is silent except on a terminal, because cron mails all output.
+
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use raftlock::Done;
+use raftlock_proto::v1::StatusRequest;
+
+use super::retention::Keep;
+use crate::args::target::Target;
+use crate::output::print;
+use crate::rpc::calls;
+
+/// The first state machine version that reports when the last run started.
+const RULES_OF_SCHEDULES: u32 = 3;
+
+/// Reports that `once` skipped its job, `waited` after this process started.
+pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) {
+    let (name, owner, next) = (&done.name, &done.owner, print::in_utc(done.remaining));
+    // `last_run` is also missing if this run started first, as it can when cron starts two jobs in the same minute.
+    let last_run = done.last_run.unwrap_or_default();
+    if keep.is_unexpected_skip(last_run) {
+        print::aside(format_args!(
+            "raftlock: skipped {name}: its last run, by {owner}, started {} before this one, and it is marked done until {next}; \
+             if runs start late, lower --min-gap",
+            print::brief(last_run)
+        ));
+    } else if keep.is_mark_of_another_job(last_run + waited + done.remaining)
+        && (done.last_run.is_some() || !predates_schedules(target).await)
+    {
+        print::aside(format_args!(
+            "raftlock: skipped {name}: {owner} marked it done only until {next}, so another job probably uses the same lock name; \
+             give each job its own name"
+        ));
+    } else if std::io::stderr().is_terminal() {
+        print::aside(format_args!(
+            "raftlock: {name} was marked done by {owner}; it can run again after {next}"
+        ));
+    }
+}
+
+async fn predates_schedules(target: &Target) -> bool {
+    let ask = async |mut attempt: calls::Attempt| attempt.admin.status(StatusRequest {}).await;
+    calls::idempotent(target, Duration::ZERO, ask).await.is_ok_and(|status| status.rules < RULES_OF_SCHEDULES)
+}
