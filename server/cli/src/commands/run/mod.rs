@@ -165,6 +165,7 @@ pub fn hold_while(
     let watchdog = Watchdog::fork(command).map_err(watchdog_failed)?;
     let watchdog_id = watchdog.id;
     mode::warn_of_ignored_variables(mode);
+    skips::warn_of_forgotten_name(&args);
     let ttl = args.lease.ttl.unwrap_or(DEFAULT_TTL);
     let runtime = crate::os::runtime::runtime()?;
     let outcome = runtime.block_on(async {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raftlock::Done;
 use raftlock_proto::v1::StatusRequest;
 
+use super::CommandArgs;
 use super::retention::Keep;
 use crate::args::target::Target;
 use crate::output::print;
@@ -42,4 +43,17 @@ pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) 
 async fn predates_schedules(target: &Target) -> bool {
     let ask = async |mut attempt: calls::Attempt| attempt.admin.status(StatusRequest {}).await;
     calls::idempotent(target, Duration::ZERO, ask).await.is_ok_and(|status| status.rules < RULES_OF_SCHEDULES)
+}
+
+/// In `once -- sh a.sh`, the lock name is "sh", which the next such job shares.
+pub fn warn_of_forgotten_name(args: &CommandArgs) {
+    let name = &args.lease.resource;
+    let follows_dashes =
+        std::env::args_os().skip_while(|word| word != "--").skip(1).count() > args.command.len();
+    // A name that starts with a dash must follow `--`, and restore scripts use `-- NAME true`.
+    if follows_dashes && !name.starts_with('-') && args.command != ["true"] {
+        print::aside(format_args!(
+            "raftlock: using {name:?} as the lock name; if that is your command, put a lock name before `--`"
+        ));
+    }
 }
