@@ -11,6 +11,7 @@ use raftlock::{Client, DEFAULT_CONNECT_TIMEOUT, Error, LockBuilder, LockGuard, M
 use raftlock_server::clock::{Clock, SystemClock};
 use tokio::time::Instant;
 
+use super::outages::Outages;
 use super::retention::Keep;
 use super::{AtEnd, CommandArgs, NAME, POLL_INTERVAL, TOKEN, capacity, exit_code, skips};
 use crate::args::target::Target;
@@ -37,6 +38,7 @@ pub struct CommandLock {
     name: String,
     target: Target,
     client: Client,
+    pub outages: Outages,
     request: LockBuilder,
     ttl: Duration,
     wait: Option<Duration>,
@@ -57,7 +59,8 @@ impl CommandLock {
         at_end: AtEnd,
         target: &Target,
     ) -> Result<CommandLock, Failure> {
-        let client = target.client().owner(target.owner()).default_ttl(ttl).lazy()?;
+        let (outages, hook) = Outages::new();
+        let client = target.client().owner(target.owner()).default_ttl(ttl).on_event(hook).lazy()?;
         let name = args.lease.resource.clone();
         let request = client.lock(&name).lock_delay(args.lock_delay);
         let mut request = match mode {
@@ -79,6 +82,7 @@ impl CommandLock {
         Ok(CommandLock {
             name,
             target: target.clone(),
+            outages,
             client,
             request,
             ttl,
@@ -99,6 +103,7 @@ impl CommandLock {
                 Err(error) => Err(self.not_acquired(error).await),
             },
             failure = self.held_by_parent() => Err(Err(failure)),
+            () = self.outages.report(&self.client, &self.name) => unreachable!("`report` never returns"),
             () = self.report_holder() => unreachable!("`report_holder` never returns"),
         }
     }

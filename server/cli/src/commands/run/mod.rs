@@ -11,6 +11,7 @@ pub mod elect;
 mod lock;
 mod mode;
 pub mod once;
+mod outages;
 mod plan;
 mod reexec;
 mod retention;
@@ -210,7 +211,7 @@ async fn run(
         Ok(guard) => guard,
         Err(outcome) => return (outcome, false),
     };
-    let outcome = hold(args, ttl, &guard, signals, watchdog).await;
+    let outcome = hold(args, ttl, &guard, &lock.outages, signals, watchdog).await;
     let asked_to_end = if lock.depends_on_signals() { signals.asked_to_end().await } else { None };
     if lock.stays_held(&outcome, asked_to_end) {
         // Dropping the guard would release the lock.

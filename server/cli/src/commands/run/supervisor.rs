@@ -4,9 +4,10 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use raftlock::LockGuard;
+use raftlock::{GuardState, LockGuard, LostReason};
 use tokio::time::Instant;
 
+use super::outages::Outages;
 use super::plan::{Next, Plan};
 use super::terminal::{self, JobControl, ctrl_c};
 use super::tree::{self, Tree};
@@ -34,6 +35,7 @@ pub async fn hold(
     args: &CommandArgs,
     ttl: Duration,
     guard: &LockGuard,
+    outages: &Outages,
     signals: &mut Signals,
     mut watchdog: Watchdog,
 ) -> Result<ExitCode, Failure> {
@@ -74,6 +76,7 @@ pub async fn hold(
         _ => return Err(lost_before()),
     };
     let tree = Tree { watchdog: watchdog.id, group };
+    let checked = watchdog.now();
     let job = JobControl::new(tree, &may_run);
     Supervisor {
         guard,
@@ -87,6 +90,9 @@ pub async fn hold(
         has_exited: false,
         hold_limit,
         cause: None,
+        ttl,
+        outages,
+        checked,
     }
     .run()
     .await
@@ -135,13 +141,17 @@ struct Supervisor<'a> {
     hold_limit: Option<Duration>,
     /// What has happened to a lock that was revoked or has reached that limit, as the rest of a sentence.
     cause: Option<String>,
+    ttl: Duration,
+    outages: &'a Outages,
+    /// When the lease was last found healthy, on the lease clock.
+    checked: Duration,
 }
 
 impl Supervisor<'_> {
     async fn run(mut self) -> Result<ExitCode, Failure> {
         let ended = self.wait_for_exit().await;
         // Determine whether the command exited within its lease, before doing anything slow.
-        let held = self.guard.is_held();
+        let (held, why) = (self.guard.is_held(), self.why_not_renewed());
         let patience = match ended {
             Some(_) => FINISH_LIMIT,
             None => {
@@ -169,7 +179,7 @@ impl Supervisor<'_> {
             }
             _ => Err(Failure::Lost(match &self.cause {
                 Some(cause) => format!("the lock {name} {cause}"),
-                None => format!("the lock {name} was lost while the command was running"),
+                None => format!("the lock {name} was lost while the command was running: {why}"),
             })),
         }
     }
@@ -178,6 +188,7 @@ impl Supervisor<'_> {
     async fn wait_for_exit(&mut self) -> Option<i32> {
         loop {
             let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else { return None };
+            self.checked = self.watchdog.now();
             let at_most = at_most.min(self.hold_time_left()?);
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             tokio::select! {
@@ -306,6 +317,21 @@ impl Supervisor<'_> {
                  until the command exits",
                 self.guard.name()
             ));
+        }
+    }
+
+    /// The SDK explains a loss only when the lease has expired, and the command is terminated before that.
+    fn why_not_renewed(&self) -> String {
+        let paused = self.watchdog.now().saturating_sub(self.checked);
+        match self.guard.state() {
+            _ if paused > self.ttl / 3 => {
+                format!("this process was paused or had no CPU time for {}", print::brief(paused))
+            }
+            GuardState::Lost(reason) if reason != LostReason::Expired => reason.to_string(),
+            _ => {
+                let failure = self.outages.last_failure(self.ttl).map(|failure| format!(" ({failure})"));
+                format!("no server confirmed a renewal in time{}", failure.unwrap_or_default())
+            }
         }
     }
 
