@@ -64,6 +64,8 @@ pub struct Args {
 }
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
+    #[cfg(unix)]
+    warn_of_null_stdin();
     let asked_to_end = asked_to_end()?.boxed_local().shared();
     let client = target.client().owner(target.owner()).default_ttl(args.ttl).lazy()?;
     let mut acquiring = client.lock_all(&args.resources);
@@ -158,6 +160,18 @@ fn asked_to_end() -> Result<impl Future<Output = ()>, Failure> {
             }
         }
     })
+}
+
+/// A script's background jobs get /dev/null as their stdin.
+#[cfg(unix)]
+fn warn_of_null_stdin() {
+    use std::os::unix::fs::MetadataExt as _;
+    let device = |path| std::fs::metadata(path).map(|file| file.rdev()).ok();
+    if device("/dev/stdin").is_some_and(|stdin| Some(stdin) == device("/dev/null")) {
+        print::aside(
+            "raftlock: stdin is /dev/null, so `hold` releases its locks immediately; in a script, use `raftlock run NAME -- CMD`",
+        );
+    }
 }
 
 /// Blocks until stdin is closed or receives input.
