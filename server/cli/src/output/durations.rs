@@ -11,7 +11,23 @@ pub fn brief(duration: Duration) -> String {
             _ => format!("{}.{}s", tenths / 10, tenths % 10),
         };
     }
-    humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
+    const DAY: u64 = 24 * 60 * 60;
+    let words = |seconds| humantime::format_duration(Duration::from_secs(seconds)).to_string();
+    match duration.as_secs() {
+        // Scripts match the output of `lock` and `renew`, in which the longest TTL is "1day".
+        seconds @ ..=DAY => words(seconds),
+        seconds if seconds % DAY == 0 => format!("{}d", seconds / DAY),
+        seconds => format!("{}d {}", seconds / DAY, words(seconds % DAY)),
+    }
+}
+
+/// Like [`brief`], but with "29days" instead of "29d", for output that scripts match.
+pub fn brief_spelled(duration: Duration) -> String {
+    if duration.as_secs() < 60 {
+        brief(duration)
+    } else {
+        humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
+    }
 }
 
 /// Formats a duration as a flag value: without spaces, and rounded up to whole seconds.
@@ -49,5 +65,6 @@ mod tests {
         assert_eq!(of(29_990), "29.9s");
         assert_eq!(of(30_000), "30s");
         assert_eq!(of(3_661_500), "1h 1m 1s");
+        assert_eq!([24, 719, 2_400].map(|hours| of(hours * 3_600_000)), ["1day", "29d 23h", "100d"]);
     }
 }

@@ -245,8 +245,9 @@ impl Bootstrap {
                 ),
                 Some(expect) if found < expect => tracing::info!(
                     ?silent,
-                    "waiting for {} more servers (found {found} of {expect}); check --seeds",
-                    expect - found
+                    "waiting for {} more {} (found {found} of {expect}); check --seeds",
+                    expect - found,
+                    if expect - found == 1 { "server" } else { "servers" }
                 ),
                 Some(expect) => tracing::info!(
                     bound = ?seen.bound,

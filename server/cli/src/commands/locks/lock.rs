@@ -39,7 +39,7 @@ pub struct Args {
     wait: Duration,
     #[command(flatten)]
     hold: HoldArgs,
-    /// Print the response as JSON.
+    /// Print the response as JSON. If the lock is not acquired, `fencing_token` is the holder's, so never pass it to `unlock`.
     #[arg(long)]
     json: bool,
 }
@@ -88,6 +88,14 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             "an attempt got no response and could not be canceled: {unknown}"
         )));
     }
+    if let Err(calls::NoResponse::Rejected(status)) = &result
+        && let Some(limit) = wait_limit_ms(status.message())
+    {
+        let (limit, wait) = (print::brief_ms(limit), print::brief(wait));
+        return Err(Failure::Usage(format!(
+            "--wait must be at most {limit}, got {wait}; `raftlock run` can wait longer"
+        )));
+    }
     let response = result.map_err(|reason| reason.into_failure(&unknown))?;
     if args.json {
         print::json(&json::about(&resource, "LockResponse", &response))?;
@@ -114,6 +122,13 @@ async fn cancel(request: &LockRequest, target: &Target) -> bool {
         attempt.client.unlock(request).await
     };
     calls::idempotent(target, Duration::ZERO, unlock).await.is_ok()
+}
+
+/// The limit in a server's rejection of `wait_ms`.
+fn wait_limit_ms(message: &str) -> Option<i64> {
+    let problem = message.strip_prefix("wait_ms")?;
+    let (_, limit) = problem.split_once("at most ").or(problem.split_once("between 0 and "))?;
+    limit.split([' ', ',']).next()?.parse().ok()
 }
 
 /// Converts a duration to milliseconds for a request. The server checks the range.

@@ -5,6 +5,7 @@ pub mod history;
 pub mod list;
 pub mod list_stopped;
 pub mod lock;
+mod not_held;
 pub mod renew;
 mod restore_script;
 pub mod revoke;

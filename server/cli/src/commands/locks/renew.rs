@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftlock_proto::v1::{RenewRequest, RenewResponse};
 
-use super::lock;
+use super::{lock, not_held};
 use crate::args::lease::LeaseArgs;
 use crate::args::target::Target;
 use crate::args::values;
@@ -34,7 +34,7 @@ pub struct Args {
     /// Extend the lease to at least --ttl, but never shorten it. Requires state machine version 3 or later (`rules` in `raftlock status`).
     #[arg(long)]
     extend_only: bool,
-    /// Renew the lock only if it is held under this fencing token. Without this flag, renews whichever grant --id currently holds.
+    /// Renew the lock only if it is held under this fencing token. Without this flag, or with 0, renews whichever grant --id currently holds.
     #[arg(long, value_name = "TOKEN", value_parser = values::fencing_token)]
     token: Option<u64>,
     /// Print the response as JSON.
@@ -44,6 +44,7 @@ pub struct Args {
 
 /// Renews the lock, or reports that it is not held.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
+    not_held::warn_of_zero(args.token);
     let LeaseArgs { resource, ttl } = args.lease;
     let ttl_ms = lock::millis(ttl.unwrap_or_default());
     let hold = RenewRequest {
@@ -70,7 +71,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     match response.success {
         true => Ok(()),
-        false => Err(Failure::NotAcquired(format!("{name}: {message}"))),
+        false => Err(not_held::explain(name, &target.id, message)),
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftlock_proto::v1::{LockHolder, UnlockRequest, UnlockResponse};
 
-use super::{get, lock};
+use super::{get, lock, not_held};
 use crate::args::target::Target;
 use crate::args::values;
 use crate::output::failure::Failure;
@@ -24,13 +24,15 @@ Examples:
 /// Release a lock that you hold.
 ///
 /// Use the same --id that acquired the lock. Exits with 75 if you do not hold the lock.
+///
+/// Give each script a unique --id. All callers share the default, so a script that failed to acquire the lock could release the holder's.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Lock name.
     #[arg(value_name = "NAME")]
     resource: String,
-    /// Release the lock only if it is held under this fencing token. Without this flag, releases whichever grant --id currently holds.
+    /// Release the lock only if it is held under this fencing token. Without this flag, or with 0, releases whichever grant --id currently holds.
     #[arg(long, value_name = "TOKEN", value_parser = values::fencing_token)]
     token: Option<u64>,
     /// Mark the lock done for this retention period, from 1s to 366d.
@@ -45,6 +47,7 @@ pub struct Args {
 
 /// Releases the lock, or reports that it is not held.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
+    not_held::warn_of_zero(args.token);
     let token = match args.token {
         Some(token) => Some(token),
         None => token_held(&args.resource, target).await?,
@@ -87,7 +90,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     match response.success {
         true => Ok(()),
-        false => Err(Failure::NotAcquired(format!("{}: {}", args.resource, response.message))),
+        false => Err(not_held::explain(&args.resource, &target.id, &response.message)),
     }
 }
 

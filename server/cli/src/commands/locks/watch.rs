@@ -7,6 +7,7 @@ use raftlock::LockInfo;
 use serde_json::{Value, json};
 
 use crate::args::target::Target;
+use crate::output::durations::brief_spelled;
 use crate::output::failure::Failure;
 use crate::output::print;
 
@@ -66,7 +67,7 @@ fn in_words(lock: &LockInfo) -> String {
     let mut words = match (lock.holders.last(), lock.holder_count) {
         (None, _) => "free".to_owned(),
         (Some(done), _) if done.done => {
-            format!("done by {}, closed for {} more", done.owner, print::brief(done.remaining))
+            format!("done by {}, closed for {} more", done.owner, brief_spelled(done.remaining))
         }
         (Some(holder), 1) => format!("held by {}, token {}", holder.owner, holder.token),
         (Some(newest), count) => {

@@ -157,7 +157,7 @@ pub struct ServeSettings {
 /// Deserializes a TOML array, or a comma-separated string as in a flag.
 fn text_or_list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged)]
+    #[serde(untagged, expecting = "expected a list of strings, or one comma-separated string")]
     enum TextOrList {
         Text(String),
         List(Vec<String>),
