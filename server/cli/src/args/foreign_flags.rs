@@ -1,4 +1,4 @@
-//! Suggests the RaftLock equivalent when a command line uses a flag of `flock`, `consul lock` or `etcdctl lock`.
+//! Suggests the RaftLock equivalent when a command line uses a command or flag of another tool, such as flock, Consul or etcd.
 
 use std::ffi::OsString;
 
@@ -7,10 +7,14 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Replaces clap's suggestion, which is based on spelling, if the unexpected argument in `error` belongs to another tool.
 pub fn explain(error: &mut clap::Error, program: &Command, line: &[OsString]) {
-    let Some(ContextValue::String(argument)) = error.get(ContextKind::InvalidArg) else { return };
+    let unknown = error.get(ContextKind::InvalidArg).or(error.get(ContextKind::InvalidSubcommand));
+    let Some(ContextValue::String(argument)) = unknown else { return };
     let command = line.iter().skip(1).find_map(|word| program.find_subcommand(word));
-    let tip = command.and_then(|command| equivalent(command.get_name(), argument));
-    if let Some(tip) = tip.filter(|_| error.kind() == ErrorKind::UnknownArgument) {
+    let tip = equivalent(command.map_or("", Command::get_name), argument);
+    if let Some(tip) =
+        tip.filter(|_| matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand))
+    {
+        error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
@@ -22,6 +26,15 @@ fn equivalent(command: &str, argument: &str) -> Option<&'static str> {
         .strip_prefix('-')
         .map(|flag| flag.trim_start_matches('-').trim_end_matches(char::is_numeric));
     Some(match (command, flag) {
+        ("", None) if argument == "acquire" => "use `raftlock lock NAME`, or `raftlock run NAME -- CMD`",
+        ("", None) if argument == "release" => "use `raftlock unlock NAME`",
+        ("members", None) if argument == "add" => {
+            "a new server joins by itself: start it with `raftlock serve --seeds HOST:PORT`"
+        }
+        ("unlock", Some("force" | "f")) => "to free another client's lock, use `raftlock revoke NAME`",
+        ("serve", Some("join" | "retry-join")) => {
+            "use `--seeds HOST:PORT`, with the peer address of any member"
+        }
         ("lock", None | Some("c" | "command" | "shell")) => {
             "to run a command under a lock, use `raftlock run NAME -- CMD`"
         }

@@ -97,6 +97,11 @@ pub struct PageAddition<'a> {
 
 /// Serves the dashboard until a signal terminates the process.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
+    if args.page_port == 0 && crate::args::env::source("port").as_deref() == Some("--port") {
+        print::aside(
+            "note: --port selects the server to connect to; to choose the dashboard's port, use --page-port",
+        );
+    }
     serve(args.page_port, DashboardApi { target, read_only: args.read_only }, None).await
 }
 

@@ -120,6 +120,11 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
     if let Source::Stopped(server) = &source {
         server.explain();
     }
+    if !any && next.prefix.contains('*') {
+        print::aside(
+            "note: PREFIX is not a pattern, so `*` matches only itself; give just the start of the name",
+        );
+    }
     match (args.json, any) {
         (true, _) => array.end(),
         (false, true) => Ok(()),
