@@ -30,11 +30,12 @@ fn each_payment_is_charged_once() {
 }
 
 #[test]
-fn the_job_runs_once_each_time_it_is_due() {
+fn each_run_finishes_once_although_a_scheduler_crashes_in_mid_job() {
     let ended = run_successfully("job_scheduler");
-    let ran = ended.all(" is running the report of ");
-    assert_eq!(ran.iter().collect::<BTreeSet<_>>().len(), 4, "{}", ended.output);
-    assert_eq!(ran.len(), 4, "{}", ended.output);
+    let (began, finished) = (ended.all(" is running the report of "), ended.all(" finished the report of "));
+    assert_eq!((finished.len(), finished.iter().collect::<BTreeSet<_>>().len()), (4, 4), "{}", ended.output);
+    assert_eq!(began, [&finished[..1], &finished].concat(), "{}", ended.output);
+    assert_eq!(ended.all(" crashes").len(), 1, "{}", ended.output);
 }
 
 #[test]
