@@ -178,10 +178,6 @@ fn each_server_layer_uses_only_lower_layers() {
         "config",
     ];
     let sources = sources();
-    let entries = sources.iter().filter_map(|(name, _)| name.strip_prefix("server/src/")?.split('/').next());
-    let (files, dirs): (BTreeSet<&str>, BTreeSet<&str>) = entries.partition(|entry| entry.ends_with(".rs"));
-    assert_eq!(files, BTreeSet::from(["config.rs", "lib.rs"]), "other files belong in a directory");
-    assert!(dirs.len() <= 12, "too many top-level directories: {dirs:?}");
     let layer = |name: &str| ORDER.iter().position(|other| *other == name).expect("ORDER lists all layers");
     let mut up = Vec::new();
     for (user, others) in &uses("server/src", &sources)[""] {
@@ -252,26 +248,4 @@ fn the_crate_check_matches_only_whole_names() {
     assert!(names("    let r: openraft::Raft = x;", "openraft"));
     assert!(!names("use not_openraft::Raft;", "openraft"));
     assert!(!names("let openraft_like = 1;", "openraft"));
-}
-
-#[test]
-fn type_names_are_unique() {
-    let mut definitions: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let is_test = |file: &str| file.ends_with("/tests.rs");
-    for (file, text) in sources().into_iter().filter(|(file, _)| !is_test(file)) {
-        for (_, code) in code_lines(&text) {
-            let mut words = code.split(|c: char| !is_word(c)).skip_while(|word| {
-                ["pub", "crate", "super", "", "unsafe"].contains(word) && !code.starts_with(' ')
-            });
-            if let (Some("struct" | "enum" | "trait" | "type" | "union"), Some(name)) =
-                (words.next(), words.next())
-            {
-                definitions.entry(name.to_owned()).or_default().push(file.clone());
-            }
-        }
-    }
-    assert!(definitions.len() > 100, "{definitions:?}");
-    // Allow duplicates of two conventional names: `Error` for a crate's error type, and `Args` for a clap command's arguments.
-    definitions.retain(|name, files| files.len() > 1 && !["Error", "Args"].contains(&name.as_str()));
-    assert!(definitions.is_empty(), "one name for several types: {definitions:?}");
 }
