@@ -5,11 +5,12 @@ import re
 from raftlock_harness import ROOT, Service
 
 GUIDE = (ROOT / "docs/guides/redis.md").read_text()
+REFERENCE = (ROOT / "docs/reference/redis.md").read_text()
 
 
-def section(heading: str) -> str:
+def section(heading: str, page: str = GUIDE) -> str:
     """The text between this heading and the next."""
-    found = re.search(rf"^##+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", GUIDE, re.MULTILINE | re.DOTALL)
+    found = re.search(rf"^##+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", page, re.MULTILINE | re.DOTALL)
     assert found, f"the guide has no section {heading!r}"
     return found[1]
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 import pytest
-from guide import section
+from guide import REFERENCE, section
 from raftlock_harness import Cluster, Rig, Service, until
 from raftlock_harness.resp import OK, Connection, Reply, Word
 from sequences import VALUES, Difference, Step, lua_value, random_step
@@ -264,4 +264,4 @@ def test_a_float_keeps_its_fraction_in_lua_5_4(clients: Clients) -> None:
 
 @pytest.mark.parametrize("difference", Difference, ids=lambda difference: difference.name)
 def test_the_guide_documents(difference: Difference) -> None:
-    assert f"- **{difference.value}**" in section("Differences from Redis")
+    assert f"- **{difference.value}**" in section("Differences from Redis", REFERENCE)
