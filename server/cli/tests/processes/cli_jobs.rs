@@ -5,7 +5,8 @@
 use std::process::Command;
 
 use crate::cli_run_support::{Held, PRINT_ALIVE, RUN_FOREVER, STUBBORN, is_dead};
-use crate::cli_support::{Done, Running, Server, finish, until};
+use crate::cli_support::{Done, Running, Server, finish, raftlock, until};
+use crate::support::Processes;
 
 fn run(server: &Server, line: &str) -> Done {
     server.run(line.split(' '))
@@ -139,6 +140,16 @@ fn waiters_report_an_outage_but_not_a_restart() {
     waiters.iter().for_each(|waiter| says(waiter, "still waiting for held: could not reach a leader"));
     server.signal(libc::SIGCONT);
     waiters.iter().for_each(|waiter| says(waiter, "the cluster is available again"));
+}
+
+#[test]
+fn a_waiter_reports_a_cluster_that_never_had_a_leader() {
+    let mut cluster = Processes::alone();
+    cluster.spawn_with(0, |serve| _ = serve.args(["--grant-after", "1h"]));
+    until("the server listens", || cluster.log(0).contains("http=\""));
+    let waiter =
+        Running::start(raftlock(["run", "k", "--endpoints", &cluster.servers[0].listen, "--", "true"]));
+    says(&waiter, "still waiting for k");
 }
 
 #[test]

@@ -35,7 +35,9 @@ impl Outages {
     /// Prints the start and the end of each outage while this process waits for the lock `name`. Never returns.
     pub async fn report(&self, client: &Client, name: &str) {
         let mut failures = self.0.clone();
-        while failures.changed().await.is_ok() {
+        // There is no failover event if the cluster is unavailable from the start.
+        let _ = tokio::time::timeout(OUTAGE_MIN / 2, failures.changed()).await;
+        loop {
             let (began, mut is_reported) = (Instant::now(), false);
             while let Err(error @ Error::Unavailable(_)) = client.get(name).await {
                 if !is_reported && began.elapsed() >= OUTAGE_MIN {
@@ -53,7 +55,9 @@ impl Outages {
                     print::brief(began.elapsed())
                 ));
             }
+            if failures.changed().await.is_err() {
+                return std::future::pending().await;
+            }
         }
-        std::future::pending().await
     }
 }
