@@ -59,6 +59,23 @@ def test_the_check_for_stuck_locks(rig: Rig) -> None:
     assert not passes(60000, endpoints="invalid:port"), "the check must fail when raftlock prints nothing"
 
 
+def test_the_check_for_a_job_that_has_not_succeeded(rig: Rig) -> None:
+    [check] = re.findall(r"(?m)^raftlock history .* jq .*", (ROOT / "docs/guides/cron-jobs.md").read_text())
+    env = {"RAFTLOCK_ENDPOINTS": rig.cluster(*PATIENT_ELECTIONS, "--history=16MiB").endpoints}
+
+    def passes(window: str = "26h", endpoints: str = env["RAFTLOCK_ENDPOINTS"]) -> bool:
+        return attempt("sh", "-c", check.replace("26h", window), env={"RAFTLOCK_ENDPOINTS": endpoints}).returncode == 0
+
+    assert not passes()
+    assert attempt("raftlock", "once", "report", "--every=1d", "--", "false", env=env).returncode == 1
+    until("the failed run is recorded", lambda: "released" in attempt("raftlock", "history", "report", env=env).stdout)
+    assert not passes()
+    run("raftlock", "once", "report", "--every=1d", "--", "true", env=env)
+    until("the success is recorded", passes)
+    until("the success is too old", lambda: not passes("1s"))
+    assert not passes(endpoints="invalid:port"), "the check must fail when raftlock prints nothing"
+
+
 def query(expression: str) -> float | None:
     done = attempt("promtool", "query", "instant", "--format=json", "http://127.0.0.1:15090", expression)
     return next((float(sample["value"][1]) for sample in json.loads(done.stdout or "[]")), None)

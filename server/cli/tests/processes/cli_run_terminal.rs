@@ -257,13 +257,17 @@ fn a_command_with_piped_input_can_prompt() {
 fn a_pager_gets_the_terminal_while_the_command_keeps_running() {
     let server = Server::start();
     let job = "sh -c 'echo; until [ -e paged ]; do sleep 0.05; done; echo finished'";
-    let line =
-        format!("set -m; $RAFTLOCK run k -- {job} | (read first; {PROMPT}; touch paged; cat); echo code $?");
-    let mut script = Script::in_shell("bash", &server, &line);
-    script.shows("password:");
-    script.types("j\n");
-    script.shows("read <j>\r\nfinished");
-    script.shows("code 0");
+    // Without job control, as in a script, the manual says to redirect the input.
+    for (job_control, input) in [("-m", ""), ("+m", "< /dev/null")] {
+        let line = format!(
+            "set {job_control}; $RAFTLOCK run k -- {job} {input} | (read first; {PROMPT}; touch paged; cat); echo code $?"
+        );
+        let mut script = Script::in_shell("bash", &server, &line);
+        script.shows("password:");
+        script.types("j\n");
+        script.shows("read <j>\r\nfinished");
+        script.shows("code 0");
+    }
 }
 
 #[test]

@@ -27,6 +27,7 @@ mod cli_network;
 mod cli_once;
 mod cli_pid_1;
 mod cli_principals;
+mod cli_recipes;
 mod cli_redis;
 mod cli_revoke;
 mod cli_run;
