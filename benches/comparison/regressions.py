@@ -1,6 +1,5 @@
 """`benches/compare regressions`: compares the server's throughput, failover time and recovery memory with a release's."""
 
-import json
 import re
 import signal
 import statistics
@@ -8,11 +7,11 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from .clusters import RaftLock
 from .page import rounded, spread, table
-from .processes import HOST, WORK, kill, log, output, wait_for
+from .processes import HOST, kill, log, wait_for
+from .workloads import bench
 
 SEQUENTIAL, LOADED = "Pairs/s, 1 caller", "Pairs/s, 256 callers"
 KILLED, FROZEN = "Failover after a crash, ms", "Failover after a freeze, ms"
@@ -26,10 +25,6 @@ LOG_BYTES = 64 << 20
 FAILOVERS = 7
 
 Figures = Iterator[tuple[str, float]]
-
-
-def bench(program: Path, *arguments: object) -> list[Any]:
-    return [json.loads(line) for line in output(program, "bench", *arguments, "--json", cwd=WORK).splitlines()]
 
 
 def throughput(program: Path) -> Figures:
@@ -85,7 +80,6 @@ def recovery_memory(program: Path) -> Figures:
 
 def run(current: Path, released: Path, rounds: int) -> bool:
     """Prints the medians and ranges of interleaved rounds. Returns whether every ratio is within its limit."""
-    WORK.mkdir(parents=True, exist_ok=True)
     values: dict[tuple[str, Path], list[float]] = defaultdict(list)
     for number in range(rounds):
         for measure in (throughput, failover, recovery_memory):
