@@ -24,6 +24,8 @@ class Version:
     program: Path
     checkout: Path
     python_library: Path | None = None
+    #: The same code without profile-guided optimization, if `program` has it. It serves as the Rust client.
+    ordinary: Path | None = None
 
     def directory(self, name: str) -> Path:
         """An empty directory for build products."""

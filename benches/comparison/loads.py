@@ -117,10 +117,10 @@ def through_client(driver: Driver, cluster: RaftLock, port: int, workload: str, 
     return rate(driver.observe(cluster, seconds))
 
 
-def through_rust(cluster: RaftLock, workload: str, callers: int, seconds: float) -> Figures:
+def through_rust(client: Path, cluster: RaftLock, workload: str, callers: int, seconds: float) -> Figures:
     flags = [f"--endpoints={HOST}:{cluster.leader()}", f"--clients={callers}", f"--secs={math.ceil(seconds)}", "--json"]
     servers = CpuMeter(cluster.pids())
-    row = json.loads(output(cluster.program, "bench", workload, *flags, timeout=seconds + SLACK_SECS))
+    row = json.loads(output(client, "bench", workload, *flags, timeout=seconds + SLACK_SECS))
     return rate({"count": row["ops"], "secs": row["secs"], "server_cpu_s": servers.seconds(), "client_cpu_s": row["cpu_s_client"]})
 
 

@@ -156,13 +156,13 @@ def on_connections(name: str, server: Version, api: str, threads: int | None = N
 class RustClient(System):
     def __init__(self, name: str, server: Version) -> None:
         super().__init__(name, [*THROUGHPUT, MEMORY, RESTART])
-        self.program = server.program
+        self.program, self.client = server.program, server.ordinary or server.program
 
     @contextlib.contextmanager
     def turn(self) -> Iterator[Load]:
         with clusters.RaftLock(self.program) as cluster:
             os.sync()
-            yield partial(loads.through_rust, cluster)
+            yield partial(loads.through_rust, self.client, cluster)
 
     def measure_alone(self, cell: str, seconds: float) -> Figures:
         if cell == MEMORY:
@@ -218,16 +218,20 @@ class FollowerClient(OtherClient):
 
 def catalog(current: Version, released: Version | None, renewers: Sequence[str]) -> list[System]:
     """All systems, with those that the targets compare next to each other, because the machine's speed drifts."""
+    ordinary = Version("ordinary", current.ordinary, current.checkout) if current.ordinary else None
     systems: list[System] = [
         Generated("floor", PAIRS, clusters.Floor),
         Generated("redlock", [*PAIRS, *CONNECTIONS], clusters.Redlock),
         Generated("waitaof", [*PAIRS, *CONNECTIONS], clusters.WaitAof),
+        *([RustClient("ordinary-rust", ordinary)] if ordinary else []),
         RustClient("rust", current),
         *([RustClient("released-rust", released)] if released else []),
         *([on_connections("released-stream", released, "stream")] if released else []),
+        *([on_connections("ordinary-stream", ordinary, "stream")] if ordinary else []),
         on_connections("stream", current, "stream"),
         ZooKeeper([*THROUGHPUT, *CONNECTIONS]),
         on_connections("json", current, "json"),
+        *([on_connections("ordinary-json", ordinary, "json")] if ordinary else []),
         *([on_connections("released-json", released, "json")] if released else []),
     ]
     for name, (build, warm_secs) in JSON_CLIENTS.items():
@@ -250,7 +254,7 @@ def catalog(current: Version, released: Version | None, renewers: Sequence[str])
 
 
 def names() -> list[str]:
-    placeholder = Version("", Path(), Path())
+    placeholder = Version("", Path(), Path(), ordinary=Path())
     return [system.name for system in catalog(placeholder, placeholder, [])]
 
 

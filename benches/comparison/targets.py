@@ -15,12 +15,13 @@ def all_targets(results: Medians) -> Iterator[tuple[str, str, str, float]]:
     for peer in ("etcd", "zookeeper"):
         for cell in CONNECTIONS:
             yield "stream", cell, peer, 2
-            yield "json", cell, peer, 1
-        yield "rust", "pairs:1", peer, LEVEL
+            yield "json", cell, peer, 1.5
+        yield "rust", "pairs:1", peer, 1
         yield "rust", "pairs:256", peer, 2
     yield GATEWAY, "pairs:64", "etcd", 1
     for system in sorted({row["system"] for row in results.rows}):
-        yield from ((system, cell, f"released-{system}", LEVEL) for cell in (*THROUGHPUT, *CONNECTIONS))
+        for build in ("released", "ordinary"):
+            yield from ((system, cell, f"{build}-{system}", LEVEL) for cell in (*THROUGHPUT, *CONNECTIONS))
 
 
 def report(results: Medians) -> tuple[str, bool]:
