@@ -102,7 +102,7 @@ func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) 
 // shortening another lease. If the call fails, or the cluster has no lease versions, the lease runs for its full length.
 func (c *Client) shortenToDelay(ctx context.Context, l lease) {
 	r := request{Name: l.name, Owner: c.owner, Token: l.token, Version: l.version, TTLMs: max(l.delay, time.Second).Milliseconds()}
-	// A renewal that was still in flight outdates the version. The response then has the current one.
+	// An in-flight renewal can make the lease version stale. The response then contains the current version.
 	for attempt := 0; attempt < 2 && r.Version != 0; attempt++ {
 		a, err := c.update(ctx, "Renew", r)
 		if err != nil || !a.Success || a.RemainingMs <= r.TTLMs {

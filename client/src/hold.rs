@@ -16,7 +16,7 @@ pub(crate) enum HoldEvent {
     WorkEnded,
     WorkCanceled,
     WorkPanicked,
-    /// The application was told to stop, or took a cancellation token that can tell it without the client's knowledge.
+    /// The application saw the stop signal, or took a cancellation token, which it can check without the client knowing.
     StopObserved,
     /// The callback of `with_lock` or `lead` has returned, and gives up the guard.
     CallbackReturned,

@@ -195,7 +195,7 @@ class Claim {
    */
   async shortenToDelay() {
     const [ttlMs, until] = [Math.max(this.#lockDelay, TTL_MIN), now() + CALL_LIMIT];
-    // A renewal that was still in flight outdates the version. The response then has the current one.
+    // An in-flight renewal can make the lease version stale. The response then contains the current version.
     for (let attempt = 0; attempt < 2 && this.#version; attempt++) {
       const fields = { ttlMs, leaseVersion: String(this.#version) };
       const outcome = await this.#callAsHolder({ method: "Renew", until }, () => fields).catch(() => undefined);

@@ -54,7 +54,7 @@ pub async fn run(
                     report(was, low, space, marks);
                 } else if emptied.pass().is_some() {
                     tracing::error!(
-                        "the data directory was emptied, or has lost a file, so this server rejects new locks. \
+                        "the data directory was emptied or a file was deleted, so this server rejects new locks. \
                          Run `raftlock health` for the next step"
                     );
                 }

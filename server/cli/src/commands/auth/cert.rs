@@ -49,7 +49,7 @@ Examples:
 pub struct Args {
     /// Directory for the CA and the certificates. Created if it does not exist.
     dir: PathBuf,
-    /// Cluster name. Must match `raftlock serve --cluster-name`. Required to replace a certificate of another cluster.
+    /// Cluster name. Must match `raftlock serve --cluster-name`. Required when replacing a certificate of a non-default cluster.
     #[arg(long, value_name = "NAME", default_value = "raftlock")]
     cluster_name: String,
     /// Servers to create certificates for, by the host name or IP address that clients and peers connect to.

@@ -122,7 +122,7 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
     }
     if !any && next.prefix.contains('*') {
         print::aside(
-            "note: PREFIX is not a pattern, so `*` matches only itself; give just the start of the name",
+            "note: PREFIX is not a pattern, so `*` is matched literally; pass only the start of the lock name",
         );
     }
     match (args.json, any) {

@@ -25,7 +25,8 @@ Examples:
 ///
 /// Use the same --id that acquired the lock. Exits with 75 if you do not hold the lock.
 ///
-/// Give each script a unique --id. All callers share the default, so a script that failed to acquire the lock could release the holder's.
+/// Give each script a unique --id. All callers share the default, so a script that failed to acquire the lock could release it while
+/// another script holds it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {

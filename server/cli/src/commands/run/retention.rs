@@ -49,7 +49,7 @@ impl Keep {
     }
 
     /// Whether a done mark is too short to come from this job, whose marks last for the minimum gap from the start of their run.
-    /// `lasts` is that time for the mark, less any `--started-at` of this run.
+    /// `lasts` is the time from the start of the marked run until the mark expires, minus this run's `--started-at` offset.
     pub fn is_mark_of_another_job(self, lasts: Duration) -> bool {
         matches!(self, Keep::Every { schedule, backdated } if lasts.saturating_add(backdated) < schedule.gap() / 2)
     }

@@ -236,7 +236,7 @@ pub fn parse(text: &str) -> Result<ServeSettings, String> {
     const WORD_BYTES_MAX: usize = 40;
     const WORDS_MAX: usize = 100;
     if text.len() > FILE_BYTES_MAX {
-        return Err(format!("a configuration file may have at most 1 MiB, got {} bytes", text.len()));
+        return Err(format!("the configuration file must be at most 1 MiB, got {} bytes", text.len()));
     }
     toml::from_str(text).map_err(|error| {
         let words =

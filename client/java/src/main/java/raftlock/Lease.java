@@ -186,7 +186,7 @@ final class Lease {
         if (version == 0) return;
         long wanted = Math.max(terms.delay(), TTL_MIN);
         long deadline = Background.now() + Call.PATIENCE;
-        // A renewal that was still in flight outdates the version. The response then has the current one.
+        // An in-flight renewal can make the lease version stale. The response then contains the current version.
         client.finishBeforeClose(shorten(wanted, version, deadline).thenCompose(json -> {
             boolean isOutdated = json.is("success") && json.number("remainingMs") > wanted;
             return isOutdated ? shorten(wanted, json.number("leaseVersion"), deadline) : CompletableFuture.completedFuture(json);

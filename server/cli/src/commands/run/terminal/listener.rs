@@ -61,7 +61,7 @@ fn listen(report: impl Fn(i32)) {
     loop {
         match next_signal() {
             (EXIT, _) => return,
-            // An inner `run` passes Ctrl-C on as SIGURG. A SIGINT from a process, such as `timeout -s INT`, is no Ctrl-C.
+            // An inner `run` passes Ctrl-C on as SIGURG. A SIGINT from a process, such as `timeout -s INT`, does not count.
             (libc::SIGURG, _) | (libc::SIGINT, true) => report(libc::SIGINT),
             (signal, _) if REQUESTS.contains(&signal) => report(signal),
             _ => {}
