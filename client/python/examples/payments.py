@@ -19,7 +19,7 @@ WORKERS = 8
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS payments (
-    id INTEGER PRIMARY KEY, cents INTEGER NOT NULL, state TEXT NOT NULL DEFAULT 'open', token INTEGER NOT NULL DEFAULT 0, began TEXT
+    id INTEGER PRIMARY KEY, cents INTEGER NOT NULL, state TEXT NOT NULL DEFAULT 'open', token INTEGER NOT NULL DEFAULT 0, began BIGINT
 );
 CREATE TABLE IF NOT EXISTS ledger (payment INTEGER PRIMARY KEY, cents INTEGER NOT NULL);
 WITH RECURSIVE ids(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < 40)
@@ -27,11 +27,11 @@ INSERT OR IGNORE INTO payments (id, cents) SELECT id, 500 FROM ids;
 """
 
 # A provider that has forgotten the idempotency key would charge again, so look older payments up at the provider instead.
-CLAIMABLE = "(state = 'open' OR state = 'charging' AND began > datetime('now', '-23 hours'))"
+CLAIMABLE = "(state = 'open' OR state = 'charging' AND began > strftime('%s', 'now') - 23 * 3600)"
 
 
 async def charge(idempotency_key: str, cents: int) -> bool:
-    """A stand-in for your payment provider. Return `False` only for a definite decline, and raise if the outcome is unknown."""
+    """A stand-in for your payment provider. Return `False` only for a definite decline, and raise `OSError` if the outcome is unknown."""
     await asyncio.sleep(0.01)
     return True
 
@@ -42,7 +42,7 @@ async def pay(client: raftlock.AsyncClient, database: sqlite3.Connection, paymen
     async with client.lock(key, ttl=10, wait=5) as guard:
         row = {"id": payment, "token": guard.token}
         with database:  # commits the claim before the provider is called
-            claim = f"""UPDATE payments SET state = 'charging', token = :token, began = coalesce(began, datetime('now'))
+            claim = f"""UPDATE payments SET state = 'charging', token = :token, began = coalesce(began, strftime('%s', 'now'))
                         WHERE id = :id AND token <= :token AND {CLAIMABLE}"""
             if database.execute(claim, row).rowcount == 0:
                 return False  # finished, too old, or claimed by a newer holder
