@@ -6,6 +6,8 @@
 //! cargo run --example job_scheduler                                      # starts a local cluster
 //! cargo run --example job_scheduler -- --endpoints s1:50051,s2:50051     # uses your cluster
 //! ```
+//!
+//! In your own project, run `cargo add anyhow chrono croner`, and delete the lines that use `scheduler_demo`.
 
 mod scheduler_demo;
 
