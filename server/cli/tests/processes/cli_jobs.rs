@@ -78,6 +78,19 @@ fn the_conflict_exit_code_applies_only_to_a_lock_that_is_held() {
 }
 
 #[test]
+fn the_conflict_exit_code_applies_after_a_stall_during_the_wait() {
+    let server = Server::start();
+    run(&server, "lock k --ttl 1h").exits(0);
+    let mut waiting = Running::start(shell(&server, "run k --wait 10s --conflict-exit-code 0", "false"));
+    until_queued(&server, "k", 1);
+    // Cluster time stops, so the client's wait ends before the server's.
+    server.signal(libc::SIGSTOP);
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    server.signal(libc::SIGCONT);
+    assert_eq!((waiting.wait().code(), waiting.rest()), (Some(0), String::new()));
+}
+
+#[test]
 fn a_job_that_shares_its_name_with_a_more_frequent_one_is_not_skipped_silently() {
     let server = Server::start();
     run(&server, "once sync --every 15m -- true").exits(0);

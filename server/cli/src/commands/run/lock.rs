@@ -155,6 +155,12 @@ impl CommandLock {
                 let _ = tokio::time::timeout(SERVERS_LIMIT, self.reach_a_server()).await;
                 self.request_with_capacity(started).await
             }
+            // After a failover, the client's wait can end before the cluster's. One more attempt tells a conflict from an outage.
+            Err(Error::WaitTimeout(timeout))
+                if self.conflict_exit_code.is_some() && !timeout.unreachable.is_empty() =>
+            {
+                self.request_with_capacity(started).await
+            }
             acquired => acquired,
         }
     }
