@@ -57,10 +57,6 @@ def render(steps: dict[str, Any]) -> None:
     def ours(titles: Mapping[str, str]) -> dict[str, str]:
         return {name: f"**RaftLock:** {title}" for name, title in titles.items()}
 
-    def standings(titles: Mapping[str, str], cells: Sequence[str]) -> str:
-        rows = [[title, *(standing(results, name, cell) for cell in cells)] for name, title in titles.items()]
-        return table(["RaftLock", *(COLUMNS[cell] for cell in cells)], rows)
-
     def own(workload: str, figure: str, unit: str, scale: float = 1) -> str:
         return spread([each[workload][figure] * scale for each in summary["rounds"]], f" {unit}")
 
@@ -108,9 +104,7 @@ Pairs per second. Each caller has its own lock, except for handovers, where 64 c
 Callers share one connection, with these exceptions. Each caller has its own connection to the Redis gateway, and to ZooKeeper for handovers.
 PostgreSQL has a pool of 64. Redlock has no queue, and neither has the gateway, whose callers poll.
 
-These peers are ahead of RaftLock, or tied with it because the ranges overlap:
-
-{standings(CLIENTS, SHARED)}
+{standing(results, "rust", "the Rust client", SHARED)}
 
 ## Many client processes
 
@@ -119,7 +113,7 @@ See also [Sizing for many clients](../docs/operations/deploying.md#sizing-for-ma
 
 {matrix(results, ours(APIS) | peers, CONNECTIONS)}
 
-{standings(APIS, CONNECTIONS)}
+{standing(results, "json", "JSON", CONNECTIONS)}
 
 ## Latency, failover and memory
 
@@ -175,13 +169,15 @@ def matrix(results: Medians, titles: Mapping[str, str], cells: Sequence[str]) ->
     return table(["System", *(COLUMNS.get(cell, cell) for cell in cells)], rows)
 
 
-def standing(results: Medians, system: str, cell: str) -> str:
-    """The peers that are ahead of `system`, and those that are tied with it."""
-    ours = results.values(system, cell)
-    peers = {texts[0].split()[0]: values for name, texts in PEERS.items() if (values := results.values(name, cell))}
-    ahead = [name for name, theirs in peers.items() if min(theirs) > max(ours)]
-    tied = [name for name, theirs in peers.items() if max(theirs) >= min(ours) and name not in ahead]
-    return "; ".join(f"{word}: {', '.join(names)}" for word, names in (("ahead", ahead), ("tied", tied)) if names) or "none"
+def standing(results: Medians, system: str, title: str, cells: Sequence[str]) -> str:
+    """A sentence on the peers whose whole range is above that of `system`."""
+    leads = []
+    for cell in cells:
+        best = max(results.values(system, cell))
+        if ahead := [texts[0].split()[0] for name, texts in PEERS.items() if min(results.values(name, cell), default=0) > best]:
+            names = f"{', '.join(ahead[:-1])} and {ahead[-1]} are" if ahead[1:] else f"{ahead[0]} is"
+            leads.append(f"With {COLUMNS[cell].lower()}, {names} faster than {title} in every run.")
+    return " ".join(leads) or f"No other system is faster than {title} in every run."
 
 
 def spread(values: Sequence[float], unit: str = "") -> str:
