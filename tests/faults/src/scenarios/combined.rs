@@ -90,9 +90,11 @@ async fn start_random_fault(testbed: &mut Testbed, undo: &mut Vec<(Instant, Undo
             let host = testbed.any(&up);
             testbed.clients.kill(host).await?;
         }
-        8 | 9 => {
-            // `random_partition` waits for a leader, so call it only while no other fault could prevent an election.
-            if undo.is_empty() {
+        kind @ (8 | 9) => {
+            // `random_partition` waits for a leader, so no other fault may prevent an election. Moments without a fault are too rare
+            // to reach the minimum count, so half of these draws end the other faults first.
+            if kind == 8 || undo.is_empty() {
+                end(testbed, std::mem::take(undo))?;
                 random_partition(testbed).await?;
                 undo.push((after(testbed, 500..4_000), Undo::Heal));
             }
