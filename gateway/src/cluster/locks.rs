@@ -175,13 +175,20 @@ impl Caller {
         token: u64,
         lasts_until: Instant,
     ) -> Called<Updated> {
+        let sent = Instant::now();
         let Called { response, has_lost_attempt } = self.unlock(name, claim, token).await;
-        // If the hold was already gone, but its lease cannot have expired yet, assume that the lost attempt released it.
-        let gone =
-            if has_lost_attempt && Instant::now() < lasts_until { Updated::Done } else { Updated::Gone };
+        // If the hold was already gone, but its lease cannot have expired yet, assume that the lost attempt released it. That is
+        // impossible if the next hold is older than that attempt.
+        let may_have_released = has_lost_attempt && Instant::now() < lasts_until;
+        let gone = async || {
+            self.check_gone(name, token).await?;
+            let is_older = |next: Hold| next.claim.is_some() && next.granted_by < sent;
+            let is_released = may_have_released && !self.read(name).await?.is_some_and(is_older);
+            Ok(if is_released { Updated::Done } else { Updated::Gone })
+        };
         let response = match response {
             Ok(UnlockResponse { success: true, .. }) => Ok(Updated::Done),
-            Ok(_) => self.check_gone(name, token).await.map(|()| gone),
+            Ok(_) => gone().await,
             Err(rejection) => Err(rejection),
         };
         Called { response, has_lost_attempt }

@@ -157,6 +157,18 @@ async fn a_lost_unlock_response_never_frees_the_next_holders_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_retried_release_frees_a_lock_that_was_reacquired_through_another_gateway() {
+    let mut rig = Rig::start().await;
+    assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
+    rig.bob_takes_over().await;
+    let is_old = |holder: &Holder| holder.held > Duration::from_secs(2);
+    eventually("the hold is clearly older than the release", async || rig.holder().await.filter(is_old))
+        .await;
+    let (reply, _) = rig.intercept(RELEASES[1], "Unlock", async |_, _| {}).await;
+    assert_eq!((reply, rig.holder().await), (Reply::Integer(1), None));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_release_does_not_report_success_if_the_lock_expired_during_a_lost_attempt() {
     let mut rig = Rig::start().await;
     assert_eq!(rig.ann(&["SET", "job", "2", "NX", "PX", "3000"]).await, Reply::Okay);
