@@ -19,7 +19,7 @@ use tracing::Instrument;
 use crate::error::{Error, LostReason};
 use crate::hold::HoldEvent;
 use crate::info::{FencingToken, Revocation};
-use crate::keeper::{KeeperCommand, KeeperHandle};
+use crate::keeper::{KeeperCommand, KeeperHandle, Response};
 use crate::lease::GuardCell;
 use crate::limits;
 use crate::sigterm;
@@ -347,24 +347,14 @@ impl LockGuard {
     ///
     /// The renewal is sent when you call this method, not when the future is polled. Dropping the future does not cancel it.
     pub fn extend(&self, ttl: Duration) -> impl Future<Output = Result<(), Error>> + Send + 'static + use<> {
-        let asked =
+        let allowed =
             limits::ttl(ttl).and_then(|()| self.check_held()).and_then(|()| check_renewed(&self.cell));
-        let asked = asked.and_then(|()| {
-            let (request, guard) = (self.handle.next_request(), self.request);
-            let ttl = limits::whole_millis(ttl);
-            self.handle.post(|reply| KeeperCommand::Extend { request, guard, ttl, reply })
-        });
-        let (cell, lost) = (self.cell.clone(), self.lost());
-        async move {
-            tokio::select! {
-                biased;
-                reason = lost => Err(reason.into()),
-                response = asked? => {
-                    response.unwrap_or(Err(Error::Closed))?;
-                    check_renewed(&cell)
-                }
-            }
-        }
+        let extended = self.unless_lost(allowed.map(|()| {
+            let (request, guard, ttl) = (self.handle.next_request(), self.request, limits::whole_millis(ttl));
+            self.handle.ask(|reply| KeeperCommand::Extend { request, guard, ttl, reply })
+        }));
+        let cell = self.cell.clone();
+        async move { extended.await.and_then(|()| check_renewed(&cell)) }
     }
 
     /// Replaces the lock's metadata, as reported by [`Client::get`](crate::Client::get). Use this to publish progress, or a
@@ -393,16 +383,23 @@ impl LockGuard {
         metadata: M,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<K, V, M> {
         let metadata = metadata.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
-        let asked = limits::metadata(&metadata).and_then(|()| self.check_held()).and_then(|()| {
+        self.unless_lost(limits::metadata(&metadata).and_then(|()| self.check_held()).map(|()| {
             let (request, guard) = (self.handle.next_request(), self.request);
-            self.handle.post(|reply| KeeperCommand::Annotate { request, guard, metadata, reply })
-        });
+            self.handle.ask(|reply| KeeperCommand::Annotate { request, guard, metadata, reply })
+        }))
+    }
+
+    /// Waits for the keeper's response, but fails as soon as the lock is lost.
+    fn unless_lost(
+        &self,
+        asked: Result<Response<()>, Error>,
+    ) -> impl Future<Output = Result<(), Error>> + use<> {
         let lost = self.lost();
         async move {
             tokio::select! {
                 biased;
                 reason = lost => Err(reason.into()),
-                response = asked? => response.unwrap_or(Err(Error::Closed)),
+                response = asked? => response,
             }
         }
     }
@@ -537,15 +534,12 @@ impl LockGuard {
             let lost = hold.end.filter(|&reason| reason != LostReason::Released);
             let limit = limit.filter(|_| lost.is_none());
             let command = |action, reply| KeeperCommand::End { request, action, keep, limit, reply };
-            (lost, effects.action.map(|action| self.handle.post(|reply| command(action, Some(reply)))))
+            (lost, effects.action.map(|action| self.handle.ask(|reply| command(action, Some(reply)))))
         });
         drop(self);
         let released = async move {
             let (lost, response) = asked?;
-            let released = match response.transpose() {
-                Ok(Some(response)) => response.await.unwrap_or(Err(Error::Closed)),
-                unsent => unsent.map(drop),
-            };
+            let released = if let Some(response) = response { response.await } else { Ok(()) };
             lost.map_or(released, |reason| Err(reason.into()))
         };
         released.instrument(span)

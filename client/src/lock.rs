@@ -492,10 +492,7 @@ impl LockBuilder {
                 let (request, asked) = (handle.next_request(), wanted.clone());
                 let mut pending = PendingAcquire { request, handle: &handle, is_pending: true };
                 let acquired =
-                    match handle.post(|reply| KeeperCommand::Acquire { request, wanted: asked, reply }) {
-                        Ok(response) => response.await.unwrap_or(Err(Error::Closed)),
-                        Err(error) => Err(error),
-                    };
+                    handle.ask(|reply| KeeperCommand::Acquire { request, wanted: asked, reply }).await;
                 // There is no await between here and creating the guard, so cancellation cannot leak a granted lock.
                 pending.is_pending = false;
                 let Acquired { cell, attempts, endpoint } = acquired?;

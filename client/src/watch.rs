@@ -12,11 +12,11 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::{FutureExt, Stream};
 use raftlock_proto::v1::watch_request::What;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use crate::error::Error;
 use crate::info::LockInfo;
-use crate::keeper::{KeeperCommand, KeeperHandle};
+use crate::keeper::{KeeperCommand, KeeperHandle, Response};
 use crate::limits;
 use crate::tickets::AcquireId;
 use crate::transport::{Query, QueryResponse, WatchedStates};
@@ -42,7 +42,7 @@ pub struct Watch {
     request: AcquireId,
     states: mpsc::Receiver<WatchedStates>,
     /// Receives the error that terminates the watch, which is then stored in `error`.
-    end: Option<oneshot::Receiver<Result<QueryResponse, Error>>>,
+    end: Option<Response<QueryResponse>>,
     error: Error,
     /// Whether the `Stream` implementation has already yielded the error.
     has_failed: bool,
@@ -75,7 +75,7 @@ impl Watch {
         };
         let request = handle.next_request();
         let query = Query::Watch { what, states: sender };
-        let asked = checked.and_then(|()| handle.post(|reply| KeeperCommand::Read { request, query, reply }));
+        let asked = checked.map(|()| handle.ask(|reply| KeeperCommand::Read { request, query, reply }));
         let (end, error) = match asked {
             Ok(end) => (Some(end), Error::Closed),
             Err(error) => (None, error),
@@ -121,7 +121,7 @@ impl Watch {
             self.changes = self.known.changes(states);
         }
         if let Some(end) = &mut self.end {
-            if let Ok(Err(error)) = ready!(end.poll_unpin(cx)) {
+            if let Err(error) = ready!(end.poll_unpin(cx)) {
                 self.error = error;
             }
             self.end = None;

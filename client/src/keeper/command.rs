@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::{TryFutureExt, UnwrapOrElse};
+use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
@@ -25,6 +27,10 @@ use crate::wire::{LockArguments, WaitLimit};
 
 /// Delivers a command's result. If the sender is dropped, the caller gets [`Error::Closed`].
 pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
+
+/// The receiving end of a [`ReplySender`].
+pub(crate) type Response<T> =
+    UnwrapOrElse<oneshot::Receiver<Result<T, Error>>, fn(RecvError) -> Result<T, Error>>;
 
 /// A command for the keeper. The command channel needs no capacity limit: each call or guard posts only a few commands, and the
 /// cluster's limit on locks per session bounds the number of guards.
@@ -221,22 +227,14 @@ impl KeeperHandle {
         }
     }
 
-    /// Posts a command immediately, and returns a receiver for the response.
-    pub(crate) fn post<T>(
-        &self,
-        command: impl FnOnce(ReplySender<T>) -> KeeperCommand,
-    ) -> Result<oneshot::Receiver<Result<T, Error>>, Error> {
-        self.check_process()?;
+    /// Posts a command immediately, and returns a future for the response.
+    pub(crate) fn ask<T>(&self, command: impl FnOnce(ReplySender<T>) -> KeeperCommand) -> Response<T> {
         let (reply, response) = oneshot::channel();
-        self.commands.send(command(reply)).map_err(|_| Error::Closed)?;
-        Ok(response)
-    }
-
-    pub(crate) async fn ask<T>(
-        &self,
-        command: impl FnOnce(ReplySender<T>) -> KeeperCommand,
-    ) -> Result<T, Error> {
-        self.post(command)?.await.unwrap_or(Err(Error::Closed))
+        match self.check_process() {
+            Ok(()) => drop(self.commands.send(command(reply))),
+            Err(forked) => drop(reply.send(Err(forked))),
+        }
+        response.unwrap_or_else(|_| Err(Error::Closed))
     }
 
     /// Fails in a forked child, which has no keeper thread and must not use its parent's sessions.

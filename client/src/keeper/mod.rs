@@ -42,7 +42,7 @@ use crate::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, mill
 use calls::{Call, Timers};
 pub(crate) use close::CLOSE_LIMIT;
 use close::Closing;
-pub(crate) use command::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle, ReplySender};
+pub(crate) use command::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle, ReplySender, Response};
 use probe::Probe;
 use sessions::Sessions;
 use streams::{Need, ServerStreams};
