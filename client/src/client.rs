@@ -270,7 +270,7 @@ impl Client {
         let name = name.into();
         limits::names(std::slice::from_ref(&name))?;
         limits::reason(reason)?;
-        let (by, reason) = (self.handle.owner().to_owned(), reason.to_owned());
+        let (by, reason) = (self.handle.shared.owner.clone(), reason.to_owned());
         match self.read(Query::Revoke { name, token, by, reason }).await? {
             QueryResponse::Revoked(ends_in) => Ok(ends_in),
             _ => unreachable!("a revoke query returns a duration"),
@@ -453,7 +453,7 @@ impl Client {
     pub async fn close(&self) {
         let (done, closed) = oneshot::channel();
         if self.handle.check_process().is_ok() {
-            if let Some(hook) = self.handle.hook() {
+            if let Some(hook) = &self.handle.shared.hook {
                 hook.detach_if_current();
             }
             self.handle.send(KeeperCommand::Close { done });

@@ -408,7 +408,7 @@ impl LockGuard {
     /// still be using the lock. That code then sees the loss before another client can acquire the lock.
     #[doc(hidden)]
     pub fn expire(&self, reason: &str) {
-        let why = Revocation { by: self.handle.owner().to_owned(), reason: reason.to_owned() };
+        let why = Revocation { by: self.handle.shared.owner.clone(), reason: reason.to_owned() };
         self.handle.send(KeeperCommand::Expire { guard: self.request, why });
     }
 

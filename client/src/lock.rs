@@ -70,13 +70,9 @@ pub struct LockBuilder {
 
 impl LockBuilder {
     pub(crate) fn new(handle: KeeperHandle, names: Vec<String>) -> LockBuilder {
-        let lock = Arc::new(LockArguments {
-            names,
-            max_hold: handle.default_max_hold(),
-            ..LockArguments::default()
-        });
-        let wanted =
-            AcquireRequest { lock, terms: handle.default_ttl().into(), kind: LeaseUse::Shared, wait: None };
+        let (terms, max_hold) = (handle.shared.default_ttl.into(), handle.shared.default_max_hold);
+        let lock = Arc::new(LockArguments { names, max_hold, ..LockArguments::default() });
+        let wanted = AcquireRequest { lock, terms, kind: LeaseUse::Shared, wait: None };
         LockBuilder { handle, wanted, stop: None }
     }
 
@@ -216,7 +212,7 @@ impl LockBuilder {
     /// The request fails with [`Error::InvalidArgument`] if the schedule is out of range, or if the request has several lock names
     /// or uses `shared` or `permits`.
     pub fn scheduled(self, schedule: impl Into<Schedule>, elapsed: Duration) -> LockBuilder {
-        let run = RunStart::new(schedule.into(), elapsed, self.handle.clock());
+        let run = RunStart::new(schedule.into(), elapsed, self.handle.shared.clock.clone());
         self.for_run(Arc::new(run))
     }
 
@@ -399,7 +395,7 @@ impl LockBuilder {
         schedule: impl Into<Schedule>,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
-        let run = Arc::new(RunStart::new(schedule.into(), Duration::ZERO, self.handle.clock()));
+        let run = Arc::new(RunStart::new(schedule.into(), Duration::ZERO, self.handle.shared.clock.clone()));
         let guard = match self.for_run(run.clone()).acquire_job().await? {
             Ok(guard) => guard,
             Err(done) => {

@@ -131,16 +131,17 @@ const TTL_SAFE: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug)]
 pub(crate) struct KeeperHandle {
     commands: mpsc::UnboundedSender<KeeperCommand>,
-    shared: Arc<HandleShared>,
+    pub shared: Arc<HandleShared>,
 }
 
-struct HandleShared {
-    clock: LeaseClock,
-    default_ttl: Duration,
-    default_max_hold: Option<Duration>,
-    hook: Option<HookThread>,
+/// The settings and state that all handles of a client share.
+pub(crate) struct HandleShared {
+    pub clock: LeaseClock,
+    pub default_ttl: Duration,
+    pub default_max_hold: Option<Duration>,
+    pub hook: Option<HookThread>,
+    pub owner: String,
     watchdog: Option<WatchdogHandle>,
-    owner: String,
     last_request: AtomicU64,
     warned_of_ttl: AtomicBool,
     process: ProcessId,
@@ -177,32 +178,11 @@ impl KeeperHandle {
         self.commands.is_closed()
     }
 
-    pub(crate) fn default_ttl(&self) -> Duration {
-        self.shared.default_ttl
-    }
-
-    pub(crate) fn default_max_hold(&self) -> Option<Duration> {
-        self.shared.default_max_hold
-    }
-
-    pub(crate) fn hook(&self) -> Option<&HookThread> {
-        self.shared.hook.as_ref()
-    }
-
     /// Makes sure that the lock's loss is signaled even if the keeper is stuck.
     pub(crate) fn watch(&self, cell: &Arc<GuardCell>) {
         if let Some(watchdog) = &self.shared.watchdog {
             watchdog.watch(cell);
         }
-    }
-
-    pub(crate) fn clock(&self) -> LeaseClock {
-        self.shared.clock.clone()
-    }
-
-    /// The owner name of this client.
-    pub(crate) fn owner(&self) -> &str {
-        &self.shared.owner
     }
 
     pub(crate) fn next_request(&self) -> AcquireId {
