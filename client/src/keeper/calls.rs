@@ -143,9 +143,6 @@ impl Keeper {
             // Dropping the command's reply channel tells the caller that the client is closed.
             KeeperCommand::End { .. } => {}
             _ if self.closing.is_some() => {}
-            KeeperCommand::Acquire { request, wanted, reply } if self.exit_stage.is_some() => {
-                self.acquire_while_exiting(now, request, wanted, reply);
-            }
 
             KeeperCommand::Connect { reply, .. } if self.streams.current.is_some() => {
                 let _ = reply.send(Ok(()));

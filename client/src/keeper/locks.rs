@@ -33,46 +33,30 @@ impl Keeper {
         wanted: AcquireRequest,
         reply: ReplySender<Acquired>,
     ) {
-        let (wait, slot) = (wanted.wait, self.slot_for(wanted.kind, wanted.terms));
-        self.begin(now, request, CallState::Acquiring { slot, wanted, position: None, reply });
+        // An exiting process sends nothing, and acts as if the lock were held elsewhere.
+        let (wait, is_exiting) = (wanted.wait, self.exit_stage.is_some());
+        self.begin(now, request, CallState::Acquiring { slot: Slot::NONE, wanted, position: None, reply });
         match wait {
+            Some(Duration::ZERO) if is_exiting => {
+                self.not_acquired(request, LockContention::default(), Vec::new())
+            }
             Some(Duration::ZERO) => self.set_timer(request, now.at + self.connect_timeout, Timer::Limit),
             // The wait includes the time to reach a server.
             Some(wait) => self.set_timer(request, now.at + wait, Timer::WaitEnd),
-            None if self.streams.reached_any => {}
+            None if is_exiting || self.streams.reached_any => {}
             None => self.set_timer(request, now.at + self.connect_timeout, Timer::Contact),
         }
-        self.submit_to(now, request, slot);
-    }
-
-    /// Replaces [`acquire`](Keeper::acquire) while the process is exiting. Sends nothing, and acts as if the lock were held
-    /// elsewhere.
-    pub(super) fn acquire_while_exiting(
-        &mut self,
-        now: Now,
-        request: AcquireId,
-        wanted: AcquireRequest,
-        reply: ReplySender<Acquired>,
-    ) {
-        let wait = wanted.wait;
-        self.begin(now, request, CallState::Acquiring { slot: Slot::NONE, wanted, position: None, reply });
-        match wait {
-            Some(Duration::ZERO) => self.not_acquired(request, LockContention::default(), Vec::new()),
-            Some(wait) => self.set_timer(request, now.at + wait, Timer::WaitEnd),
-            None => {}
+        if !is_exiting {
+            self.submit(now, request);
         }
     }
 
-    /// Resubmits a request whose session or response was lost. Creates a new session if necessary.
+    /// Adds an acquire to a session, which is created if necessary. Also resubmits an acquire whose session or response was lost.
     fn submit(&mut self, now: Now, request: AcquireId) {
-        if let Some(CallState::Acquiring { wanted, .. }) = self.calls.get(&request).map(|call| &call.state) {
-            let (kind, terms) = (wanted.kind, wanted.terms);
-            let slot = self.slot_for(kind, terms);
-            self.submit_to(now, request, slot);
-        }
-    }
-
-    fn submit_to(&mut self, now: Now, request: AcquireId, chosen: Slot) {
+        let Some(Call { state: CallState::Acquiring { wanted, .. }, .. }) = self.calls.get(&request) else {
+            return;
+        };
+        let chosen = self.slot_for(wanted.kind, wanted.terms);
         if let Some(Call { started, state: CallState::Acquiring { wanted, slot, .. }, .. }) =
             self.calls.get_mut(&request)
         {
