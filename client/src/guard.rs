@@ -19,7 +19,7 @@ use tracing::Instrument;
 use crate::error::{Error, LostReason};
 use crate::hold::HoldEvent;
 use crate::info::{FencingToken, Revocation};
-use crate::keeper::{KeeperCommand, KeeperHandle, Response};
+use crate::keeper::{HoldUpdate, KeeperCommand, KeeperHandle};
 use crate::lease::GuardCell;
 use crate::limits;
 use crate::sigterm;
@@ -349,10 +349,7 @@ impl LockGuard {
     pub fn extend(&self, ttl: Duration) -> impl Future<Output = Result<(), Error>> + Send + 'static + use<> {
         let allowed =
             limits::ttl(ttl).and_then(|()| self.check_held()).and_then(|()| check_renewed(&self.cell));
-        let extended = self.unless_lost(allowed.map(|()| {
-            let (request, guard, ttl) = (self.handle.next_request(), self.request, limits::whole_millis(ttl));
-            self.handle.ask(|reply| KeeperCommand::Extend { request, guard, ttl, reply })
-        }));
+        let extended = self.update(allowed.map(|()| HoldUpdate::Extend(limits::whole_millis(ttl))));
         let cell = self.cell.clone();
         async move { extended.await.and_then(|()| check_renewed(&cell)) }
     }
@@ -383,17 +380,16 @@ impl LockGuard {
         metadata: M,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<K, V, M> {
         let metadata = metadata.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
-        self.unless_lost(limits::metadata(&metadata).and_then(|()| self.check_held()).map(|()| {
-            let (request, guard) = (self.handle.next_request(), self.request);
-            self.handle.ask(|reply| KeeperCommand::Annotate { request, guard, metadata, reply })
-        }))
+        let allowed = limits::metadata(&metadata).and_then(|()| self.check_held());
+        self.update(allowed.map(|()| HoldUpdate::Annotate(metadata)))
     }
 
-    /// Waits for the keeper's response, but fails as soon as the lock is lost.
-    fn unless_lost(
-        &self,
-        asked: Result<Response<()>, Error>,
-    ) -> impl Future<Output = Result<(), Error>> + use<> {
+    /// Posts a valid update immediately. The future waits for the response, but fails as soon as the lock is lost.
+    fn update(&self, update: Result<HoldUpdate, Error>) -> impl Future<Output = Result<(), Error>> + use<> {
+        let asked = update.map(|update| {
+            let (request, guard) = (self.handle.next_request(), self.request);
+            self.handle.ask(|reply| KeeperCommand::Update { request, guard, update, reply })
+        });
         let lost = self.lost();
         async move {
             tokio::select! {

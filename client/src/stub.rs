@@ -20,7 +20,7 @@ use crate::events::report::Reporter;
 use crate::guard::LockGuard;
 use crate::hold::HoldEvent;
 use crate::info::{FencingToken, Holder, LockInfo};
-use crate::keeper::{AcquireRequest, Acquired, CLOSE_LIMIT, KeeperCommand};
+use crate::keeper::{AcquireRequest, Acquired, CLOSE_LIMIT, HoldUpdate, KeeperCommand};
 use crate::lease::{BootTime, GuardCell, LeaseCell};
 use crate::locker::{Locker, LockerFuture};
 use crate::session::LeaseUse;
@@ -208,16 +208,16 @@ impl StubState {
                 let released = hold.map(|hold| self.settle(&hold.cell));
                 drop(reply.map(|reply| reply.send(released)));
             }
-            KeeperCommand::Extend { guard, ttl, reply, .. } => {
+            KeeperCommand::Update { guard, update, reply, .. } => {
                 let now = self.now();
-                let extended = self.hold(guard).map(|hold| {
-                    hold.ttl = if hold.kind == LeaseUse::Manual { ttl } else { ttl.max(hold.ttl) };
-                    hold.cell.lease.set(now.plus(hold.ttl));
+                let updated = self.hold(guard).map(|hold| match update {
+                    HoldUpdate::Annotate(metadata) => hold.metadata = metadata,
+                    HoldUpdate::Extend(ttl) => {
+                        hold.ttl = if hold.kind == LeaseUse::Manual { ttl } else { ttl.max(hold.ttl) };
+                        hold.cell.lease.set(now.plus(hold.ttl));
+                    }
                 });
-                drop(reply.send(extended));
-            }
-            KeeperCommand::Annotate { guard, metadata, reply, .. } => {
-                drop(reply.send(self.hold(guard).map(|hold| hold.metadata = metadata)));
+                drop(reply.send(updated));
             }
             KeeperCommand::Expire { guard, why } => {
                 let now = self.now();

@@ -47,8 +47,7 @@ pub(super) enum CallState {
     Acquiring { slot: Slot, wanted: AcquireRequest, position: Option<u32>, reply: ReplySender<Acquired> },
     Holding { slot: Slot, cell: Arc<GuardCell> },
     Releasing { reply: Option<ReplySender<()>>, cell: Arc<GuardCell>, marks_done: bool },
-    Extending { slot: Slot, reply: ReplySender<()> },
-    Annotating { reply: ReplySender<()> },
+    Updating { slot: Slot, reply: ReplySender<()> },
     Pausing { reply: ReplySender<()> },
     // `task` is the latest attempt, or `None` if that attempt failed or lost its connection.
     Reading { query: Query, task: Option<AbortOnDropHandle<()>>, reply: ReplySender<QueryResponse> },
@@ -151,11 +150,8 @@ impl Keeper {
                 self.begin_limited(now, request, CallState::Connecting { reply });
             }
             KeeperCommand::Acquire { request, wanted, reply } => self.acquire(now, request, wanted, reply),
-            KeeperCommand::Extend { request, guard, ttl, reply } => {
-                self.extend(now, request, guard, ttl, reply)
-            }
-            KeeperCommand::Annotate { request, guard, metadata, reply } => {
-                self.annotate(now, request, guard, metadata, reply)
+            KeeperCommand::Update { request, guard, update, reply } => {
+                self.update(now, request, guard, update, reply)
             }
             KeeperCommand::Expire { guard, why } => self.expire(guard, why),
             KeeperCommand::Read { request, query, reply } => {
@@ -214,8 +210,7 @@ impl Keeper {
         match self.finish(request) {
             Some(
                 CallState::Connecting { reply }
-                | CallState::Extending { reply, .. }
-                | CallState::Annotating { reply }
+                | CallState::Updating { reply, .. }
                 | CallState::Pausing { reply },
             ) => drop(reply.send(result)),
             Some(CallState::Releasing { reply, cell, marks_done }) => {
@@ -390,7 +385,7 @@ impl Keeper {
                 return;
             }
             CallState::Acquiring { slot, .. } => self.abandon(slot, request),
-            CallState::Extending { slot, .. } => {
+            CallState::Updating { slot, .. } => {
                 if let Some(session) = self.sessions.get_mut(slot) {
                     session.forget_extend(request);
                 }

@@ -54,16 +54,10 @@ pub(crate) enum KeeperCommand {
         limit: Option<Duration>,
         reply: Option<ReplySender<()>>,
     },
-    Extend {
+    Update {
         request: AcquireId,
         guard: AcquireId,
-        ttl: Duration,
-        reply: ReplySender<()>,
-    },
-    Annotate {
-        request: AcquireId,
-        guard: AcquireId,
-        metadata: BTreeMap<String, String>,
+        update: HoldUpdate,
         reply: ReplySender<()>,
     },
     Expire {
@@ -103,6 +97,13 @@ impl KeeperCommand {
     pub(crate) fn end(request: AcquireId, action: HoldAction) -> KeeperCommand {
         KeeperCommand::End { request, action, keep: Duration::ZERO, limit: None, reply: None }
     }
+}
+
+/// A change to a held lock.
+#[derive(Debug)]
+pub(crate) enum HoldUpdate {
+    Extend(Duration),
+    Annotate(BTreeMap<String, String>),
 }
 
 /// The arguments of an acquire, as its caller set them.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::calls::{Call, CallState, Timer};
-use super::{AcquireId, AcquireRequest, Acquired, Keeper, ReplySender, Slot};
+use super::{AcquireId, AcquireRequest, Acquired, HoldUpdate, Keeper, ReplySender, Slot};
 use crate::error::{Done, EndpointFailure, Error, HumanDuration, LostReason, WaitTimeout};
 use crate::hold::HoldEvent;
 use crate::info::{FencingToken, LockContention, Mode, Revocation};
@@ -101,40 +101,27 @@ impl Keeper {
         }
     }
 
-    pub(super) fn extend(
+    pub(super) fn update(
         &mut self,
         now: Now,
         request: AcquireId,
         guard: AcquireId,
-        ttl: Duration,
+        update: HoldUpdate,
         reply: ReplySender<()>,
     ) {
         let Some((slot, _)) = self.live_hold(guard) else {
-            let _ = reply.send(Err(LostReason::Expired.into()));
-            return;
+            return drop(reply.send(Err(LostReason::Expired.into())));
         };
-        if self.session(slot).extend(now, request, ttl) {
-            // Later locks must not inherit the longer TTL.
-            self.stop_sharing(slot);
+        self.begin_limited(now, request, CallState::Updating { slot, reply });
+        match update {
+            HoldUpdate::Annotate(metadata) => self.session(slot).tickets.annotate(guard, request, metadata),
+            HoldUpdate::Extend(ttl) => {
+                if self.session(slot).extend(now, request, ttl) {
+                    // Later locks must not inherit the longer TTL.
+                    self.stop_sharing(slot);
+                }
+            }
         }
-        self.begin_limited(now, request, CallState::Extending { slot, reply });
-    }
-
-    /// Replaces the metadata of a held lock.
-    pub(super) fn annotate(
-        &mut self,
-        now: Now,
-        request: AcquireId,
-        guard: AcquireId,
-        metadata: BTreeMap<String, String>,
-        reply: ReplySender<()>,
-    ) {
-        let Some((slot, _)) = self.live_hold(guard) else {
-            let _ = reply.send(Err(LostReason::Expired.into()));
-            return;
-        };
-        self.begin_limited(now, request, CallState::Annotating { reply });
-        self.session(slot).tickets.annotate(guard, request, metadata);
     }
 
     /// Warns if the request is waiting for a lock that this client holds. Locks are not reentrant, so this may be a deadlock.

@@ -42,7 +42,9 @@ use crate::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, mill
 use calls::{Call, Timers};
 pub(crate) use close::CLOSE_LIMIT;
 use close::Closing;
-pub(crate) use command::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle, ReplySender, Response};
+pub(crate) use command::{
+    AcquireRequest, Acquired, HoldUpdate, KeeperCommand, KeeperHandle, ReplySender, Response,
+};
 use probe::Probe;
 use sessions::Sessions;
 use streams::{Need, ServerStreams};
