@@ -14,6 +14,7 @@
 //! A leader whose disk hangs keeps leading, and commits through its followers. It could not store its successor's vote, so it would
 //! never learn where to forward requests. `raft/quorum.rs` replaces such a leader if its commits stop.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -22,8 +23,8 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::members::roster::Roster;
 use crate::cluster::members::{Liveness, MemberView};
 use crate::proposer::Proposer;
-use crate::raft::handle::MemberPosition;
 use crate::raft::rank::{LeaderRank, RankReport};
+use crate::raft::transfer::TransferTarget;
 use crate::raft::{RaftHandle, ServingTerm};
 
 /// How often a server considers a leadership transfer. Each such pass is a round, see [`Placement::round`].
@@ -152,18 +153,27 @@ impl<'a> Placement<'a> {
 
     async fn leave_low_disk(&mut self) {
         let raft = self.raft;
-        let is_better = |member: &MemberPosition| {
-            member.voter && member.matched.is_some() && raft.ranks().of_peer(member.id) < LeaderRank::LowDisk
-        };
-        let is_due = Instant::now() >= self.next_low_disk_transfer && self.serving().is_some();
-        if !is_due || !raft.positions().members.iter().any(is_better) {
+        if Instant::now() < self.next_low_disk_transfer || self.serving().is_none() {
             return;
         }
+        let is_better =
+            |target: &TransferTarget| target.matched.is_some() && target.rank < LeaderRank::LowDisk;
+        // A voter that cannot reach a quorum would end this term, and then lose the election.
+        let can_lead =
+            |target: &TransferTarget| raft.ranks().peer(target.id).is_some_and(|report| !report.cannot_lead);
+        let (able, unable): (Vec<_>, Vec<_>) =
+            raft.transfer_targets().into_iter().filter(is_better).partition(can_lead);
+        let best =
+            able.iter().max_by_key(|target| (target.is_connected, target.matched, Reverse(target.rank)));
+        let Some(best) = best else {
+            return;
+        };
+        let to = (!unable.is_empty()).then_some(best.id);
         let term = raft.leadership().borrow().term;
         tracing::warn!(
             "the leader is low on disk space: transferring leadership to a server with more space"
         );
-        self.proposer.hand_over(raft, None, LOW_DISK_STEP_LIMIT).await;
+        self.proposer.hand_over(raft, to, LOW_DISK_STEP_LIMIT).await;
         let has_failed = raft.leadership().borrow().term == term;
         self.next_low_disk_transfer =
             Instant::now() + if has_failed { LOW_DISK_RETRY } else { LOW_DISK_AGAIN };

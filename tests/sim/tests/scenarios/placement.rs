@@ -86,6 +86,23 @@ fn a_marked_server_leads_while_the_others_are_low_on_disk_space() {
 }
 
 #[test]
+fn a_leader_that_is_low_on_disk_space_waits_until_its_successor_reaches_a_quorum() {
+    scenario(async |cluster| {
+        let [leader, successor, other] = cluster.bootstrap().await;
+        cluster.fill_disk(other).await;
+        cluster.kill(successor).await;
+        cluster.fill_disk(leader).await;
+        let (term, restarted) = (cluster.status(leader).term, now());
+        // The restarted server receives the log immediately, but cannot request votes until it has resolved its peers' names.
+        cluster.slow_down_dns();
+        cluster.start(successor).await;
+        until_leads(cluster, successor).await;
+        assert_eq!(cluster.status(successor).term, term + 1, "the first transfer succeeds");
+        assert_elapsed(restarted, ..=10_000);
+    });
+}
+
+#[test]
 fn a_cluster_of_marked_servers_serves_and_prefers_the_first_that_loses_its_mark() {
     scenario(async |cluster| {
         let [leader, one, other] = cluster.bootstrap().await;
