@@ -74,6 +74,10 @@ const RESPONSE_LIMIT_GROWTH: u32 = 4;
 /// overload. An overloaded leader still commits the renewal. A partitioned leader cannot, and then the client fails over.
 pub(crate) const BUSY_LIMIT: Duration = Duration::from_secs(5);
 
+/// The most duplicate responses to expect for a ticket. If one never arrives, every later metadata update of that hold takes an
+/// extra commit. Exceeding the limit would take four resumes on a leader that commits nothing in between.
+const DUPLICATES_MAX: u8 = 3;
+
 #[derive(Debug, Default)]
 struct PendingTicket {
     /// `request` and `lock` are `None` if the cluster reported this ticket but no local caller owns it.
@@ -103,6 +107,11 @@ struct PendingTicket {
     update: Option<MetadataUpdate>,
     /// A newer update, held back until `update` is confirmed, because a response does not identify the update that it confirms.
     next_update: Option<MetadataUpdate>,
+    /// How many duplicate responses may still arrive. An operation that was in flight at a resume is resent, and the cluster may
+    /// respond to both copies.
+    duplicates: u8,
+    /// How many more responses must be ignored before one is certain to confirm `update`.
+    ambiguous: u8,
 }
 
 impl PendingTicket {
@@ -327,7 +336,8 @@ impl Tickets {
     pub(crate) fn resuming(&mut self) {
         for entry in self.entries.values_mut() {
             entry.settled = matches!(entry.phase, Phase::Held(_) | Phase::Releasing(_));
-            entry.response_by = None;
+            let is_in_flight = entry.response_by.take().is_some();
+            entry.duplicates = (entry.duplicates + u8::from(is_in_flight)).min(DUPLICATES_MAX);
             entry.rejected_since = None;
             entry.rate_limited = None;
             entry.update.iter_mut().for_each(|update| update.is_sent = false);
@@ -419,7 +429,17 @@ impl Tickets {
                 Phase::Held(_),
                 TicketResponse::Finished | TicketResponse::Forgotten | TicketResponse::NotHolder,
             ) => Effect::Lost(LostReason::NotHolder),
-            // This is either the response to a metadata update or a duplicate response.
+            (Phase::Held(_), _) if entry.update.is_none() => {
+                entry.duplicates = entry.duplicates.saturating_sub(1);
+                return self.await_response(ticket, None);
+            }
+            // This may be a duplicate response. If it is not, no further response is due, so resend the update. An error
+            // does not count, because it can overtake a duplicate that is still committing.
+            (Phase::Held(_), TicketResponse::Granted(_)) if entry.ambiguous > 0 => {
+                entry.ambiguous -= 1;
+                self.unsent.insert(ticket);
+                return;
+            }
             (Phase::Held(token), response) => {
                 let effect = match response {
                     TicketResponse::Error(error) => Effect::Failed(error),
@@ -427,6 +447,7 @@ impl Tickets {
                 };
                 let sent = std::mem::replace(&mut entry.update, entry.next_update.take());
                 if entry.update.is_some() {
+                    entry.ambiguous = entry.duplicates;
                     self.unsent.insert(ticket);
                 }
                 let callers = sent.into_iter().flat_map(|update| update.callers);

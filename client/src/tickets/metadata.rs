@@ -27,6 +27,7 @@ impl Tickets {
         let Some(&ticket) = self.by_request.get(&guard) else { return };
         let entry = self.entries.get_mut(&ticket).expect("indexed tickets have an entry");
         let update = if entry.update.is_none() {
+            entry.ambiguous = entry.duplicates;
             self.unsent.insert(ticket);
             entry.update.get_or_insert_default()
         } else {

@@ -531,3 +531,37 @@ async fn a_rejected_metadata_update_does_not_complete_a_later_release() {
     stream.finished(1, 1).await;
     releasing.await.unwrap().unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_metadata_update_is_not_confirmed_by_the_second_response_to_a_retry() {
+    for retries_acquire in [true, false] {
+        let (net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let guard = stream.grant(&client, "k", s(9.0), 5).await;
+        let (ticket, other) = (1 + u64::from(retries_acquire), client.lock("other").ttl(s(9.0)));
+        let retried = tokio::spawn(async move {
+            match retries_acquire {
+                true => vec![other.await.unwrap(), guard],
+                false => guard.annotate([("step", "1")]).await.map(|()| vec![guard]).unwrap(),
+            }
+        });
+        assert!(matches!(stream.op().await, Some(Op::Acquire(_) | Op::Annotate(_))));
+        // The leader has not committed the operation when the client resumes, and later responds to both copies.
+        net.set("a:1", State::Down);
+        net.set("a:1", State::Up);
+        let mut next = server.stream().await;
+        next.resumed(1, &[(1, 5)], &[]).await;
+        assert!(matches!(next.op().await, Some(Op::Acquire(_) | Op::Annotate(_))));
+        next.granted(1, ticket, 4 + ticket).await;
+        let guards = retried.await.unwrap();
+
+        let annotating = tokio::spawn(guards[0].annotate([("step", "2")]));
+        assert!(matches!(next.op().await, Some(Op::Annotate(_))));
+        next.granted(1, ticket, 4 + ticket).await;
+        settle().await;
+        assert!(!annotating.is_finished(), "the response may belong to the retry");
+        assert!(matches!(next.op().await, Some(Op::Annotate(_))), "no further response may be due");
+        next.granted(1, ticket, 4 + ticket).await;
+        annotating.await.unwrap().unwrap();
+    }
+}
