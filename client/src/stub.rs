@@ -234,7 +234,7 @@ impl StubState {
             KeeperCommand::Connect { reply, .. } | KeeperCommand::Pause { reply, .. } => {
                 drop(reply.send(Ok(())))
             }
-            KeeperCommand::WorkEnded | KeeperCommand::EndRead { .. } | KeeperCommand::Close { .. } => {}
+            KeeperCommand::WorkEnded | KeeperCommand::Close { .. } => {}
         }
     }
 

@@ -15,6 +15,7 @@ use raftlock_proto::v1::watch_request::What;
 use tokio::sync::mpsc;
 
 use crate::error::Error;
+use crate::hold::HoldAction;
 use crate::info::LockInfo;
 use crate::keeper::{KeeperCommand, KeeperHandle, Response};
 use crate::limits;
@@ -183,7 +184,7 @@ impl KnownLocks {
 impl Drop for Watch {
     fn drop(&mut self) {
         if self.handle.check_process().is_ok() {
-            self.handle.send(KeeperCommand::EndRead { request: self.request });
+            self.handle.send(KeeperCommand::end(self.request, HoldAction::Release));
         }
     }
 }

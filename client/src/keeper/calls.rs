@@ -164,7 +164,6 @@ impl Keeper {
                 }
                 self.unsent_reads.insert(request);
             }
-            KeeperCommand::EndRead { request } => drop(self.finish(request)),
             KeeperCommand::Pause { request, limit, reply } => {
                 // Add jitter, because a cluster that is out of capacity rejects all election candidates at the same time.
                 let pause =

@@ -45,8 +45,8 @@ pub(crate) enum KeeperCommand {
         wanted: AcquireRequest,
         reply: ReplySender<Acquired>,
     },
-    // Ends a hold, or cancels a pending acquire. `keep` is the retention period for `MarkDone`. `limit` is how long the caller
-    // waits for the reply, and defaults to the connect timeout.
+    // Ends a hold, or cancels an acquire or a watch. `keep` is the retention period for `MarkDone`. `limit` is how long the
+    // caller waits for the reply, and defaults to the connect timeout.
     End {
         request: AcquireId,
         action: HoldAction,
@@ -75,10 +75,6 @@ pub(crate) enum KeeperCommand {
         request: AcquireId,
         query: Query,
         reply: ReplySender<QueryResponse>,
-    },
-    // Cancels a watch, which never completes by itself.
-    EndRead {
-        request: AcquireId,
     },
     // Provides a retry delay: replies after about a second, or after `limit` if that is shorter.
     Pause {

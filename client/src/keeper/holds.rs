@@ -30,7 +30,7 @@ impl Keeper {
         let (slot, cell) = match self.finish(request) {
             Some(CallState::Acquiring { slot, .. }) => return self.abandon(slot, request),
             Some(CallState::Holding { slot, cell }) => (slot, cell),
-            // The lock was lost before the command arrived.
+            // The call is a watch, or the lock was lost before the command arrived.
             _ => return drop(reply.map(|reply| reply.send(Err(LostReason::Expired.into())))),
         };
         // If the caller waits for a release, the cluster's response decides the report.
