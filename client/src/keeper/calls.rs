@@ -288,13 +288,6 @@ impl Keeper {
         }
     }
 
-    /// Fails all pending releases, which can no longer get a response because the keeper is exiting.
-    pub(super) fn end_releases(&mut self) {
-        for request in self.calls_that(|state| matches!(state, CallState::Releasing { .. })) {
-            self.respond(request, Err(Error::Closed));
-        }
-    }
-
     // ------------------------------------------------------------------------------------------- time limits
 
     pub(super) fn fire_timers(&mut self, now: Now) {

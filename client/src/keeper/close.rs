@@ -9,9 +9,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::calls::CallState;
 use super::{Keeper, Slot};
-use crate::error::LostReason;
+use crate::error::{Error, LostReason};
 use crate::exit::EndStage;
 use crate::hold::{HoldAction, HoldEvent};
 use crate::lease::Now;
@@ -135,13 +134,13 @@ impl Keeper {
 impl Drop for Keeper {
     /// Marks all guards as lost, because no lease is renewed without the keeper. Also runs if the keeper's runtime is dropped.
     fn drop(&mut self) {
-        for request in self.calls_that(|state| matches!(state, CallState::Holding { .. })) {
-            if let Some(CallState::Holding { cell, .. }) = self.finish(request) {
-                self.reporter.apply(self.turn, &cell, HoldEvent::Exit, "");
+        for request in self.calls_that(|_| true) {
+            if let Some((_, cell)) = self.live_hold(request) {
+                self.reporter.apply(self.turn, cell, HoldEvent::Exit, "");
             }
+            self.respond(request, Err(Error::Closed));
         }
         self.sessions.iter().filter_map(ClientSession::cell).for_each(|cell| cell.end());
-        self.end_releases();
         self.exit.report(EndStage::Releases);
     }
 }
