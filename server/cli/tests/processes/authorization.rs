@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use crate::cli_support::{finish, raftlock};
-use crate::support::{CALM, Processes};
+use crate::support::{CALM, Processes, tested_binary};
 
 /// Starts three servers with TLS and this ACL file, and creates certificates for the principals `billing` and `reports`.
 async fn start(acl: &str) -> (Processes, AclFile) {
@@ -368,11 +368,7 @@ async fn removing_an_auth_token_from_the_acl_file_locks_out_its_clients() {
     let mut piped = std::process::Command::new("sh");
     let line =
         "printf %s \"$TOKEN\" | \"$0\" get a --auth-token-file /dev/stdin --tls \"$1\" --endpoints \"$2\"";
-    piped
-        .args(["-c", line, env!("CARGO_BIN_EXE_raftlock")])
-        .arg(ca.path())
-        .arg(cluster.endpoints())
-        .env("TOKEN", token);
+    piped.args(["-c", line, tested_binary()]).arg(ca.path()).arg(cluster.endpoints()).env("TOKEN", token);
     finish(piped).exits(0);
 
     let replaced = finish(raftlock(["token", "worker"])).exits(0);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::cli_run_support::{Held, KILLED_BY_LEASE, PRINT_ALIVE, RUN_FOREVER, STUBBORN, kill, parent};
 use crate::cli_support::{Server, finish, raftlock, until};
-use crate::support::Processes;
+use crate::support::{Processes, tested_binary};
 
 fn elect(server: &Server, flags: &[&str], script: &str) -> Command {
     let mut command = server.command(["elect", "k"]);
@@ -143,7 +143,7 @@ fn a_host_campaigns_again_even_if_its_binary_was_deleted() {
     let server = Server::start();
     let bin_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let path = bin_dir.path().join("raftlock");
-    fs::hard_link(env!("CARGO_BIN_EXE_raftlock"), &path).expect("the same file system");
+    fs::hard_link(tested_binary(), &path).expect("the same file system");
     let usual = elect(&server, &[], RUN_FOREVER);
     let mut command = Command::new(&path);
     command.args(usual.get_args()).env("RAFTLOCK_ENDPOINTS", &server.address);

@@ -3,6 +3,7 @@
 use std::fs;
 
 use crate::cli_support::{Done, finish, raftlock};
+use crate::support::tested_binary;
 
 fn in_dir(dir: &tempfile::TempDir, line: &str) -> Done {
     let mut command = raftlock(line.split(' '));
@@ -25,8 +26,7 @@ fn a_large_csv_file_is_rejected_with_little_memory() {
     fs::write(dir.path().join("file"), "1,2,3,4,5\n".repeat(2_000_000)).expect("written");
     for (line, error) in [("check file", "line 1"), ("serve --config file", "at most 1 MiB")] {
         let script = format!("ulimit -d 200000; exec \"$0\" {line}");
-        let mut command =
-            crate::cli_support::clean_command("sh".as_ref(), ["-c", &script, env!("CARGO_BIN_EXE_raftlock")]);
+        let mut command = crate::cli_support::clean_command("sh".as_ref(), ["-c", &script, tested_binary()]);
         command.current_dir(&dir);
         finish(command).exits(2).complains(&[error]);
     }

@@ -12,7 +12,7 @@ use raftlock_harness::proxy::Proxy;
 
 use crate::cli_run_support::{Held, PRINT_ALIVE, RUN_FOREVER, STUBBORN, is_dead, state};
 use crate::cli_support::{Running, Server, finish, raftlock, until};
-use crate::support::Processes;
+use crate::support::{Processes, tested_binary};
 
 /// A command that appends a line to the file `started`, and exits when the test creates the file `end`.
 const WORK: &str = "echo $$ >> started; while ! [ -e end ]; do sleep 0.01; done";
@@ -238,7 +238,7 @@ fn the_readme_example_runs_its_job_only_once() {
     let line =
         readme.lines().find(|line| line.starts_with("raftlock once ")).expect("it is the second recipe");
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("a directory"));
-    let bin_dir = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a directory");
+    let bin_dir = Path::new(tested_binary()).parent().expect("a directory");
     let report = dir.path().join("report.sh");
     fs::write(&report, "#!/bin/sh\necho >> started\n").expect("a file");
     fs::set_permissions(&report, fs::Permissions::from_mode(0o755)).expect("ours");

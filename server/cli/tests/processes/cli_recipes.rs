@@ -8,6 +8,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use crate::cli_support::{Done, Running, Server, clean_command, finish, until};
+use crate::support::tested_binary;
 
 const GUIDES: [&str; 3] = [
     include_str!("../../../../docs/guides/command-line.md"),
@@ -41,7 +42,7 @@ impl Host {
     }
 
     fn command(&self, script: &str) -> Command {
-        let binaries = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a directory");
+        let binaries = Path::new(tested_binary()).parent().expect("a directory");
         let path = format!(".:{}:{}", binaries.display(), std::env::var("PATH").expect("PATH is set"));
         let mut command = clean_command("bash".as_ref(), ["-c", script]);
         command.current_dir(&self.dir).env("PATH", path).env("RAFTLOCK_ENDPOINTS", &self.server.address);

@@ -16,6 +16,7 @@ use crate::cli_run_support::{
     Held, KILLED_BY_LEASE, PRINT_ALIVE, RUN_FOREVER, STUBBORN, is_dead, kill, parent, state,
 };
 use crate::cli_support::{Running, Server, dead_endpoint, finish, raftlock, until};
+use crate::support::tested_binary;
 
 fn run_shell(server: &Server, flags: &[&str], script: &str) -> Command {
     let mut command = server.command(["run"]);
@@ -90,7 +91,7 @@ fn the_command_gets_the_fencing_token_and_lock_name_in_its_environment() {
     let server = Server::start();
     let script = r#"echo "$RAFTLOCK_FENCING_TOKEN $RAFTLOCK_NAME"; "$0" get k --json"#;
     let mut command = server.command(["run", "--id", "me", "k", "--", "sh", "-c", script]);
-    command.arg(env!("CARGO_BIN_EXE_raftlock"));
+    command.arg(tested_binary());
     let done = finish(command).exits(0);
     let (first, rest) = done.stdout.split_once('\n').expect("two parts");
     let seen: serde_json::Value = serde_json::from_str(rest).expect("JSON");
@@ -178,8 +179,7 @@ fn without_a_server_run_exits_with_69_and_starts_nothing() {
 #[test]
 fn a_nested_run_on_the_same_lock_is_rejected_as_a_deadlock() {
     let server = Server::start();
-    let inner =
-        format!("{} run k --endpoints {} -- echo ran", env!("CARGO_BIN_EXE_raftlock"), server.address);
+    let inner = format!("{} run k --endpoints {} -- echo ran", tested_binary(), server.address);
     let outer = server.run(["run", "k", "--", "sh", "-c", &inner]);
     assert!(outer.exits(2).stderr.contains("waiting could deadlock"));
 }

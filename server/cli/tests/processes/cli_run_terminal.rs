@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::cli_run_support::{STUBBORN, is_dead, kill};
 use crate::cli_support::{Server, until, with_default_signals};
+use crate::support::tested_binary;
 use tempfile::TempDir;
 
 /// A shell script with its own pseudo-terminal and working directory.
@@ -35,7 +36,7 @@ impl Script {
         let (master, slave) = pseudo_terminal();
         let mut command = Command::new(shell);
         command.args(["-c", script]).current_dir(dir.path());
-        command.env("RAFTLOCK", env!("CARGO_BIN_EXE_raftlock")).env("RAFTLOCK_ENDPOINTS", &server.address);
+        command.env("RAFTLOCK", tested_binary()).env("RAFTLOCK_ENDPOINTS", &server.address);
         let dup = || Stdio::from(slave.try_clone().expect("a descriptor"));
         command.stdin(dup()).stdout(dup()).stderr(dup());
         with_default_signals(&mut command);

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use crate::cli_run_support::{Held, RUN_FOREVER, parent};
 use crate::cli_support::{Running, Server, finish, raftlock, until};
-use crate::support::{Processes, signal_process};
+use crate::support::{Processes, signal_process, tested_binary};
 
 const RELOADS: [i32; 3] = [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2];
 
@@ -74,8 +74,7 @@ fn shared_commands_and_several_leaders_run_together() {
 fn environment_variables_never_make_a_command_share_its_lock() {
     let server = Server::start();
     for (variable, value) in [("RAFTLOCK_SHARED", "1"), ("RAFTLOCK_PERMITS", "1/3")] {
-        let mut run =
-            server.command(["run", "k", "--", env!("CARGO_BIN_EXE_raftlock"), "get", "k", "--json"]);
+        let mut run = server.command(["run", "k", "--", tested_binary(), "get", "k", "--json"]);
         run.env(variable, value);
         let done = finish(run).exits(0).complains(&[variable, "exclusively"]);
         assert_eq!(done.json()["holders"][0]["mode"], "exclusive");

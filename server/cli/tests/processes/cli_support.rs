@@ -14,11 +14,11 @@ use raftlock_harness::wires::FreePorts;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::support::{Processes, SERVE};
+use crate::support::{Processes, SERVE, tested_binary};
 
 /// A command for the binary under test. See [`clean_command`].
 pub fn raftlock<I: AsRef<OsStr>>(arguments: impl IntoIterator<Item = I>) -> Command {
-    clean_command(env!("CARGO_BIN_EXE_raftlock").as_ref(), arguments)
+    clean_command(tested_binary().as_ref(), arguments)
 }
 
 /// A command that inherits neither RaftLock's environment variables nor ignored signals from the test run.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::cli_support::{Running, finish};
-use crate::support::{PATIENT, Processes};
+use crate::support::{PATIENT, Processes, tested_binary};
 use raftlock::Client;
 use raftlock_harness::cluster::{PAUSE, eventually};
 use raftlock_harness::released;
@@ -132,7 +132,7 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
     let binaries = [None, Some(released::program())];
     let endpoints = processes.endpoints();
     let command = |binary: &Option<PathBuf>, line: &str| {
-        let binary = binary.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_raftlock")));
+        let binary = binary.as_deref().unwrap_or(Path::new(tested_binary()));
         let mut command = Command::new(binary);
         command.args(line.split(' ')).env("RAFTLOCK_ENDPOINTS", &endpoints);
         command

@@ -9,7 +9,7 @@ use std::process::Command;
 use raftlock_harness::cluster::eventually;
 
 use crate::cli_support::{Running, finish, raftlock};
-use crate::support::Processes;
+use crate::support::{Processes, tested_binary};
 
 /// The timestamps that a [`worker`] has written, in nanoseconds.
 fn times(file: &Path) -> Vec<u128> {
@@ -77,7 +77,7 @@ async fn a_new_cluster_grants_no_lock_until_the_old_clusters_leases_have_expired
     });
     waiting.await.exits(69);
     new.ready().await;
-    let bin_dir = Path::new(env!("CARGO_BIN_EXE_raftlock")).parent().expect("a directory");
+    let bin_dir = Path::new(tested_binary()).parent().expect("a directory");
     let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH").expect("there is one"));
     let mut restore = Command::new("sh");
     restore.args(["-c", &told]).env("PATH", path).env("RAFTLOCK_ENDPOINTS", &endpoints);

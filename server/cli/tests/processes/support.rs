@@ -373,7 +373,7 @@ impl Processes {
 
 impl ServerProcess {
     pub fn binary(&self) -> &Path {
-        self.binary.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_raftlock")))
+        self.binary.as_deref().unwrap_or(Path::new(tested_binary()))
     }
 
     fn new(name: String, listen: &str, peer: &str, dir: &Path, flags: &[&str]) -> ServerProcess {
@@ -453,9 +453,15 @@ pub fn peak_memory(pid: u32) -> usize {
     line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") * 1024
 }
 
+/// The binary under test: the absolute path in `PACKAGED_PROGRAM`, or else the binary that Cargo built.
+pub fn tested_binary() -> &'static str {
+    static PATH: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    PATH.get_or_init(|| std::env::var("PACKAGED_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_raftlock").into()))
+}
+
 /// The binary in `RAFTLOCK_PROGRAM`, or else the one under test.
 pub fn chosen_binary() -> PathBuf {
-    std::env::var_os("RAFTLOCK_PROGRAM").map_or(env!("CARGO_BIN_EXE_raftlock").into(), PathBuf::from)
+    std::env::var_os("RAFTLOCK_PROGRAM").map_or(tested_binary().into(), PathBuf::from)
 }
 
 /// Metadata at the size limit, with as many entries as two-letter keys allow.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::driver::{Driver, sdk, start, waiters};
 use super::failures::are_renewed;
 use crate::cli_support::dead_endpoint;
-use crate::support::Processes;
+use crate::support::{Processes, tested_binary};
 
 /// The remaining lease of a held lock, according to the cluster.
 async fn lease(sdk: &Client, name: &str) -> Duration {
@@ -249,7 +249,7 @@ async fn the_stub_grants_denies_and_loses_without_a_server() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_fixture_starts_a_real_server() {
-    let variables = [("DRIVER_FIXTURE", "1"), ("RAFTLOCK_PROGRAM", env!("CARGO_BIN_EXE_raftlock"))];
+    let variables = [("DRIVER_FIXTURE", "1"), ("RAFTLOCK_PROGRAM", tested_binary())];
     let mut driver = Driver::configured(&dead_endpoint(), &variables).await;
     driver.ask("1", "lock job", "held").await;
     driver.ask("2", "lock job wait=0", "busy").await;

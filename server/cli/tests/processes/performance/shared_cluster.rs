@@ -14,7 +14,7 @@ use raftlock_testing::wait::at_most;
 use super::cluster::hold_many;
 use crate::cli_support::{finish, raftlock};
 use crate::lifecycle::Load;
-use crate::support::Processes;
+use crate::support::{Processes, tested_binary};
 
 #[ignore = "performance suite"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,7 +32,7 @@ async fn stuck_locks_are_found_among_a_million_within_100_ms() {
         .collect();
     let ask = |line: &[&str]| {
         // Avoid the `raftlock` helper. Its `pre_exec` hook makes `Command` use `fork`, which is slow in a process this large.
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_raftlock"));
+        let mut command = std::process::Command::new(tested_binary());
         command.args(["--endpoints", &endpoints]).args(line);
         tokio::task::spawn_blocking(move || {
             let began = Instant::now();
