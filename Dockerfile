@@ -5,9 +5,12 @@
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
 COPY . .
+# deploy/release sets this to its profile-optimized binary, which then replaces the build.
+ARG PREBUILT=
 # Assembles the image: the binary, its shared libraries, /tmp for `raftlock demo`, and an nsswitch.conf that checks /etc/hosts before
 # DNS. The much larger build directory is deleted to keep it out of this layer.
-RUN cargo build --profile dist --locked -p raftlock-cli \
+RUN if [ -n "$PREBUILT" ]; then install -D "$PREBUILT" target/dist/raftlock; \
+    else cargo build --profile dist --locked -p raftlock-cli; fi \
     && for file in $(ldd target/dist/raftlock | grep -o '/[^ ]*'); do install -D "$file" "/image$file"; done \
     && install -D target/dist/raftlock /image/usr/local/bin/raftlock \
     && install -d /image/etc \
