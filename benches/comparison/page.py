@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from .processes import ROOT
-from .record import KEY, Medians
+from .record import KEY, PACKAGED, Comparison, Medians
 from .systems import CONNECTIONS, FEW, GATEWAY, HOT, MANY
 from .workloads import SUMMARY
 
@@ -46,6 +46,12 @@ PEERS = {
 }
 #: The systems and cells that are measured by default.
 PUBLISHED = [*CLIENTS, *APIS, *PEERS], list(COLUMNS)
+#: The rows that compare the packaged server with the ordinary build.
+BUILDS = {
+    prefix + name: f"{title}, {build}"
+    for name, title in (("rust", "Rust"), ("stream", "Session streams"), ("json", "JSON"))
+    for prefix, build in (("", "packaged"), ("ordinary-", "`cargo install`"))
+}
 SHARED = [cell for cell in COLUMNS if cell not in CONNECTIONS]
 
 
@@ -115,7 +121,7 @@ See also [Sizing for many clients](../docs/operations/deploying.md#sizing-for-ma
 
 {standing(results, "json", "JSON", CONNECTIONS)}
 
-## Latency, failover and memory
+{packaged_section(steps[PACKAGED]) if PACKAGED in steps else ""}## Latency, failover and memory
 
 Measured with the Rust SDK. For frozen leaders and slow networks, see [Networking](../docs/operations/networking.md#failover).
 
@@ -140,6 +146,20 @@ The [profile](profile.md) shows where CPU time and memory go.
     readme.write_text(
         re.sub(r"^\| System \| 1 caller .*?\n(?=\n)", overview(results, peers) + "\n", readme.read_text(), flags=re.MULTILINE | re.DOTALL)
     )
+
+
+def packaged_section(run: Comparison) -> str:
+    return f"""\
+## Packaged server
+
+The other tables measure the server that `cargo install` builds. The [x86-64 packages](../docs/operations/deploying.md#packages) add profile-guided
+optimization. This table compares the two servers in pairs per second, with the same ordinarily built clients.
+
+{matrix(Medians(run), BUILDS | {"zookeeper": f"ZooKeeper {run['versions']['zookeeper']}"}, list(COLUMNS))}
+
+Compare these rows only with each other. They are a separate run of {len(run["rounds"])} rounds on commit {run["commit"]}: {run["machine"]}.
+
+"""
 
 
 def overview(results: Medians, peers: Mapping[str, str]) -> str:

@@ -1,4 +1,4 @@
-"""The raw results, and their medians. results.json has two steps: the comparison, and `workloads.SUMMARY`."""
+"""The raw results, and their medians. results.json has three steps: the comparison, the packaged server, and `workloads.SUMMARY`."""
 
 import json
 import os
@@ -11,7 +11,7 @@ from typing import Any, NotRequired, TypedDict
 from .processes import ROOT, output
 
 RESULTS = ROOT / "benches/results.json"
-KEY = "comparison"
+KEY, PACKAGED = "comparison", "packaged"
 
 
 class Row(TypedDict):
