@@ -52,6 +52,7 @@ BUILDS = {
     for name, title in (("rust", "Rust"), ("stream", "Session streams"), ("json", "JSON"))
     for prefix, build in (("", "packaged"), ("ordinary-", "`cargo install`"))
 }
+LATENCIES = {"floor": "a bare fsync with three writers", "sequential": "a pair with 1 caller", "loaded": "a pair with 256 callers"}
 SHARED = [cell for cell in COLUMNS if cell not in CONNECTIONS]
 
 
@@ -68,8 +69,8 @@ def render(steps: dict[str, Any]) -> None:
 
     operations = [
         *(
-            [f"Latency of a pair with {title}, {percentile}", own(name, f"{percentile}_us", "ms", 1e-3)]
-            for name, title in (("sequential", "1 caller"), ("loaded", "256 callers"))
+            [f"Latency of {title}, {percentile}", own(name, f"{percentile}_us", "ms", 1e-3)]
+            for name, title in LATENCIES.items()
             for percentile in ("p50", "p99")
         ),
         ["Longest time without a grant when the leader is killed, p50", own("failover", "p50_us", "ms", 1e-3)],
@@ -124,12 +125,15 @@ See also [Sizing for many clients](../docs/operations/deploying.md#sizing-for-ma
 {packaged_section(steps[PACKAGED]) if PACKAGED in steps else ""}## Latency, failover and memory
 
 Measured with the Rust SDK. For frozen leaders and slow networks, see [Networking](../docs/operations/networking.md#failover).
+A pair waits for two consecutive fsyncs, so the first two rows show the floor that the disk sets. `raftlock bench floor` measures your own disk.
 
 {table(["Measurement", "Result"], operations)}
 
+These results are a separate run of {len(summary["rounds"])} rounds on commit {summary["commit"]}: {summary["machine"]}.
+
 ## Method
 
-All servers and the load generator share one machine: {comparison["machine"]}.
+All servers and the load generator share one machine. For the first two tables, it has {comparison["machine"]}.
 Clients connect to the leader, and every system fsyncs each change. RaftLock runs three servers with default settings, built as by `cargo install`.
 
 {table(["System", "Setup", "Guarantee for a granted lock"], [[peers[name], *texts[1:]] for name, texts in PEERS.items()])}
@@ -138,7 +142,6 @@ The comparison is one run, on commit {comparison["commit"]} ({comparison["date"]
 Each cell lasts at least {comparison["secs"]:g} s, and long enough for ten pairs per caller. JIT compilers warm up for about a minute at most, so the results
 for ZooKeeper and Java are lower bounds. With one client process, RaftLock is measured through its real clients. The Redis gateway, the other systems
 and many connections get a minimal load generator in C, which leaves more CPU time to the servers.
-The last table has {len(summary["rounds"])} runs on commit {summary["commit"]}.
 
 The [profile](profile.md) shows where CPU time and memory go.
 """)
