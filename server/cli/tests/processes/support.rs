@@ -359,8 +359,11 @@ impl Processes {
 
     /// The log output of a server since its last start.
     pub fn log(&self, at: usize) -> String {
-        let server = &self.servers[at];
-        let path = self.dir.path().join(format!("{}.{}.log", server.name, server.starts));
+        self.log_of_start(at, self.servers[at].starts)
+    }
+
+    fn log_of_start(&self, at: usize, start: usize) -> String {
+        let path = self.dir.path().join(format!("{}.{start}.log", self.servers[at].name));
         std::fs::read_to_string(path).unwrap_or_default()
     }
 
@@ -408,7 +411,11 @@ impl Drop for Processes {
     fn drop(&mut self) {
         for at in 0..self.servers.len() {
             if std::thread::panicking() {
-                eprintln!("--- log of {}\n{}", self.servers[at].name, self.log(at));
+                // The previous start's log shows what went wrong during a restart.
+                let ServerProcess { name, starts, .. } = &self.servers[at];
+                for start in starts.saturating_sub(1).max(1)..=*starts {
+                    eprintln!("--- log of {name}, start {start}\n{}", self.log_of_start(at, start));
+                }
             }
             if let Some(mut child) = self.servers[at].child.take() {
                 let _ = child.kill();
