@@ -100,9 +100,12 @@ async fn no_call_fails_during_rolling_restarts() {
     println!("{ROUNDS} rolling restarts: longest gap between two grants of a client {:?}", load.end().await);
 }
 
-/// Waits until the leader has pinged a restarted server and replicated to it. Until then, older releases reject a leadership
-/// transfer.
-async fn leader_has_reconnected(processes: &Processes, at: usize) {
+/// Waits until the leader has pinged a restarted server, has replicated to it, and can send it a transfer request. Until then, a
+/// leadership transfer can fail in older releases. The cluster must be appending entries, as it does while a lock is held.
+pub async fn leader_has_reconnected(processes: &Processes, at: usize) {
+    // For this long after a failed dial, 23e4108 and 31d5096 drop a transfer request. Their status does not show that backoff.
+    const REDIAL_BACKOFF: Duration = Duration::from_millis(200);
+
     let (restarted, leader) = (tokio::time::Instant::now(), processes.leader().await);
     let index = eventually("a status", async || processes.status(leader).await).await.applied_index;
     eventually("the leader reaches the restarted server", async || {
@@ -113,6 +116,7 @@ async fn leader_has_reconnected(processes: &Processes, at: usize) {
             .then_some(())
     })
     .await;
+    tokio::time::sleep(REDIAL_BACKOFF).await;
 }
 
 /// A rolling upgrade from an earlier release, then a downgrade. Clients of both versions hold, renew and acquire locks

@@ -5,6 +5,7 @@ use raftlock_harness::released;
 
 use super::driver::{Driver, sdk, waiters};
 use super::failures::are_renewed;
+use crate::lifecycle::leader_has_reconnected;
 use crate::support::{PATIENT, Processes};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -24,6 +25,7 @@ async fn released_servers_are_upgraded_and_downgraded() {
             let name = format!("{id}-{at}");
             driver.ask(&name, &format!("lock {name}"), "held").await;
             driver.ask(&name, "release", "released").await;
+            leader_has_reconnected(&cluster, at).await;
         }
         are_renewed(&sdk, &held).await;
         busy.release().await.expect("released");
