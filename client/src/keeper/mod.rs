@@ -284,6 +284,7 @@ impl Keeper {
         Need {
             held: held.min(),
             lease: self.sessions.iter().filter_map(|session| session.remaining(now)).min(),
+            left_behind: self.sessions.iter().any(|session| session.is_left_behind()),
             slack: self.slack(now),
             ..self.need_of_stream(now)
         }
@@ -293,7 +294,15 @@ impl Keeper {
     fn need_of_stream(&self, now: Now) -> Need {
         let sessions = !self.sessions.is_empty();
         let stream = (sessions || self.calls.values().any(Call::needs_stream)) && !self.is_paused(now);
-        Need { now: now.at, stream, sessions, held: None, lease: None, slack: Duration::ZERO }
+        Need {
+            now: now.at,
+            stream,
+            sessions,
+            held: None,
+            lease: None,
+            left_behind: false,
+            slack: Duration::ZERO,
+        }
     }
 
     /// Performs all work that is due. Runs after every event.

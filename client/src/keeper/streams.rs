@@ -66,6 +66,8 @@ pub(super) struct Need {
     pub held: Option<(Duration, Duration)>,
     /// The time remaining on the lease that expires first, whether or not its session holds a lock.
     pub lease: Option<Duration>,
+    /// Whether a session that expired locally has yet to be closed on the cluster.
+    pub left_behind: bool,
     /// How long the client can safely wait for a busy cluster: see `spread.rs`.
     pub slack: Duration,
 }
@@ -483,7 +485,7 @@ impl ServerStreams {
             Some(_) if self.current.is_none() && !self.endpoints.is_rejected_by_all() => {
                 self.retry.pause_held(&mut self.random)
             }
-            _ => self.retry.pause(&mut self.random, asked, need.lease),
+            _ => self.retry.pause(&mut self.random, asked, need.lease, need.left_behind),
         }
     }
 

@@ -103,6 +103,11 @@ impl ClientSession {
         })
     }
 
+    /// Whether this session came from [`left_behind`](Self::left_behind).
+    pub(crate) fn is_left_behind(&self) -> bool {
+        self.id.is_some() && self.cell.is_none()
+    }
+
     /// Schedules the release of a lock that its guard saw expire while the session is still alive. The release waits until the
     /// lock would have expired on the cluster too.
     pub(crate) fn release_lost(&mut self, now: Now, request: AcquireId) {

@@ -224,3 +224,27 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_18_seconds_at_any_moment() {
         assert!(guard.is_held());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_session_that_expired_during_an_outage_is_closed_soon_after_it() {
+    for outage in 40..70 {
+        let (net, mut server, client) = pair().await;
+        let mut stream = open_stream(&mut server, &client).await;
+        let guard = stream.grant(&client, "k", s(30.0), 5).await;
+        server.set(State::Down);
+        drop(stream);
+        // A release that never reached the cluster leaves the lock held too.
+        let _guard = (outage % 2 == 0).then_some(guard);
+        sleep(s(outage.into())).await;
+        let dials = net.dials("a:1");
+        sleep(s(10.0)).await;
+        assert!(net.dials("a:1") - dials <= 20, "the client still backs off");
+
+        server.set(State::Up);
+        let recovered = Instant::now();
+        let mut stream = server.stream().await;
+        stream.resumed(1, &[], &[]).await;
+        assert_eq!(stream.close().await.session, 1);
+        assert!(recovered.elapsed() <= s(1.5), "{outage}: {:?}", recovered.elapsed());
+    }
+}
