@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesOrdered, StreamExt};
 use raftlock::ServerChannel;
 use raftlock::environment::{PROBE_DELAY, REDIAL_DELAY, is_missed};
 use raftlock_proto::reason;
@@ -172,12 +173,7 @@ pub async fn once<A>(
 /// Requests the status of each server behind one DNS name, without retries. The result includes servers that do not respond.
 pub async fn statuses(target: &Target, name: &str) -> Vec<(String, Result<StatusResponse, Failure>)> {
     let (mut responses, mut silent) = (BTreeMap::new(), Vec::new());
-    let mut dials = Dials::new(&target.environment, &[name.to_owned()], RESPONSE_LIMIT);
-    while let Some((endpoint, channel)) = dials.next().await {
-        let response = match channel {
-            Ok(channel) => ask_status(channel).await,
-            Err(why) => Err(Failure::NoLeader(why.to_string())),
-        };
+    for (endpoint, response) in concurrently(target, &[name.to_owned()], ask_status).await {
         match response {
             Ok(status) => {
                 drop(responses.insert(status.node.as_ref().map(|node| node.id), (endpoint, Ok(status))))
@@ -196,19 +192,33 @@ pub async fn each<A>(
     target: &Target,
     call: impl AsyncFn(ServerChannel) -> Result<Response<A>, Status>,
 ) -> Vec<(String, Result<A, Failure>)> {
-    let mut responses = Vec::new();
-    let mut dials = Dials::new(&target.environment, &target.endpoints, RESPONSE_LIMIT);
-    while let Some((endpoint, channel)) = dials.next().await {
-        let response = match channel {
-            Ok(channel) => match timeout(RESPONSE_LIMIT, call(channel)).await {
-                Ok(response) => response.map(Response::into_inner).map_err(failed),
-                Err(_) => Err(Failure::NoLeader(format!("no response within {}", brief(RESPONSE_LIMIT)))),
-            },
-            Err(why) => Err(Failure::NoLeader(why.to_string())),
-        };
-        responses.push((endpoint, response));
+    let limited = async |channel| match timeout(RESPONSE_LIMIT, call(channel)).await {
+        Ok(response) => response.map(Response::into_inner).map_err(failed),
+        Err(_) => Err(Failure::NoLeader(format!("no response within {}", brief(RESPONSE_LIMIT)))),
+    };
+    concurrently(target, &target.endpoints, limited).await
+}
+
+/// Calls every address of `names` as soon as it connects, so that a slow response does not delay the other calls.
+async fn concurrently<A>(
+    target: &Target,
+    names: &[String],
+    call: impl AsyncFn(ServerChannel) -> Result<A, Failure>,
+) -> Vec<(String, Result<A, Failure>)> {
+    let mut dials = Dials::new(&target.environment, names, RESPONSE_LIMIT);
+    let (mut pending, mut responses) = (FuturesOrdered::new(), Vec::new());
+    let ask = async |(endpoint, channel): Dialed| match channel {
+        Ok(channel) => (endpoint, call(channel).await),
+        Err(why) => (endpoint, Err(Failure::NoLeader(why.to_string()))),
+    };
+    loop {
+        tokio::select! {
+            biased;
+            Some(response) = pending.next() => responses.push(response),
+            Some(dialed) = dials.next() => pending.push_back(ask(dialed)),
+            else => return responses,
+        }
     }
-    responses
 }
 
 /// Collects the successful responses. Fails if there are none, or if any server rejected the call.
@@ -512,6 +522,17 @@ mod tests {
             idempotent(&target, Duration::ZERO, call).await.expect("a response");
             assert!(recovers.elapsed() < Duration::from_millis(400), "{outage_ms}: {:?}", recovers.elapsed());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_response_does_not_delay_the_calls_to_other_servers() {
+        let mut target = distant(Duration::ZERO, Duration::ZERO);
+        target.endpoints = ["b:1", "c:1", "d:1"].map(String::from).into();
+        let (started, delay) = (Instant::now(), Duration::from_secs(1));
+        let responses = each(&target, async |_| sleep(delay).map(|()| Ok(Response::new(()))).await).await;
+        assert!(started.elapsed() < 2 * delay, "{:?}", started.elapsed());
+        assert!(responses.iter().all(|(_, response)| response.is_ok()));
+        assert!(responses.iter().map(|(endpoint, _)| endpoint).eq(&target.endpoints));
     }
 
     #[test]
