@@ -114,7 +114,7 @@ impl Dials {
                     self.has_connected |= channel.is_ok();
                     return Some((endpoint, channel));
                 }
-                () = sleep_until(self.next_at), if !self.waiting.is_empty() => self.dial_next(),
+                () = until_due(self.next_at), if !self.waiting.is_empty() => self.dial_next(),
                 else => return None,
             }
         }
@@ -139,6 +139,13 @@ impl Dials {
         let until = now + DIAL_LIMIT.min(if is_first { self.limit } else { self.left() });
         let environment = self.environment.clone();
         self.dialing.push(Box::pin(async move { (endpoint, open(environment, target, now, until).await) }));
+    }
+}
+
+/// Completes immediately if `at` has passed. `sleep_until` would wait for the timer's next tick.
+async fn until_due(at: Instant) {
+    if at > Instant::now() {
+        sleep_until(at).await;
     }
 }
 
@@ -216,6 +223,17 @@ mod tests {
             "the server connects before the silent endpoints time out"
         );
         assert!(dials.has_others());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dial_that_is_due_does_not_wait_for_a_timer_tick() {
+        let mut environment = ClientEnvironment::production();
+        environment.resolve = None;
+        environment.dial = std::sync::Arc::new(|_| Box::pin(async { Err(io::Error::other("refused")) }));
+        tokio::time::advance(Duration::from_micros(100)).await;
+        let started = Instant::now();
+        connect(&environment, "a:1").await.expect_err("no server");
+        assert_eq!(started.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test]
