@@ -82,10 +82,12 @@ impl Write for Stderr {
 
 /// Waits at most two seconds until the queue is written. Call this before the process exits.
 pub fn flush() {
+    // If nothing was written, do not start the thread.
+    let Some(jobs) = LazyLock::get(&JOBS) else { return };
     let (done, is_done) = sync_channel(1);
     let mut job = StderrJob::Flush(done);
     for _ in 0..FLUSH_TRIES {
-        match JOBS.try_send(job) {
+        match jobs.try_send(job) {
             Ok(()) => {
                 let _ = is_done.recv_timeout(FLUSH_LIMIT);
                 return;
