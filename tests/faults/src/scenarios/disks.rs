@@ -88,26 +88,42 @@ async fn full(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         for host in &hosts {
             // Either the server detected the full disk in time and rejects new locks, or a write failed first and the server
             // exited.
-            let ended = testbed.servers.has_ended(*host)?;
-            let is_low = testbed.servers.status(*host).await.is_some_and(|seen| seen.disk_low);
-            ensure!(
-                ended.is_none_or(|code| code == Some(DISK_FULL)),
-                "{} exited with {ended:?}",
-                host.name()
-            );
-            ensure!(ended.is_some() || is_low, "{} did not notice that its disk is full", host.name());
+            match testbed.servers.status(*host).await {
+                Some(seen) => ensure!(seen.disk_low, "{} did not notice that its disk is full", host.name()),
+                None => expect_disk_full_exit(testbed, *host).await?,
+            }
             testbed.count("full disks detected");
         }
         fills.iter().try_for_each(fs::remove_file)?;
         for host in &hosts {
-            if !testbed.servers.up().contains(host) {
-                testbed.servers.start(*host)?;
-            }
+            recover_from_full_disk(testbed, *host).await?;
         }
         testbed.servers.ready().await?;
         testbed.pause(1_000..2_000).await?;
     }
     Ok(())
+}
+
+async fn expect_disk_full_exit(testbed: &mut Testbed, host: Host) -> anyhow::Result<()> {
+    let code = testbed.servers.wait_for_exit(host, FAILED_FOR).await?;
+    ensure!(code == Some(DISK_FULL), "{} exited with {code:?}", host.name());
+    Ok(())
+}
+
+/// Waits until a server has noticed the freed space, or restarts the server. A running server may still exit, because a write can
+/// fail just before the space is freed.
+async fn recover_from_full_disk(testbed: &mut Testbed, host: Host) -> anyhow::Result<()> {
+    if testbed.servers.up().contains(&host) {
+        let has_survived = within(PATIENCE, async || match testbed.servers.status(host).await {
+            Some(seen) if seen.disk_low => None,
+            seen => Some(seen.is_some()),
+        });
+        if has_survived.await.with_context(|| format!("{} is still low on disk space", host.name()))? {
+            return Ok(());
+        }
+        expect_disk_full_exit(testbed, host).await?;
+    }
+    testbed.servers.start(host)
 }
 
 /// Writes a file until the disk is full.
