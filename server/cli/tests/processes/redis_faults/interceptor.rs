@@ -17,6 +17,10 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// The capacity of a [`Trap`]. A gateway makes far fewer attempts than this for one command.
 const CAUGHT_MAX: usize = 1024;
 
+/// h2 charges up to 256 bytes for each small unread DATA frame, and closes the connection if the total exceeds half of the window.
+/// The default window allows only about 130 unread calls, which is fewer than a gateway sends in one burst.
+const CONNECTION_WINDOW_BYTES: u32 = 2 * 256 * CAUGHT_MAX as u32;
+
 /// The method to catch, and where its calls go.
 type Rule = Arc<Mutex<Option<(&'static str, mpsc::Sender<CaughtCall>)>>>;
 
@@ -151,7 +155,9 @@ impl CaughtCall {
 
 async fn serve(socket: TcpStream, server: String, rule: Rule) {
     let _ = socket.set_nodelay(true);
-    let Ok(mut connection) = h2::server::handshake(socket).await else { return };
+    let handshake =
+        h2::server::Builder::new().initial_connection_window_size(CONNECTION_WINDOW_BYTES).handshake(socket);
+    let Ok(mut connection) = handshake.await else { return };
     while let Some(Ok((request, caller))) = connection.accept().await {
         let (server, rule) = (server.clone(), rule.clone());
         tokio::spawn(async move {
@@ -184,4 +190,35 @@ async fn read_body(stream: &mut h2::RecvStream) -> Result<Vec<u8>, h2::Error> {
         body.extend_from_slice(&data);
     }
     Ok(body)
+}
+
+/// With a single thread, the whole burst is buffered before the proxy reads any of it.
+#[tokio::test]
+async fn a_burst_of_small_calls_does_not_close_the_connection() {
+    const CALLS: usize = 256;
+    let interceptor = Interceptor::start("127.0.0.1:0").await;
+    let mut trap = interceptor.trap("GetLock");
+    let socket = TcpStream::connect(&interceptor.address).await.expect("the proxy is up");
+    socket.set_nodelay(true).expect("the socket is open");
+    let (client, connection) = h2::client::handshake(socket).await.expect("HTTP/2");
+    let mut responses = Vec::new();
+    for _ in 0..CALLS {
+        let request = Request::post("http://proxy/GetLock").body(()).expect("a valid request");
+        let (response, mut stream) = client.clone().send_request(request, false).expect("a stream");
+        // Like tonic, end the stream in a separate frame.
+        stream.send_data(Bytes::from_static(b"job"), false).expect("the stream is open");
+        stream.send_data(Bytes::new(), true).expect("the stream is open");
+        responses.push(response);
+    }
+    let catch_all = async {
+        let mut caught = Vec::new();
+        while caught.len() < CALLS {
+            caught.push(trap.next().await);
+        }
+        caught
+    };
+    tokio::select! {
+        caught = catch_all => assert!(caught.iter().all(|call| call.mentions("job"))),
+        closed = tokio::task::unconstrained(connection) => panic!("the connection closed: {closed:?}"),
+    }
 }
