@@ -60,7 +60,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: raftlock
-          image: "raftlock:0.1.4"
+          image: "raftlock:0.1.5"
           args:
             - serve
             - --seeds=raftlock-peers
