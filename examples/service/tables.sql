@@ -6,9 +6,12 @@ CREATE TABLE payments (
     began timestamptz -- the time of the first claim
 );
 CREATE INDEX ON payments (id) WHERE state = 'charging';
+CREATE TABLE ledger (payment bigint PRIMARY KEY, cents bigint NOT NULL);
+
+-- Only for this service's settlements.
 CREATE TABLE settlements (id bigserial PRIMARY KEY, token bigint, began timestamptz, ended timestamptz);
 CREATE INDEX ON settlements (id) WHERE ended IS NULL;
-CREATE TABLE ledger (payment bigint PRIMARY KEY, cents bigint NOT NULL, settlement bigint REFERENCES settlements);
+ALTER TABLE ledger ADD COLUMN settlement bigint REFERENCES settlements;
 CREATE INDEX ON ledger (settlement);
 CREATE TABLE fences (resource varchar(512) PRIMARY KEY, token bigint NOT NULL);
 

@@ -27,8 +27,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::payments::Payment;
 use crate::provider::Provider;
 
-const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
-
 #[derive(Clone)]
 struct Service {
     locks: Client,
@@ -43,6 +41,7 @@ async fn charge(State(service): State<Service>, Path(payment): Path<i64>) -> (St
         Ok(Payment::Declined) => (StatusCode::PAYMENT_REQUIRED, "declined".into()),
         Ok(Payment::Already(state)) => (StatusCode::CONFLICT, format!("already {state}")),
         Ok(Payment::NotFound) => (StatusCode::NOT_FOUND, "no such payment".into()),
+        Ok(Payment::TooOld) => (StatusCode::INTERNAL_SERVER_ERROR, "outcome unknown: do not retry".into()),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("retry later: {error}")),
     }
 }

@@ -1,69 +1,88 @@
-//! The recipe from `docs/guides/payments.md`, for PostgreSQL.
+//! Charges each payment once, on PostgreSQL. `docs/guides/payments.md` explains what each step prevents.
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use sqlx::{query, query_scalar};
+use anyhow::{Context, Result, bail};
+use sqlx::{query, query_as, query_scalar};
 use tokio::time::timeout;
 
-use crate::{PROVIDER_TIMEOUT, Service};
+use crate::Service;
+
+/// Keep this shorter than your provider keeps idempotency keys, or a late retry charges again.
+pub const RETRY_WINDOW: &str = "5 hours";
+pub const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
+
+// Each statement commits by itself, so a paused process holds no row lock.
+const CLAIM: &str = "
+    UPDATE payments SET state = 'charging', token = $2, began = coalesce(began, now())
+    WHERE id = $1 AND token <= $2
+      AND (state = 'open' OR state = 'charging' AND began > now() - $3::text::interval)
+    RETURNING 'payment:' || id AS key, cents";
+const RECORD: &str = "
+    WITH recorded AS (
+        UPDATE payments SET state = $3 WHERE id = $1 AND token = $2 AND state = 'charging' RETURNING *
+    ), entry AS (
+        INSERT INTO ledger (payment, cents) SELECT id, cents FROM recorded WHERE state = 'charged'
+    )
+    SELECT state FROM recorded";
+const STATE: &str = "
+    SELECT CASE WHEN state = 'charging' AND began <= now() - $2::text::interval
+    THEN 'too old' ELSE state END AS state FROM payments WHERE id = $1";
+const SWEEP: &str = "SELECT id FROM payments WHERE state = 'charging' ORDER BY random() LIMIT 100";
 
 pub enum Payment {
     Charged,
     Declined,
-    /// An earlier request has left the payment in this final state.
+    /// Another request has left the payment in this final state.
     Already(String),
     NotFound,
+    /// The outcome is unknown, and a retry could charge again: look the payment up at the provider.
+    TooOld,
 }
 
 impl Service {
-    /// Charges a payment unless it is finished. After an error or a cancellation, the customer may have been charged: call `pay`
-    /// again. Retries end after 23 hours, because a provider that has forgotten the idempotency key would charge again.
+    /// Charges a payment unless it is finished. After an error or a cancellation, call `pay` again: the customer may have been
+    /// charged.
     pub async fn pay(&self, id: i64) -> Result<Payment> {
-        let key = format!("payment:{id}"); // the lock name, and the provider's idempotency key
-        let guard = self.locks.lock(&key).wait(Duration::from_secs(5)).await?;
+        let guard = self.locks.lock(format!("payment:{id}")).wait(Duration::from_secs(5)).await?;
         let token = i64::from(guard.token());
 
-        let claim = "UPDATE payments SET state = 'charging', token = $2, began = coalesce(began, now())
-                     WHERE id = $1 AND token <= $2
-                       AND (state = 'open' OR state = 'charging' AND began > now() - interval '23 hours')
-                     RETURNING cents";
-        let claimed = query_scalar(claim).bind(id).bind(token).fetch_all(&self.database).await?.pop();
-        let Some(cents) = claimed else { return self.finished(id).await };
+        // `fetch_all` reads the whole response, so the claim has committed when it returns.
+        let claim = query_as(CLAIM).bind(id).bind(token).bind(RETRY_WINDOW);
+        let claimed: Option<(String, i64)> = claim.fetch_all(&self.database).await?.pop();
+        let Some((key, cents)) = claimed else { return self.final_state(id).await };
 
-        // A lost lock, a timeout or a network error leaves the payment `charging`: the outcome is unknown.
-        let is_approved = guard.run(timeout(PROVIDER_TIMEOUT, self.provider.charge(&key, cents))).await???;
+        // Each of these errors leaves the payment `charging`: the outcome is unknown.
+        let charge = guard.run(timeout(PROVIDER_TIMEOUT, self.provider.charge(&key, cents)));
+        let response = charge.await.context("the lock was lost")?.context("the provider timed out")?;
+        let is_approved = response.context("the provider failed")?;
 
-        // One statement, so it is atomic, and a paused process holds no row lock.
-        let record = "WITH recorded AS (
-                          UPDATE payments SET state = $3 WHERE id = $1 AND token = $2 AND state = 'charging' RETURNING *
-                      ), entry AS (
-                          INSERT INTO ledger SELECT id, cents FROM recorded WHERE state = 'charged'
-                      )
-                      SELECT id FROM recorded";
         let state = if is_approved { "charged" } else { "declined" };
-        let recorded = query(record).bind(id).bind(token).bind(state).fetch_all(&self.database).await?;
-        ensure!(recorded.len() == 1, "the claim on payment {id} is stale");
+        if query(RECORD).bind(id).bind(token).bind(state).fetch_all(&self.database).await?.is_empty() {
+            return self.final_state(id).await;
+        }
         Ok(if is_approved { Payment::Charged } else { Payment::Declined })
     }
 
-    /// Why a payment could not be claimed.
-    async fn finished(&self, id: i64) -> Result<Payment> {
-        let state = query_scalar("SELECT state FROM payments WHERE id = $1").bind(id);
+    /// Why a payment could not be claimed or recorded.
+    async fn final_state(&self, id: i64) -> Result<Payment> {
+        let state = query_scalar(STATE).bind(id).bind(RETRY_WINDOW);
         let state: Option<String> = state.fetch_optional(&self.database).await?;
-        ensure!(
-            !matches!(state.as_deref(), Some("open" | "charging")),
-            "payment {id} has a newer holder, or is too old to retry"
-        );
-        Ok(state.map_or(Payment::NotFound, Payment::Already))
+        match state.as_deref() {
+            None => Ok(Payment::NotFound),
+            Some("too old") => Ok(Payment::TooOld),
+            Some("open" | "charging") => bail!("payment {id} has a newer holder"),
+            Some(finished) => Ok(Payment::Already(finished.to_owned())),
+        }
     }
 
-    /// Finishes the payments whose outcome is unknown, because their callers may never retry.
+    /// Finishes payments whose outcome is unknown, because their callers may never retry. Call it periodically.
     pub async fn sweep(&self) -> Result<()> {
-        let unknown = "SELECT id FROM payments WHERE state = 'charging' ORDER BY random() LIMIT 100";
-        for id in query_scalar(unknown).fetch_all(&self.database).await? {
-            if let Err(error) = self.pay(id).await {
-                eprintln!("payment {id}: {error:#}");
+        for id in query_scalar(SWEEP).fetch_all(&self.database).await? {
+            match self.pay(id).await {
+                Ok(Payment::TooOld) => eprintln!("payment {id}: too old to retry"),
+                Err(error) => eprintln!("payment {id}: {error:#}"),
+                Ok(_) => {}
             }
         }
         Ok(())

@@ -8,7 +8,8 @@ use raftlock::{CancellationToken, Error};
 use sqlx::{query, query_as, query_scalar};
 use tokio::time::{sleep, timeout};
 
-use crate::{PROVIDER_TIMEOUT, Service};
+use crate::Service;
+use crate::payments::{PROVIDER_TIMEOUT, RETRY_WINDOW};
 
 impl Service {
     /// Settles while this instance is the leader, until `stop` is canceled.
@@ -45,8 +46,9 @@ impl Service {
         ensure!(fenced.rows_affected() == 1, "a newer leader has taken over");
 
         let resume = "UPDATE settlements SET token = $1 WHERE ended IS NULL
-                      RETURNING id, began > now() - interval '23 hours'";
-        let id = match query_as(resume).bind(token).fetch_optional(&mut *transaction).await? {
+                      RETURNING id, began > now() - $2::text::interval";
+        let resume = query_as(resume).bind(token).bind(RETRY_WINDOW);
+        let id = match resume.fetch_optional(&mut *transaction).await? {
             Some((id, true)) => id,
             Some((id, false)) => bail!("settlement {id} is too old to retry: look it up at the provider"),
             None => {

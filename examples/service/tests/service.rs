@@ -106,9 +106,9 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
     until(&database, "SELECT sum(cents) = 0 AND count(*) FILTER (WHERE cents > 0) = 23 FROM provider").await;
     until(&database, "SELECT count(*) = 20 FROM provider WHERE cents > 0 AND calls = 1").await;
 
-    let forgotten = "INSERT INTO payments VALUES (24, 500, 'charging', 0, now() - interval '1 day')";
+    let forgotten = "INSERT INTO payments VALUES (24, 500, 'charging', 0, now() - interval '6 hours')";
     sqlx::query(forgotten).execute(&database).await.expect("done");
-    assert_eq!(services[0].charge(24).await.expect("it responds"), 503);
+    assert_eq!(services[0].charge(24).await.expect("it responds"), 500);
 
     // From now on, each settlement leaves an entry for the next one.
     let busy = "CREATE FUNCTION busy() RETURNS trigger LANGUAGE plpgsql
