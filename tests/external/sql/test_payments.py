@@ -1,0 +1,161 @@
+"""Runs every language's payment recipe on PostgreSQL, under the failures that docs/guides/payments.md claims it survives."""
+
+import signal
+import time
+from collections.abc import Callable
+from uuid import UUID
+
+import pytest
+from databases import SLOW_SECONDS
+from raftlock_harness import WAIT_SECONDS, Rig, until
+from recipes import RECIPES
+from shop import Books, Shop
+from worker import Worker
+
+pytestmark = pytest.mark.timeout(SLOW_SECONDS)
+
+CHARGED_ONCE = Books("charged", charges=1, ledger_rows=1)
+UNKNOWN = Books("charging", charges=1, ledger_rows=0)
+UNTOUCHED = Books("open", charges=0, ledger_rows=0)
+
+#: The TTL of the workers that crash, in seconds.
+TTL = 5
+
+
+def dry_run(shop: Shop, worker: Worker) -> list[str]:
+    """Returns the steps of a payment."""
+    worker.steps.taken.clear()
+    assert worker.call(shop.new_payment()) == "charged"
+    return worker.steps.taken.copy()
+
+
+def after_the_charge(shop: Shop, worker: Worker) -> int:
+    return dry_run(shop, worker).index("after the charge")
+
+
+def test_a_holder_is_frozen_or_killed_at_every_step(shop: Shop) -> None:
+    frozen, killed, successor = shop.worker(TTL=str(TTL)), shop.worker(TTL=str(TTL)), shop.worker()
+    steps = dry_run(shop, successor)
+    assert len(steps) >= 6 and dry_run(shop, frozen) == dry_run(shop, killed) == steps
+    payments, attempts = {}, {}
+    for index, step in enumerate(steps):
+        for fault, worker in (("frozen", frozen), ("killed", killed)):
+            payments[fault, index, step] = payment = shop.new_payment()
+            attempts[fault, index] = worker.park(payment, index)
+    frozen.process.send_signal(signal.SIGSTOP)
+    killed.process.kill()
+    crashed = time.monotonic()
+    assert set(successor.pay_all([*payments.values()])) == {"charged"}
+    waited = time.monotonic() - crashed
+    print(f"the successor finished {len(payments)} payments {waited:.1f} s after the crash")
+    assert waited <= TTL + 5
+
+    # The parked requests now arrive late, even those of the killed worker.
+    frozen.process.send_signal(signal.SIGCONT)
+    frozen.resume()
+    killed.resume()
+    for index in range(len(steps)):
+        assert attempts["frozen", index].result(WAIT_SECONDS).startswith(("charged", "error"))
+    charge = steps.index("before the charge")
+    late = [payment for (_, index, _), payment in payments.items() if index == charge]
+    until("the late charges arrive", lambda: all(len(shop.calls[payment]) == 2 for payment in late))
+    wrong = {case: books for case, payment in payments.items() if (books := shop.books(payment)) != CHARGED_ONCE}
+    assert not wrong, f"wrong books: {wrong}"
+    # A holder that resumes after its lease does not call the provider, which may have forgotten the key by then.
+    assert all(len(shop.calls[payment]) == 1 for (_, index, _), payment in payments.items() if index < charge)
+    assert frozen.call(shop.new_payment()) == "charged"
+
+
+def test_200_concurrent_attempts_share_one_pool(shop: Shop) -> None:
+    payments = [shop.new_payment() for _ in range(50)]
+    assert shop.worker().pay_all(sorted(payments * 4)) == ["charged"] * 200
+    assert {(shop.books(payment), len(shop.calls[payment])) for payment in payments} == {(CHARGED_ONCE, 1)}
+
+
+def test_the_sweep_finishes_a_charge_that_timed_out(new_shop: Callable[..., Shop], pytestconfig: pytest.Config) -> None:
+    """All languages wait for their timeouts together."""
+    cases = []
+    for language in (name for name in RECIPES if name != "rust" or pytestconfig.option.long):
+        shop = new_shop(language)
+        worker, payment = shop.worker(), shop.new_payment()
+        cases.append((language, shop, worker, payment, worker.park(payment, after_the_charge(shop, worker))))
+    for language, shop, worker, payment, attempt in cases:
+        assert attempt.result(WAIT_SECONDS).startswith("error") and shop.books(payment) == UNKNOWN, language
+        not_started, too_old = shop.new_payment(), [shop.new_payment("charging", "6 hours") for _ in range(5)]
+        assert worker.call("sweep") == "swept", language
+        assert (shop.books(payment), shop.books(not_started)) == (CHARGED_ONCE, UNTOUCHED), language
+        assert not any(shop.calls[each] for each in too_old), language
+
+
+def test_the_leader_is_killed_at_every_step(shop: Shop, rig: Rig) -> None:
+    shop.cluster = rig.cluster()
+    shop.cluster.wait_for_voters()
+    holder, rival = shop.worker(), shop.worker()
+    payments = [shop.new_payment() for _ in dry_run(shop, rival)]
+    attempts = [holder.park(payment, index) for index, payment in enumerate(payments)]
+    attempts += map(rival.send, payments)
+    shop.cluster.leader().process.kill()
+    holder.resume()
+    results = [attempt.result(WAIT_SECONDS) for attempt in attempts]
+    # The rival's wait may end during the election, but the holder keeps its locks.
+    assert set(results[: len(payments)]) == set(rival.pay_all(payments)) == {"charged"}
+    assert {(shop.books(payment), len(shop.calls[payment])) for payment in payments} == {(CHARGED_ONCE, 1)}
+
+
+def test_each_outcome_has_its_own_result(shop: Shop) -> None:
+    worker, declined = shop.worker(), shop.new_payment()
+    shop.declined.add(declined)
+    for payment, result, books, calls in [
+        (declined, "declined", Books("declined", 0, 0), 1),
+        (shop.new_payment("canceled"), "canceled", Books("canceled", 0, 0), 0),
+        (shop.new_payment("charging", "290 minutes"), "charged", CHARGED_ONCE, 1),
+        (shop.new_payment("charging", "310 minutes"), "too old", Books("charging", 0, 0), 0),
+        (shop.new_payment("declined", "310 minutes"), "declined", Books("declined", 0, 0), 0),
+    ]:
+        assert [worker.call(payment), worker.call(payment)] == [result, result]
+        assert (shop.books(payment), shop.calls[payment]) == (books, [f"payment:{payment}"] * calls)
+    assert worker.call(0) == "no such payment"
+
+
+def test_a_stale_holder_can_neither_record_nor_claim(shop: Shop) -> None:
+    worker, payment = shop.worker(), shop.new_payment()
+    attempt = worker.park(payment, after_the_charge(shop, worker))
+    shop.sql("UPDATE payments SET token = token * 2")
+    worker.resume()
+    assert "newer holder" in attempt.result(WAIT_SECONDS) and "newer holder" in worker.call(payment)
+    assert (shop.books(payment), len(shop.calls[payment])) == (UNKNOWN, 1)
+
+
+@pytest.mark.parametrize("language", ["django", "javascript"])
+def test_an_id_in_two_spellings_is_charged_once(shop: Shop) -> None:
+    """The other recipes take an integer."""
+    worker, payment, uuid = shop.worker(), shop.new_payment(), str(UUID(int=0xABCDEF))
+    step = after_the_charge(shop, worker)
+    for table, column in (("payments", "id"), ("ledger", "payment")):
+        shop.sql(f"DELETE FROM {table} WHERE {column} <> {payment}; ALTER TABLE {table} ALTER {column} TYPE uuid USING '{uuid}'")
+    first = worker.park(uuid, step)
+    assert worker.call(uuid.upper()) == "charged"
+    worker.resume()
+    assert (first.result(WAIT_SECONDS), shop.books(payment)) == ("charged", CHARGED_ONCE)
+
+
+@pytest.mark.parametrize("language", ["django", "java"])
+def test_an_outer_transaction_is_rejected(shop: Shop) -> None:
+    """The other recipes' pools always commit each statement."""
+    payment = shop.new_payment()
+    assert "inside a transaction" in shop.worker(IN_TRANSACTION="1").call(payment)
+    assert shop.books(payment) == UNTOUCHED
+
+
+@pytest.mark.long
+def test_the_suite_fails_without_the_idempotency_key(new_shop: Callable[..., Shop], language: str) -> None:
+    shop = new_shop(language, ("'payment:' || id", "gen_random_uuid()::text"))
+    with pytest.raises(AssertionError, match="wrong books: .*charges=2"):
+        test_a_holder_is_frozen_or_killed_at_every_step(shop)
+
+
+@pytest.mark.long
+def test_the_suite_fails_without_the_claims_state_check(new_shop: Callable[..., Shop]) -> None:
+    shop = new_shop("javascript", ("state = 'open' OR", "true OR"))
+    with pytest.raises(AssertionError, match="wrong books: .*ledger_rows=2"):
+        test_a_holder_is_frozen_or_killed_at_every_step(shop)
