@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import re
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import pytest
 import raftlock
 
 
@@ -31,12 +28,3 @@ def test_the_code_of_the_readme(client: raftlock.Client) -> None:
     exec(compile(code, "README.md", "exec"), names)  # noqa: S102
     assert done == ["report", "sync", "job"] and names["ran_here"]
     names["test_a_lost_lock_is_reported"]()
-    with closing(sqlite3.connect(":memory:")) as db:
-        db.executescript(f"CREATE TABLE accounts (id, balance, token); INSERT INTO accounts VALUES (1, 9, 0), (2, 0, 0), (3, 0, {2**62})")
-        db.execute("CREATE TABLE transfers (id PRIMARY KEY)")
-        with raftlock.Client(client._settings["endpoints"]) as names["client"]:
-            for _ in range(2):
-                names["transfer"](db, "retried", 1, 2, 4)
-            with pytest.raises(RuntimeError, match="a newer holder"):
-                names["transfer"](db, "stale", 1, 3, 4)
-        assert db.execute("SELECT balance FROM accounts").fetchall() == [(5,), (4,), (0,)]

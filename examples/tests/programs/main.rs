@@ -5,6 +5,7 @@ mod sigterm;
 
 mod payments;
 mod readme;
+mod recipes;
 mod sdk_docs;
 mod simultaneous;
 mod single_process;

@@ -72,24 +72,6 @@ fn all_rust_code_is_compiled() {
 }
 
 #[test]
-fn the_transfer_in_the_sdks_readme_is_that_of_the_example() {
-    let [transfer] = &blocks(include_str!("../../../client/README.md"), "rust,ignore")[..] else {
-        panic!("one snippet is not a doctest")
-    };
-    assert!(unindented(include_str!("../../payment_processor.rs")).contains(transfer), "{transfer}");
-}
-
-#[test]
-fn the_payments_guide_shows_the_code_of_the_example() {
-    for language in ["rust", "sql"] {
-        let [code] = &blocks(include_str!("../../../docs/guides/payments.md"), language)[..] else {
-            panic!("the guide has one {language} block")
-        };
-        assert!(unindented(include_str!("../../payment_processor.rs")).contains(code), "{code}");
-    }
-}
-
-#[test]
 fn the_fencing_guide_contains_the_tested_sql_statements() {
     let table = [sql::TABLE, sql::RAISE];
     let mysql_table = [sql::MYSQL_TABLE, sql::MYSQL_RAISE, sql::MYSQL_HIGHEST];
