@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, RwLock, watch};
 pub const CENTS_MAX: i64 = 100_000;
 
 #[derive(Default)]
-pub struct Provider {
+pub struct FakeProvider {
     /// The amount charged for each idempotency key.
     pub charges: Mutex<BTreeMap<String, i64>>,
     /// The number of calls, including duplicates.
@@ -18,10 +18,8 @@ pub struct Provider {
     pub responses: RwLock<()>,
 }
 
-impl Provider {
-    /// Returns whether the charge was approved. With a real provider, any response other than a definite approval or
-    /// decline must be an error.
-    pub async fn charge(&self, idempotency_key: &str, cents: i64) -> Result<bool> {
+impl super::Provider for FakeProvider {
+    async fn charge(&self, idempotency_key: &str, cents: i64) -> Result<bool> {
         let is_approved = cents <= CENTS_MAX;
         if is_approved {
             self.charges.lock().await.entry(idempotency_key.to_owned()).or_insert(cents);

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::provider::FakeProvider;
 use super::{Provider, TABLES, claim, pay, record, transfer};
 
 /// The processors compete for this many payments. Each later scene has one more.
@@ -28,7 +29,7 @@ const ATTEMPTS_MAX: u32 = 10;
 
 struct Shop {
     db: Mutex<Connection>,
-    provider: Provider,
+    provider: FakeProvider,
     endpoints: String,
 }
 
@@ -41,7 +42,7 @@ pub async fn run() -> Result<()> {
         db.execute("INSERT INTO payments (id, cents) VALUES (?1, ?1 * 100)", [id])?;
     }
     let endpoints = servers.endpoints.clone();
-    let shop = Arc::new(Shop { db: Mutex::new(db), provider: Provider::default(), endpoints });
+    let shop = Arc::new(Shop { db: Mutex::new(db), provider: FakeProvider::default(), endpoints });
 
     println!("\n1. Three processors receive the same {CONTENDED} payments and {CONTENDED} transfers.");
     shop.compete().await?;

@@ -8,8 +8,8 @@ mod example;
 use std::sync::Arc;
 
 use anyhow::Result;
-use example::provider::{CENTS_MAX, Provider};
-use example::{TABLES, claim, pay, record, transfer};
+use example::provider::{CENTS_MAX, FakeProvider};
+use example::{Rejected, TABLES, claim, pay, record, transfer};
 use raftlock::Client;
 use raftlock_harness::cluster::{TestCluster, eventually, soon};
 use raftlock_proto::v1::RevokeRequest;
@@ -38,7 +38,7 @@ struct Lab {
     cluster: TestCluster,
     locks: Client,
     db: Arc<Mutex<Connection>>,
-    provider: Arc<Provider>,
+    provider: Arc<FakeProvider>,
 }
 
 impl Lab {
@@ -50,7 +50,7 @@ impl Lab {
 
     fn spawn(&self) -> JoinHandle<Result<String>> {
         let (locks, db, provider) = (self.locks.clone(), self.db.clone(), self.provider.clone());
-        tokio::spawn(async move { soon("`pay` returns", pay(&locks, &db, &provider, 1)).await })
+        tokio::spawn(async move { soon("`pay` returns", pay(&locks, &db, &*provider, 1)).await })
     }
 
     async fn pay(&self) -> Result<String> {
@@ -172,7 +172,7 @@ fn retries_end_before_the_provider_forgets_the_idempotency_key() {
     let db = database();
     for (token, amount) in [(1, Some(500)), (2, Some(500)), (3, None)] {
         assert_eq!(claim(&db, 1, token).unwrap(), amount);
-        db.execute_batch("UPDATE payments SET began = began - 12 * 3600").unwrap();
+        db.execute_batch("UPDATE payments SET began = began - 3 * 3600").unwrap();
     }
 }
 
@@ -216,4 +216,42 @@ async fn a_retried_or_stale_transfer_moves_no_money() {
         "SELECT group_concat(balance) || ' ' || (SELECT group_concat(id) FROM transfers) FROM accounts";
     let stored: String = lab.db.lock().await.query_row(stored, [], |row| row.get(0)).unwrap();
     assert_eq!(stored, "800,100 first");
+}
+
+#[tokio::test]
+async fn an_invalid_transfer_moves_no_money() {
+    let lab = Lab::start().await;
+    transfer(&lab.locks, &lab.db, "first", (1, 2), 100).await.unwrap();
+    for (id, accounts, cents, reason) in [
+        ("second", (1, 2), 801, "insufficient funds"),
+        ("second", (1, 2), 0, "the amount must be positive"),
+        ("second", (1, 2), -1, "the amount must be positive"),
+        ("second", (1, 1), 1, "the accounts must differ"),
+        ("second", (1, 3), 1, "no such account"),
+        ("first", (1, 2), 99, "another transfer has this ID"),
+        ("first", (2, 1), 100, "another transfer has this ID"),
+    ] {
+        let error = transfer(&lab.locks, &lab.db, id, accounts, cents).await.expect_err(reason);
+        assert_eq!(error.downcast_ref(), Some(&Rejected::Transfer(reason)));
+    }
+    // The retry succeeds although the account is empty by then.
+    for _ in 0..2 {
+        transfer(&lab.locks, &lab.db, "second", (1, 2), 800).await.unwrap();
+    }
+    let balances = "SELECT group_concat(balance) FROM accounts";
+    let balances: String = lab.db.lock().await.query_row(balances, [], |row| row.get(0)).unwrap();
+    assert_eq!(balances, "0,900");
+}
+
+#[tokio::test]
+async fn a_missing_payment_and_an_old_one_have_their_own_errors() {
+    let lab = Lab::start().await;
+    for (setup, error) in [
+        ("UPDATE payments SET state = 'charging', began = unixepoch() - 6 * 3600", Rejected::TooOld),
+        ("DELETE FROM payments", Rejected::NoSuchPayment),
+    ] {
+        lab.db.lock().await.execute_batch(setup).unwrap();
+        assert_eq!(lab.pay().await.unwrap_err().downcast_ref(), Some(&error));
+    }
+    assert_eq!(*lab.provider.calls.borrow(), 0);
 }
