@@ -1,13 +1,18 @@
-//! Three scheduler processes share one cron schedule. Each time the job is due, only one of them runs it. One
-//! scheduler crashes in mid-job, and another finishes that run. The wall clock decides when and the lock
-//! decides who, so a scheduler with a skewed clock just tries early or late.
+//! Several schedulers share one cron schedule. Each time the job is due, one of them runs it, and runs never overlap.
+//! The demo starts three schedulers. The first to run the job crashes, and the one that takes over is slow.
 //!
 //! ```sh
 //! cargo run --example job_scheduler                                      # starts a local cluster
 //! cargo run --example job_scheduler -- --endpoints s1:50051,s2:50051     # uses your cluster
 //! ```
 //!
-//! In your own project, run `cargo add anyhow chrono croner`, and delete the lines that use `scheduler_demo`.
+//! In your own crate, save this file as `src/main.rs`, set `RAFTLOCK_ENDPOINTS`, and run:
+//!
+//! ```sh
+//! cargo add --git $GIT --rev $COMMIT raftlock    # the repository's URL, and a commit hash
+//! cargo add anyhow chrono croner@4 tokio --features tokio/full
+//! sed -i.bak '/scheduler_demo/d' src/main.rs     # deletes the demo's lines
+//! ```
 
 mod scheduler_demo;
 
@@ -17,50 +22,47 @@ use std::time::Duration;
 use anyhow::Result;
 use chrono::{DateTime, Utc};
 use croner::Cron;
-use raftlock::{Client, Error, FencingToken};
+use raftlock::{Client, LockGuard};
 
 /// The job's schedule. The first of the six fields is seconds: `0 0 2 * * *` is 02:00 UTC every day.
 const CRON: &str = "*/2 * * * * *";
 
+/// The shortest interval in `CRON`. Change the two together. The hosts' clocks must agree to within a sixth of the period.
+const PERIOD: Duration = Duration::from_secs(2);
+
 /// How long the other schedulers wait for one that has crashed. The default of 30 s survives longer outages.
 const TTL: Duration = Duration::from_secs(5);
 
-/// How long the cluster remembers that a run is done. A scheduler that is later than this runs it again.
-const KEEP: Duration = Duration::from_secs(60 * 60);
-
 /// Runs the job whenever it is due, competing with the other schedulers. Start one such task per job.
-async fn schedule(client: &Client, begin: DateTime<Utc>) -> Result<()> {
-    // Remove `take` to run forever.
-    for due in Cron::from_str(CRON)?.iter_after(begin).take(4) {
+///
+/// - If a run fails, or its scheduler crashes or loses the lock, a waiting scheduler repeats the run.
+/// - A run starts late if it has to wait for the previous run, or for an outage to end.
+/// - A run is skipped if it becomes due while every scheduler is down, working or waiting, so no backlog builds up.
+async fn schedule(client: &Client) -> Result<()> {
+    let cron = Cron::from_str(CRON)?;
+    loop {
+        let due = cron.find_next_occurrence(&Utc::now(), false)?;
         tokio::time::sleep((due - Utc::now()).to_std().unwrap_or_default()).await;
-        // Every scheduler derives the same lock name. If the one running the job dies or fails, the next takes over.
-        let run = format!("report of {}", due.format("%F %T"));
-        while let Err(error) =
-            client.lock(&run).ttl(TTL).once(KEEP, async |guard| job(&run, guard.token()).await).await
-        {
-            println!("{run}: {error:#}");
-            // If the lock was lost, `job` was dropped. Retry, as the job may still need to run.
-            if !matches!(error.downcast_ref(), Some(Error::Lost(_))) {
-                break;
-            }
+        // All runs use the same lock name, which keeps them from overlapping.
+        let run = client.lock("report").ttl(TTL).every(PERIOD, async move |guard| job(guard, due).await);
+        if let Err(error) = run.await {
+            eprintln!("the report of {due}: {error:#}");
         }
     }
-    Ok(())
 }
 
-/// Replace this body with your job. `?` works with any error type. A run can be repeated, so make the job
-/// idempotent, and send the fencing token with its writes, as `payment_processor` does.
-async fn job(run: &str, token: FencingToken) -> Result<()> {
+/// Replace this body with your job, which is canceled if the lock is lost. Pass blocking work to `guard.run_blocking`.
+/// A run can be repeated, so make the job idempotent, and send the fencing token with its writes.
+async fn job(guard: &LockGuard, due: DateTime<Utc>) -> Result<()> {
     let scheduler = std::process::id();
-    println!("scheduler {scheduler} is running the {run}, with fencing token {token}");
-    scheduler_demo::crash_once()?;
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    println!("scheduler {scheduler} finished the {run}");
+    println!("scheduler {scheduler} is running the report of {due}, with fencing token {}", guard.token());
+    scheduler_demo::crash_or_stall().await?;
+    println!("scheduler {scheduler} finished the report of {due}");
     Ok(())
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    // In your application: `schedule(&Client::connect(endpoints).await?, Utc::now()).await`.
-    scheduler_demo::in_three_processes(schedule).await
+    scheduler_demo::continue_in_three_processes().await?;
+    schedule(&Client::from_env().await?).await
 }

@@ -1,44 +1,79 @@
-//! Starts the schedulers of `job_scheduler`, and crashes one. Your own application needs none of this.
+//! Starts the schedulers of `job_scheduler`, and stages their failures. Your own application needs none of this.
 
-use std::io::{self, ErrorKind};
-use std::process::{self, Command};
-use std::{env, fs};
+use std::io::{self, BufRead, BufReader, ErrorKind, PipeWriter};
+use std::path::Path;
+use std::process::{self, Stdio};
+use std::{env, fs, thread};
 
 use anyhow::{Result, ensure};
-use chrono::{DateTime, Utc};
-use raftlock::Client;
+use tokio::process::Command;
 
-/// The variables that the demo sets for its schedulers: their common start time, and a file that the first to crash creates.
-const BEGIN: &str = "DEMO_BEGIN";
-const CRASHED: &str = "DEMO_CRASHED";
+/// Set for the schedulers: a directory with a file for each failure that has been staged.
+const STAGED: &str = "DEMO_STAGED";
 
 const CRASH_CODE: i32 = 9;
+const RUNS: usize = 4;
 
-/// Runs `schedule` in three copies of this program.
-pub async fn in_three_processes(schedule: impl AsyncFn(&Client, DateTime<Utc>) -> Result<()>) -> Result<()> {
-    let servers = raftlock_examples::Servers::find().await;
-    if let Ok(begin) = env::var(BEGIN) {
-        return schedule(&Client::connect(&servers.endpoints).await?, begin.parse()?).await;
+/// Returns only in three copies of this program. The original process exits when the job has finished [`RUNS`] times.
+pub async fn continue_in_three_processes() -> Result<()> {
+    if env::var_os(STAGED).is_none() {
+        supervise().await?;
+        process::exit(0);
     }
-    let (dir, mut command) = (tempfile::tempdir()?, Command::new(env::current_exe()?));
-    command.args(["--endpoints", &servers.endpoints]);
-    command.env(BEGIN, Utc::now().to_rfc3339()).env(CRASHED, dir.path().join("crashed"));
-    for mut scheduler in [command.spawn()?, command.spawn()?, command.spawn()?] {
-        let status = tokio::task::spawn_blocking(move || scheduler.wait()).await??;
-        ensure!(matches!(status.code(), Some(0 | CRASH_CODE)), "a scheduler failed: {status}");
-    }
+    // Stdin closes even if the original process is killed.
+    thread::spawn(|| {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        process::exit(0)
+    });
+    Ok(())
+}
+
+async fn supervise() -> Result<()> {
+    let (servers, staged) = (raftlock_examples::Servers::find().await, tempfile::tempdir()?);
+    let (output, stdout) = io::pipe()?;
+    let runs = tokio::task::spawn_blocking(|| {
+        let lines = BufReader::new(output).lines().map_while(Result::ok).inspect(|line| println!("{line}"));
+        let mut finished = lines.filter(|line| line.contains(" finished "));
+        finished.nth(RUNS - 1);
+        finished // keeps the pipe open until the schedulers have been killed
+    });
+    let scheduler = || restart_after_a_crash(&servers.endpoints, staged.path(), &stdout);
+    let _output = tokio::select! {
+        output = runs => output?,
+        Err(error) = async { tokio::try_join!(scheduler(), scheduler(), scheduler()) } => return Err(error),
+    };
     servers.stop().await;
     Ok(())
 }
 
-/// Makes the first scheduler that calls this exit without releasing its lock.
-pub fn crash_once() -> io::Result<()> {
-    match env::var_os(CRASHED).map(fs::File::create_new) {
-        Some(Ok(_)) => {
-            println!("scheduler {} crashes; another takes over when its lease expires", process::id());
-            process::exit(CRASH_CODE)
-        }
-        Some(Err(error)) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-        _ => Ok(()),
+async fn restart_after_a_crash(endpoints: &str, staged: &Path, stdout: &PipeWriter) -> Result<()> {
+    let mut command = Command::new(env::current_exe()?);
+    command.env("RAFTLOCK_ENDPOINTS", endpoints).env(STAGED, staged);
+    command.stdin(Stdio::piped()).stdout(stdout.try_clone()?).kill_on_drop(true);
+    loop {
+        let mut scheduler = command.spawn()?;
+        let _stdin = scheduler.stdin.take(); // `wait` would close it
+        let status = scheduler.wait().await?;
+        ensure!(status.code() == Some(CRASH_CODE), "a scheduler failed: {status}");
+    }
+}
+
+/// The first caller exits without releasing its lock, and the second takes longer than the job's period.
+pub async fn crash_or_stall() -> Result<()> {
+    if is_first("crash")? {
+        println!("scheduler {} crashes; another takes over when its lease expires", process::id());
+        process::exit(CRASH_CODE);
+    }
+    if is_first("stall")? {
+        println!("scheduler {} is slow; the next run waits for it", process::id());
+        tokio::time::sleep(super::PERIOD * 3 / 2).await;
+    }
+    Ok(())
+}
+
+fn is_first(failure: &str) -> Result<bool> {
+    match fs::File::create_new(Path::new(&env::var(STAGED)?).join(failure)) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+        created => Ok(created.map(|_| true)?),
     }
 }
