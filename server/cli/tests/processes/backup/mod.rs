@@ -4,6 +4,7 @@
 
 mod failures;
 mod files;
+mod released;
 mod runbook;
 
 use std::path::Path;
