@@ -25,12 +25,12 @@ jobs:
       options: --privileged --init --shm-size 2g --ulimit nofile=65536 --volume /var/lib/docker
     steps:
       - run: apt-get update -q && apt-get install -qy --no-install-recommends bzip2 ca-certificates git
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # The upgrade tests build the released commits.
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -39,7 +39,7 @@ jobs:
         env:
           COMMAND: ${{ inputs.command }}
       - if: inputs.artifacts != ''
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: packages
           path: ${{ inputs.artifacts }}
