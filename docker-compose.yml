@@ -4,7 +4,7 @@
 # Only the client port is published. Anyone who can connect to the peer port (50052) can take control of the cluster.
 
 x-node: &node
-  image: raftlock
+  # No shared `image` name: with the containerd image store, parallel builds of one tag can fail.
   build: .
   # No restart policy: a server whose disk failed exits with 74 and must be replaced, not restarted, and Docker's restart
   # policies cannot distinguish exit codes.

@@ -332,7 +332,7 @@ def prepare():
 
 def clean_up():
     attempt("docker", "rm", "-f", "-v", SINGLE)
-    attempt("docker-compose", "-p", PROJECT, "down", "-v", "-t", "2")
+    attempt("docker-compose", "-p", PROJECT, "down", "-v", "--rmi", "local", "-t", "2")
 
 
 def build(binary):
