@@ -72,7 +72,8 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         return Err(Failure::Usage("--page-port requires --page".into()));
     }
     logging::start("off", LogFormat::Text)?;
-    let directory = directory()?;
+    // The working directory may be on a network file system, which servers reject.
+    let directory = ScratchDir::within(&std::env::temp_dir(), "demo")?;
     crate::os::runtime::block_on(async {
         let mut signals = Signals::listen()?;
         if args.page {
@@ -188,11 +189,4 @@ async fn hold(worker: &str, guard: LockGuard, state: &DemoState) -> Result<(), F
     let hold = Hold { lock, worker: worker.to_owned(), token, from, until };
     state.holds.lock().expect("the mutex is not poisoned").push(hold);
     Ok(())
-}
-
-/// Creates the directory for the servers' data: in `./target` if that exists, otherwise in the system's temporary directory.
-fn directory() -> Result<ScratchDir, Failure> {
-    let target = Path::new("target");
-    let parent = if target.is_dir() { target.to_owned() } else { std::env::temp_dir() };
-    ScratchDir::within(&parent, "demo")
 }
