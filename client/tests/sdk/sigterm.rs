@@ -14,7 +14,7 @@ async fn after_sigterm_new_acquires_fail_and_a_done_mark_is_retried_through_an_o
     let mut cluster = Cluster::start(1).await;
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "sigterm::job", "--ignored", "--nocapture"]).stdout(Stdio::piped());
-    let mut child = command.env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).spawn().unwrap();
+    let mut child = command.env_clear().env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.ends_with("working")));
     cluster.kill(0).await;

@@ -76,7 +76,7 @@ async fn a_holder_keeps_running_but_acquires_no_further_locks() {
     let client = cluster.connect().await;
     let mut command = Command::new(std::env::current_exe().expect("a test has a path"));
     command.args(["--exact", "sigterm::holder", "--ignored", "--nocapture"]);
-    command.env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).stdout(Stdio::piped());
+    command.env_clear().env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).stdout(Stdio::piped());
     let child = after_printing(command.spawn().expect("the test binary"), "holds the first lock").await;
     terminate_twice(&child).await;
     let output = output(child).await;

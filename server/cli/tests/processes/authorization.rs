@@ -21,8 +21,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use crate::cli_support::{finish, raftlock};
-use crate::support::{CALM, Processes, tested_binary};
+use crate::cli_support::{finish, raftlock, sh};
+use crate::support::{CALM, Processes};
 
 /// Starts three servers with TLS and this ACL file, and creates certificates for the principals `billing` and `reports`.
 async fn start(acl: &str) -> (Processes, AclFile) {
@@ -365,10 +365,9 @@ async fn removing_an_auth_token_from_the_acl_file_locks_out_its_clients() {
     let info = client.get("a").await.expect("it may read it");
     assert!(info.holders[0].owner.starts_with("worker/"), "{info:?}");
     // The auth token file may be a pipe, which can be read only once.
-    let mut piped = std::process::Command::new("sh");
-    let line =
-        "printf %s \"$TOKEN\" | \"$0\" get a --auth-token-file /dev/stdin --tls \"$1\" --endpoints \"$2\"";
-    piped.args(["-c", line, tested_binary()]).arg(ca.path()).arg(cluster.endpoints()).env("TOKEN", token);
+    let mut piped =
+        sh(r#"printf %s "$TOKEN" | raftlock get a --auth-token-file /dev/stdin --tls "$0" --endpoints "$1""#);
+    piped.arg(ca.path()).arg(cluster.endpoints()).env("TOKEN", token);
     finish(piped).exits(0);
 
     let replaced = finish(raftlock(["token", "worker"])).exits(0);

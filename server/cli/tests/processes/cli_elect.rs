@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::cli_run_support::{Held, KILLED_BY_LEASE, PRINT_ALIVE, RUN_FOREVER, STUBBORN, kill, parent};
-use crate::cli_support::{Server, finish, raftlock, until};
+use crate::cli_support::{Server, clean_command, finish, raftlock, until};
 use crate::support::{Processes, tested_binary};
 
 fn elect(server: &Server, flags: &[&str], script: &str) -> Command {
@@ -145,8 +145,8 @@ fn a_host_campaigns_again_even_if_its_binary_was_deleted() {
     let path = bin_dir.path().join("raftlock");
     fs::hard_link(tested_binary(), &path).expect("the same file system");
     let usual = elect(&server, &[], RUN_FOREVER);
-    let mut command = Command::new(&path);
-    command.args(usual.get_args()).env("RAFTLOCK_ENDPOINTS", &server.address);
+    let mut command = clean_command(&path, usual.get_args());
+    command.env("RAFTLOCK_ENDPOINTS", &server.address);
     let held = Held::start(command);
     let before = held.process("child");
     drop(bin_dir);

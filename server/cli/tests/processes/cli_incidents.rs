@@ -4,19 +4,14 @@
 
 #![cfg(target_os = "linux")]
 
-use std::path::Path;
-use std::process::Command;
-
 use crate::cli_dashboard::{call, start_dashboard};
-use crate::cli_support::{Done, Running, Server, finish, raftlock, until};
-use crate::support::{Processes, tested_binary};
+use crate::cli_support::{Done, Running, Server, finish, raftlock, sh, until};
+use crate::support::Processes;
 
 /// Runs `script` as an operator would, in a shell that has `raftlock` in its path.
 pub fn paste(script: &str, server: &Server) -> Done {
-    let bin_dir = Path::new(tested_binary()).parent().expect("a directory");
-    let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH").expect("a path"));
-    let mut shell = Command::new("sh");
-    shell.args(["-c", script]).env("PATH", path).env("RAFTLOCK_ENDPOINTS", &server.address);
+    let mut shell = sh(script);
+    shell.env("RAFTLOCK_ENDPOINTS", &server.address);
     finish(shell)
 }
 

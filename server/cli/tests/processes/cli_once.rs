@@ -11,8 +11,8 @@ use raftlock_harness::http::metric;
 use raftlock_harness::proxy::Proxy;
 
 use crate::cli_run_support::{Held, PRINT_ALIVE, RUN_FOREVER, STUBBORN, is_dead, state};
-use crate::cli_support::{Running, Server, finish, raftlock, until};
-use crate::support::{Processes, tested_binary};
+use crate::cli_support::{Running, Server, finish, raftlock, sh, until};
+use crate::support::Processes;
 
 /// A command that appends a line to the file `started`, and exits when the test creates the file `end`.
 const WORK: &str = "echo $$ >> started; while ! [ -e end ]; do sleep 0.01; done";
@@ -238,13 +238,11 @@ fn the_readme_example_runs_its_job_only_once() {
     let line =
         readme.lines().find(|line| line.starts_with("raftlock once ")).expect("it is the second recipe");
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("a directory"));
-    let bin_dir = Path::new(tested_binary()).parent().expect("a directory");
     let report = dir.path().join("report.sh");
     fs::write(&report, "#!/bin/sh\necho >> started\n").expect("a file");
     fs::set_permissions(&report, fs::Permissions::from_mode(0o755)).expect("ours");
     for _host in 0..2 {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("PATH={}:$PATH; {line}", bin_dir.display())]);
+        let mut shell = sh(line);
         shell.env("RAFTLOCK_ENDPOINTS", &server.address).current_dir(dir.path());
         finish(shell).exits(0);
         assert_eq!(starts(dir.path()), 1);

@@ -179,8 +179,7 @@ fn without_a_server_run_exits_with_69_and_starts_nothing() {
 #[test]
 fn a_nested_run_on_the_same_lock_is_rejected_as_a_deadlock() {
     let server = Server::start();
-    let inner = format!("{} run k --endpoints {} -- echo ran", tested_binary(), server.address);
-    let outer = server.run(["run", "k", "--", "sh", "-c", &inner]);
+    let outer = server.run(["run", "k", "--", "sh", "-c", "raftlock run k -- echo ran"]);
     assert!(outer.exits(2).stderr.contains("waiting could deadlock"));
 }
 

@@ -8,13 +8,12 @@ use std::io::{self, Read, Write};
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::ptr::{null, null_mut};
 use std::sync::{Arc, Mutex};
 
 use crate::cli_run_support::{STUBBORN, is_dead, kill};
-use crate::cli_support::{Server, until, with_default_signals};
-use crate::support::tested_binary;
+use crate::cli_support::{Server, clean_command, until};
 use tempfile::TempDir;
 
 /// A shell script with its own pseudo-terminal and working directory.
@@ -26,7 +25,7 @@ struct Script {
 }
 
 impl Script {
-    /// Starts the script. `$RAFTLOCK` is the binary, and the environment names the server.
+    /// Starts the script. The environment names the server.
     fn start(server: &Server, script: &str) -> Script {
         Script::in_shell("sh", server, script)
     }
@@ -34,12 +33,10 @@ impl Script {
     fn in_shell(shell: &str, server: &Server, script: &str) -> Script {
         let dir = tempfile::tempdir().expect("a directory");
         let (master, slave) = pseudo_terminal();
-        let mut command = Command::new(shell);
-        command.args(["-c", script]).current_dir(dir.path());
-        command.env("RAFTLOCK", tested_binary()).env("RAFTLOCK_ENDPOINTS", &server.address);
+        let mut command = clean_command(shell.as_ref(), ["-c", script]);
+        command.current_dir(dir.path()).env("RAFTLOCK_ENDPOINTS", &server.address);
         let dup = || Stdio::from(slave.try_clone().expect("a descriptor"));
         command.stdin(dup()).stdout(dup()).stderr(dup());
-        with_default_signals(&mut command);
         // SAFETY: between fork and exec the closure makes system calls only, and allocates nothing.
         unsafe {
             command.pre_exec(|| match libc::setsid() != -1 && libc::ioctl(0, libc::TIOCSCTTY, 0) != -1 {
@@ -130,7 +127,7 @@ fn field(process: i32, at: usize) -> Option<i32> {
 #[test]
 fn the_once_command_prints_when_the_job_can_run_again() {
     let server = Server::start();
-    let once = "$RAFTLOCK once job --id me --every 1d -- true";
+    let once = "raftlock once job --id me --every 1d -- true";
     let script = Script::start(&server, &format!("{once}; {once}"));
     script.shows("marked job done; it can run again after 2");
     script.shows("job was marked done by me; it can run again after 2");
@@ -141,7 +138,7 @@ fn the_terminal_passes_to_the_command_and_back_to_the_script() {
     let server = Server::start();
     let mut script = Script::start(
         &server,
-        r#""$RAFTLOCK" run k -- sh -c 'read x; echo "the command read $x"'; read y; echo "the script read $y""#,
+        r#"raftlock run k -- sh -c 'read x; echo "the command read $x"'; read y; echo "the script read $y""#,
     );
     script.types("one\ntwo\n");
     script.shows("the command read one");
@@ -151,10 +148,8 @@ fn the_terminal_passes_to_the_command_and_back_to_the_script() {
 #[test]
 fn a_command_that_cannot_be_started_leaves_the_terminal_to_the_script() {
     let server = Server::start();
-    let mut script = Script::start(
-        &server,
-        r#""$RAFTLOCK" run k -- /nonexistent; echo "code $?"; read y; echo "read <$y>""#,
-    );
+    let mut script =
+        Script::start(&server, r#"raftlock run k -- /nonexistent; echo "code $?"; read y; echo "read <$y>""#);
     script.types("one\n");
     script.shows("code 127");
     script.shows("read <one>");
@@ -167,7 +162,7 @@ fn a_resumed_job_gets_the_terminal_back() {
     // it.
     const JOB: &str = r#"
         set -m
-        "$RAFTLOCK" run k -- sh -c 'echo $$ > child.new; mv child.new child; read x; echo "the command read <$x>"'
+        raftlock run k -- sh -c 'echo $$ > child.new; mv child.new child; read x; echo "the command read <$x>"'
         echo "suspended"
         fg
         echo "the job ended"
@@ -206,10 +201,10 @@ fn is_free(server: &Server, name: &str) -> bool {
 #[test]
 fn ctrl_c_releases_the_lock_and_stops_the_calling_script() {
     let server = Server::start();
-    let job = "$RAFTLOCK run k --ttl 1h -- tail -f ready";
+    let job = "raftlock run k --ttl 1h -- tail -f ready";
     for shell in ["sh", "bash"] {
         for line in
-            [job.to_owned(), format!("{job} < /dev/null"), format!("$RAFTLOCK once outer --keep 1h -- {job}")]
+            [job.to_owned(), format!("{job} < /dev/null"), format!("raftlock once outer --keep 1h -- {job}")]
         {
             let mut script =
                 Script::in_shell(shell, &server, &format!("echo began > ready; {line}; echo next"));
@@ -224,7 +219,7 @@ fn ctrl_c_releases_the_lock_and_stops_the_calling_script() {
 #[test]
 fn ctrl_c_stops_the_script_during_the_wait_and_with_a_lock_delay() {
     let server = Server::start();
-    let line = "echo began > ready; $RAFTLOCK run k --ttl 1h --lock-delay 1m -- tail -f ready; echo next";
+    let line = "echo began > ready; raftlock run k --ttl 1h --lock-delay 1m -- tail -f ready; echo next";
     for state in ["began", "waiting for k"] {
         let mut script = Script::in_shell("bash", &server, line);
         script.shows(state);
@@ -236,16 +231,16 @@ fn ctrl_c_stops_the_script_during_the_wait_and_with_a_lock_delay() {
 #[test]
 fn a_sigint_from_the_command_does_not_stop_the_script() {
     let server = Server::start();
-    Script::start(&server, "$RAFTLOCK run k -- sh -c 'kill -INT 0'; echo code $?").shows("code 130");
+    Script::start(&server, "raftlock run k -- sh -c 'kill -INT 0'; echo code $?").shows("code 130");
 }
 
 #[test]
 fn a_command_with_piped_input_can_prompt() {
     let server = Server::start();
-    for outer in ["", "$RAFTLOCK run outer --"] {
+    for outer in ["", "raftlock run outer --"] {
         let mut script = Script::start(
             &server,
-            &format!("echo | {outer} $RAFTLOCK run k -- {PROMPT}; read y; echo \"then <$y>\""),
+            &format!("echo | {outer} raftlock run k -- {PROMPT}; read y; echo \"then <$y>\""),
         );
         script.shows("password:");
         script.types("one\ntwo\n");
@@ -261,7 +256,7 @@ fn a_pager_gets_the_terminal_while_the_command_keeps_running() {
     // Without job control, as in a script, the manual says to redirect the input.
     for (job_control, input) in [("-m", ""), ("+m", "< /dev/null")] {
         let line = format!(
-            "set {job_control}; $RAFTLOCK run k -- {job} {input} | (read first; {PROMPT}; touch paged; cat); echo code $?"
+            "set {job_control}; raftlock run k -- {job} {input} | (read first; {PROMPT}; touch paged; cat); echo code $?"
         );
         let mut script = Script::in_shell("bash", &server, &line);
         script.shows("password:");
@@ -274,11 +269,11 @@ fn a_pager_gets_the_terminal_while_the_command_keeps_running() {
 #[test]
 fn a_job_that_exits_with_0_after_ctrl_c_is_not_marked_done() {
     let server = Server::start();
-    for inner in ["", "$RAFTLOCK run inner --"] {
+    for inner in ["", "raftlock run inner --"] {
         let job = r#"sh -c 'trap "exit 0" INT; echo began; while :; do sleep 0.05; done'"#;
         let mut script = Script::start(
             &server,
-            &format!("trap : INT; $RAFTLOCK once k --keep 1h -- {inner} {job}; echo code $?"),
+            &format!("trap : INT; raftlock once k --keep 1h -- {inner} {job}; echo code $?"),
         );
         script.shows("began");
         script.types(CTRL_C);
@@ -292,7 +287,7 @@ fn timeout_terminates_a_command_that_waits_for_the_terminal() {
     let server = Server::start();
     let job = "sh -c 'echo $$ > child.new; mv child.new child; read x < /dev/tty'";
     let script =
-        Script::start(&server, &format!("timeout 1h $RAFTLOCK run k --ttl 1h -- {job}; echo code $?"));
+        Script::start(&server, &format!("timeout 1h raftlock run k --ttl 1h -- {job}; echo code $?"));
     let run = parent(script.process("child")).and_then(parent).expect("it runs");
     until("the job is suspended", || crate::cli_run_support::state(run) == Some('T'));
     crate::support::signal_process(parent(run).expect("timeout runs").cast_unsigned(), libc::SIGALRM);
@@ -306,7 +301,7 @@ fn a_loss_or_a_kill_ends_the_command_but_not_the_script() {
     for (end, code) in [("revoke", 76), ("run", 137), ("watchdog", 76)] {
         let job = shlex::try_quote(STUBBORN).expect("no NUL");
         let line = format!(
-            "$RAFTLOCK run {end} --signal-command-only --kill-after 0 -- sh -c {job}; echo code $?; exec sleep 600"
+            "raftlock run {end} --signal-command-only --kill-after 0 -- sh -c {job}; echo code $?; exec sleep 600"
         );
         let script = Script::start(&server, &line);
         let [child, grandchild, daemon] = ["child", "grandchild", "daemon"].map(|name| script.process(name));
@@ -334,7 +329,7 @@ fn with_signal_command_only_a_services_workers_get_no_signal() {
     for manager in ["", "setsid -w"] {
         let script = Script::start(
             &server,
-            &format!("{manager} $RAFTLOCK elect k --signal-command-only -- {service}; echo code $?"),
+            &format!("{manager} raftlock elect k --signal-command-only -- {service}; echo code $?"),
         );
         let elect = parent(script.process("child")).and_then(parent).expect("it runs");
         for (signal, reaction) in [(libc::SIGHUP, "reloaded"), (libc::SIGTERM, "stopping")] {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
-use crate::cli_support::{self, Running, Server, finish, raftlock, serve, until};
+use crate::cli_support::{self, Running, Server, finish, raftlock, serve, sh, until};
 use raftlock_harness::cluster::{PATIENCE, eventually};
 use raftlock_harness::wires::FreePorts;
 use raftlock_proto::v1::LockRequest;
@@ -298,9 +298,8 @@ fn an_exhausted_disk_quota_is_not_reported_as_a_disk_failure() {
     let (data, ports) = (tempfile::tempdir().expect("a directory"), FreePorts::take(1));
     let address = &ports.addresses[0];
     let serve = serve(data.path());
-    let mut command = std::process::Command::new("sh");
-    command.args(["-c", "trap '' XFSZ; ulimit -f 1000; exec \"$0\" \"$@\""]).arg(serve.get_program());
-    command.args(serve.get_args()).args(["--listen", address]);
+    let mut command = sh("trap '' XFSZ; ulimit -f 1000; exec \"$0\" \"$@\"");
+    command.arg(serve.get_program()).args(serve.get_args()).args(["--listen", address]);
     let mut server = Running::start(command);
     let run = |arguments: &[&str]| finish(raftlock(arguments.iter().chain(&["--endpoints", address])));
     until("it serves", || run(&["health"]).code == Some(0));

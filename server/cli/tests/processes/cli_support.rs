@@ -21,7 +21,13 @@ pub fn raftlock<I: AsRef<OsStr>>(arguments: impl IntoIterator<Item = I>) -> Comm
     clean_command(tested_binary().as_ref(), arguments)
 }
 
-/// A command that inherits neither RaftLock's environment variables nor ignored signals from the test run.
+/// A command for a shell script. See [`clean_command`].
+pub fn sh(script: &str) -> Command {
+    clean_command("sh".as_ref(), ["-c", script])
+}
+
+/// A command that inherits neither RaftLock's environment variables nor ignored signals from the test run. Its `PATH` has the
+/// binary under test, so that scripts can call `raftlock` without quoting a path.
 pub fn clean_command<I: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterator<Item = I>) -> Command {
     raftlock_harness::cpu::reserve();
     let mut command = Command::new(program);
@@ -31,7 +37,9 @@ pub fn clean_command<I: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterat
             command.env_remove(name);
         }
     }
-    command.args(arguments).stdin(Stdio::null());
+    let binaries = Path::new(tested_binary()).parent().expect("a directory");
+    let path = format!("{}:{}", binaries.display(), std::env::var("PATH").expect("PATH is set"));
+    command.args(arguments).env("PATH", path).stdin(Stdio::null());
     with_default_signals(&mut command);
     command
 }

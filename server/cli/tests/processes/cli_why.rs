@@ -6,13 +6,11 @@ use std::process::Command;
 
 use crate::cli_run_support::Held;
 use crate::cli_support::{Server, until};
-use crate::support::tested_binary;
 
 /// A command that acquires the first lock, runs the shell code `barrier`, and then acquires the second lock while holding the first.
 /// `barrier` waits until another process holds the second lock.
 fn nested(server: &Server, id: Option<&str>, names: [&str; 2], barrier: &str) -> Command {
-    let binary = tested_binary();
-    let inner = format!("{barrier}; exec {binary} run {} -- true", names[1]);
+    let inner = format!("{barrier}; exec raftlock run {} -- true", names[1]);
     let mut command = server.command(["run", names[0]]);
     command.args(id.map(|id| ["--id", id]).into_iter().flatten()).args(["--", "sh", "-c", &inner]);
     command
@@ -22,10 +20,7 @@ fn nested(server: &Server, id: Option<&str>, names: [&str; 2], barrier: &str) ->
 fn deadlocks_are_listed_and_the_suggested_commands_break_them() {
     let server = Server::start();
     let has = |name: &str| {
-        format!(
-            "until {} get {name} --json | grep -q '\"free\": false'; do sleep 0.05; done",
-            tested_binary()
-        )
+        format!("until raftlock get {name} --json | grep -q '\"free\": false'; do sleep 0.05; done")
     };
     let mut cycle_of_two = [("ledger", "audit"), ("audit", "ledger")]
         .map(|(own, other)| Held::start(nested(&server, None, [own, other], &has(other))));

@@ -8,8 +8,8 @@ use std::process::Command;
 
 use raftlock_harness::cluster::eventually;
 
-use crate::cli_support::{Running, finish, raftlock};
-use crate::support::{Processes, tested_binary};
+use crate::cli_support::{Running, finish, raftlock, sh};
+use crate::support::Processes;
 
 /// The timestamps that a [`worker`] has written, in nanoseconds.
 fn times(file: &Path) -> Vec<u128> {
@@ -77,10 +77,8 @@ async fn a_new_cluster_grants_no_lock_until_the_old_clusters_leases_have_expired
     });
     waiting.await.exits(69);
     new.ready().await;
-    let bin_dir = Path::new(tested_binary()).parent().expect("a directory");
-    let path = format!("{}:{}", bin_dir.display(), std::env::var("PATH").expect("there is one"));
-    let mut restore = Command::new("sh");
-    restore.args(["-c", &told]).env("PATH", path).env("RAFTLOCK_ENDPOINTS", &endpoints);
+    let mut restore = sh(&told);
+    restore.env("RAFTLOCK_ENDPOINTS", &endpoints);
     finish(restore).exits(0);
     let limits = finish(raftlock(["limits", "--endpoints", &endpoints])).exits(0).stdout;
     assert!(limits.contains("2147483648"), "{limits}");

@@ -11,7 +11,7 @@ use raftlock_harness::cluster::eventually;
 use raftlock_harness::released::{being_recorded, commits, compat_dir};
 use serde_json::{Value, json};
 
-use crate::cli_support::{Running, finish, with_default_signals};
+use crate::cli_support::{Running, clean_command, finish};
 use crate::support::Processes;
 
 /// Command lines that create locks of every kind. The `hold` commands use sessions, and are killed while they hold or wait.
@@ -123,9 +123,8 @@ fn ended_holds(processes: &Processes, server: &str) -> Value {
 }
 
 fn command(processes: &Processes, line: &str) -> Command {
-    let mut command = Command::new(processes.servers[0].binary());
-    command.args(line.split(' ')).env("RAFTLOCK_ENDPOINTS", processes.endpoints());
-    with_default_signals(&mut command);
+    let mut command = clean_command(processes.servers[0].binary(), line.split(' '));
+    command.env("RAFTLOCK_ENDPOINTS", processes.endpoints());
     command
 }
 

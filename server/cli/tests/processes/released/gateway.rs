@@ -6,14 +6,13 @@
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
-use std::process::Command;
 
 use raftlock_harness::released::{being_recorded, keeps};
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{GetLockRequest, LockRequest};
 
 use crate::cli_redis::{connect, gateway, send};
-use crate::cli_support::Running;
+use crate::cli_support::{Running, clean_command};
 use crate::support::Processes;
 
 /// Each case has its own connection and keys. `~` marks a command whose reply varies, so that only its type is recorded.
@@ -66,14 +65,10 @@ async fn start() -> (Processes, Running, String) {
         Some(_) => Processes::start_released(1, &[]).await,
         None => Processes::start(1, &[]).await,
     };
-    let mut command = Command::new(cluster.servers[0].binary());
-    command.args([
-        "redis",
-        "--listen=127.0.0.1:0",
-        "--ttl-if-missing=1h",
-        "--endpoints",
-        &cluster.endpoints(),
-    ]);
+    let command = clean_command(
+        cluster.servers[0].binary(),
+        ["redis", "--listen=127.0.0.1:0", "--ttl-if-missing=1h", "--endpoints", &cluster.endpoints()],
+    );
     let (running, address) = gateway(command);
     (cluster, running, address)
 }
