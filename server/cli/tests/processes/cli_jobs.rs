@@ -36,6 +36,18 @@ fn max_hold_kills_a_hung_command_before_the_next_holder_starts() {
 }
 
 #[test]
+fn max_hold_limits_the_grace_period_to_one_ttl() {
+    let server = Server::start();
+    for flag in ["", " --signal-command-only"] {
+        let line = format!("run k --ttl 5s --max-hold 3s --kill-after 1h{flag}");
+        let mut held = Held::start(shell(&server, &line, STUBBORN));
+        let all = held.all_three();
+        assert_eq!(held.run.wait().code(), Some(76));
+        assert!(all.into_iter().all(is_dead));
+    }
+}
+
+#[test]
 fn max_hold_sets_no_done_mark_and_applies_the_lock_delay() {
     let server = Server::start();
     let graceful = "trap 'exit 0' TERM; while :; do sleep 0.05; done";

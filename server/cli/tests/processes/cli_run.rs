@@ -331,6 +331,31 @@ fn the_lock_stays_held_while_an_unkillable_process_is_alive() {
 }
 
 #[test]
+fn max_hold_keeps_the_lock_until_an_unkillable_process_exits_or_it_is_revoked() {
+    let server = Server::start();
+    let job = "sh -c 'echo $$ > child.new; mv child.new child; while [ -e child ]; do sleep 0.05; done'";
+    let jobs = [("running", ""), ("leftover", "&"), ("revoked", "")].map(|(name, background)| {
+        let mut command = server.command(["once", name, "--keep=1h", "--ttl=8s", "--max-hold=1s"]);
+        command.args(["--", "sh", "-c", &format!("{job} {background}")]);
+        with_signals_denied(&mut command);
+        (name, Held::start(command))
+    });
+    for (name, mut held) in jobs {
+        let child = held.process("child");
+        let lock = || server.run(["get", name, "--json"]).exits(0).json();
+        until("the lock has outlasted the limit by two TTLs", || {
+            lock()["holders"][0]["held_ms"].as_u64().expect("the lock is held") > 17_000
+        });
+        match name {
+            "revoked" => drop(server.run(["revoke", name]).exits(0)),
+            _ => kill(child),
+        }
+        assert_eq!(held.run.wait().code(), Some(76), "{name}");
+        until("the lock is free, and not marked done", || lock()["free"] == true);
+    }
+}
+
+#[test]
 fn run_exits_after_losing_the_lock_even_if_its_command_is_unkillable() {
     let server = Server::start();
     let dir = tempfile::tempdir().expect("a directory");

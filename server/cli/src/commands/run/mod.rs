@@ -122,7 +122,7 @@ pub struct CommandArgs {
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = values::duration)]
     lock_delay: Duration,
     /// Terminate CMD when it has held the lock for this long, as if the lock were lost. `run` and `once` then exit with 76 and set no done
-    /// mark, and `elect` rejoins the queue. --kill-after and --lock-delay apply. Default: no limit.
+    /// mark, and `elect` rejoins the queue. --lock-delay applies, and so does --kill-after, up to one TTL. Default: no limit.
     #[arg(long, value_name = "TIME", value_parser = max_hold)]
     max_hold: Option<Duration>,
     /// Grace period between SIGTERM and SIGKILL when terminating CMD or processes that CMD left behind. Shortened if the lease is

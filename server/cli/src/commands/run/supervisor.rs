@@ -48,7 +48,7 @@ pub async fn hold(
     }
     let lost_before =
         || Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()));
-    let hold_limit = args.max_hold.map(|limit| watchdog.now().saturating_add(limit));
+    let hold_limit = args.max_hold.map_or(Duration::MAX, |limit| watchdog.now().saturating_add(limit));
     let plan = Plan::new(ttl, args.kill_after);
     watchdog.kill_at(guard.remaining(), plan.watchdog_at());
     // This process may have been suspended (by SIGSTOP, for example) since the grant, so check the lease again.
@@ -137,8 +137,8 @@ struct Supervisor<'a> {
     args: &'a CommandArgs,
     /// Whether the command has exited, so that its process ID may be reused.
     has_exited: bool,
-    /// When the maximum hold time is reached, on the lease clock. `None` without a limit, and after it.
-    hold_limit: Option<Duration>,
+    /// When the maximum hold time is reached, on the lease clock. `Duration::MAX` without a limit.
+    hold_limit: Duration,
     /// What has happened to a lock that was revoked or has reached that limit, as the rest of a sentence.
     cause: Option<String>,
     ttl: Duration,
@@ -168,8 +168,10 @@ impl Supervisor<'_> {
         }
         self.job.take_back();
         let name = self.guard.name();
+        // Unkillable leftovers that outlast the maximum hold time fail the job.
+        let is_in_time = held && !self.overtime_left().is_zero();
         match (ended, left) {
-            (Some(code), Remaining::AllExited) if held => Ok(exit_code(code)),
+            (Some(code), Remaining::AllExited) if is_in_time => Ok(exit_code(code)),
             (_, Remaining::Unknown) => {
                 // The watchdog was killed, so the command's descendants can no longer be tracked. Kill at least its process
                 // group. Only Linux kills the command along with the watchdog, so elsewhere the command itself may still be
@@ -221,7 +223,7 @@ impl Supervisor<'_> {
     }
 
     /// Terminates all of the command's processes: sends SIGTERM after `patience`, and SIGKILL after `kill_after` or when the
-    /// lease is about to expire. Keeps forwarding signals until no process is left.
+    /// lease or the overtime is about to end. Keeps forwarding signals until no process is left.
     ///
     /// A process that survives SIGKILL may continue its work. So the lock stays held and renewed, and this function returns
     /// `StillRunning` only when the lock is lost.
@@ -232,9 +234,10 @@ impl Supervisor<'_> {
             if left != Remaining::StillRunning {
                 return left;
             }
-            self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
+            let remaining = self.guard.remaining().min(self.overtime_left());
+            self.watchdog.kill_at(remaining, self.plan.watchdog_at());
             self.hold_time_left();
-            let is_time = self.plan.next(self.guard.remaining()) == Next::Kill;
+            let is_time = self.plan.next(remaining) == Next::Kill;
             // Skip SIGTERM if SIGKILL is already due. The watchdog sends SIGCONT along with SIGTERM, so that a suspended command
             // can handle the signal. A command that was resumed now could run past the end of its lease.
             if terminated.is_none() && !is_time && began.elapsed() >= patience {
@@ -271,13 +274,16 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns `None` at the maximum hold time. From then on, not even an unkillable process keeps the lock beyond its current lease.
+    /// The time until one TTL after the maximum hold time, which limits `kill_after`. Renewals do not stop, because a process may
+    /// survive SIGKILL.
+    fn overtime_left(&self) -> Duration {
+        self.hold_limit.saturating_add(self.ttl).saturating_sub(self.watchdog.now())
+    }
+
+    /// Returns `None` after the maximum hold time, and records that as the cause.
     fn hold_time_left(&mut self) -> Option<Duration> {
-        let left =
-            self.hold_limit.map_or(Some(Duration::MAX), |limit| limit.checked_sub(self.watchdog.now()));
+        let left = self.hold_limit.checked_sub(self.watchdog.now());
         if let (None, Some(limit)) = (left, self.args.max_hold) {
-            self.hold_limit = None;
-            self.guard.expire("--max-hold");
             self.cause.get_or_insert(format!("reached its maximum hold time of {}", print::brief(limit)));
         }
         left
