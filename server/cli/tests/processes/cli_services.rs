@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use crate::cli_run_support::{Held, RUN_FOREVER, parent};
+use crate::cli_run_support::{Held, RUN_FOREVER, is_dead, parent};
 use crate::cli_support::{Running, Server, finish, raftlock, until};
 use crate::support::{Processes, signal_process, tested_binary};
 
@@ -130,6 +130,28 @@ fn a_reelected_command_still_receives_reload_signals() {
     leader.process("child");
     leader.run.signal(libc::SIGHUP);
     until("the command reloads", || leader.has("reloaded"));
+}
+
+#[test]
+fn a_service_drains_its_workers_after_a_revocation_or_the_maximum_hold_time() {
+    const DRAINS: &str = r#"
+        (until [ -e drain ]; do sleep 0.05; done; echo > drained) &
+        trap "echo > drain; wait $!; exit" TERM
+        sleep 600 &
+        echo $! > leftover.new; mv leftover.new leftover
+        wait
+    "#;
+    let server = Server::start();
+    for (limit, is_revoked) in [("--max-hold=1h", true), ("--max-hold=3s", false)] {
+        let flags = ["run", "k", "--signal-command-only", "--ttl=1h", "--kill-after=1h", limit];
+        let mut held = service(running(&server, &flags, DRAINS));
+        let leftover = held.process("leftover");
+        if is_revoked {
+            server.run(["revoke", "k"]).exits(0);
+        }
+        assert_eq!(held.run.wait().code(), Some(76));
+        assert!(held.has("drained") && is_dead(leftover), "{limit}");
+    }
 }
 
 #[test]

@@ -129,8 +129,9 @@ pub struct CommandArgs {
     /// about to expire. A SIGTERM sent to raftlock itself is forwarded to CMD, and is not followed by SIGKILL.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::duration)]
     kill_after: Duration,
-    /// Forward signals to CMD alone, instead of its whole process group. Use this for a service that manages its own workers. Losing the
-    /// lock still terminates every process.
+    /// Forward signals to CMD alone, instead of its whole process group. Use this for a service that manages its own workers. After
+    /// `revoke` or --max-hold, the workers get SIGTERM only when CMD has exited. SIGKILL still reaches every process, so slow work also
+    /// needs a longer --kill-after and --ttl. If the lease cannot be renewed, every process gets SIGTERM.
     #[arg(long)]
     signal_command_only: bool,
     /// Only `run` has this flag.

@@ -229,6 +229,8 @@ impl Supervisor<'_> {
     /// `StillRunning` only when the lock is lost.
     async fn terminate_all(&mut self, patience: Duration) -> Remaining {
         let (began, mut terminated, mut killed, mut has_warned) = (Instant::now(), None, None, false);
+        // After a revocation or at the maximum hold time, a service drains its own workers. They get SIGTERM when it has exited.
+        let mut spares_workers = self.args.signal_command_only && self.cause.is_some() && !self.has_exited;
         loop {
             let left = self.watchdog.left();
             if left != Remaining::StillRunning {
@@ -238,14 +240,21 @@ impl Supervisor<'_> {
             self.watchdog.kill_at(remaining, self.plan.watchdog_at());
             self.hold_time_left();
             let is_time = self.plan.next(remaining) == Next::Kill;
-            // Skip SIGTERM if SIGKILL is already due. The watchdog sends SIGCONT along with SIGTERM, so that a suspended command
+            // Skip SIGTERM if SIGKILL is already due. SIGCONT is sent along with SIGTERM, so that a suspended command
             // can handle the signal. A command that was resumed now could run past the end of its lease.
             if terminated.is_none() && !is_time && began.elapsed() >= patience {
                 if !patience.is_zero() {
                     self.report_leftovers();
                 }
-                self.watchdog.terminate();
+                let to_command = |signal| tree::kill(self.tree.group, signal).is_ok();
+                spares_workers = spares_workers && to_command(libc::SIGTERM) && to_command(libc::SIGCONT);
+                if !spares_workers {
+                    self.watchdog.terminate();
+                }
                 terminated = Some(Instant::now());
+            } else if spares_workers && self.has_exited && !is_time {
+                spares_workers = false;
+                self.watchdog.terminate();
             }
             let is_time = is_time || terminated.is_some_and(|at| at.elapsed() >= self.args.kill_after);
             if killed.is_none() && is_time {
