@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::cli_run_support::{STUBBORN, is_dead, kill};
 use crate::cli_support::{Server, clean_command, until};
+use crate::support::until_idle;
 use tempfile::TempDir;
 
 /// A shell script with its own pseudo-terminal and working directory.
@@ -73,6 +74,19 @@ impl Script {
     fn is_interrupted(&mut self) {
         until("the script ends", || self.shell.try_wait().expect("our child").is_some());
         assert_eq!(self.shell.wait().expect("it has ended").signal(), Some(libc::SIGINT));
+    }
+
+    /// Presses Ctrl-C, and waits until `run` has noticed it. The command must survive, and have its PID in the file `child`.
+    fn interrupts_command(&mut self) {
+        let child = self.process("child");
+        until_idle(child);
+        self.types(CTRL_C);
+        self.shows("^C");
+        let watchdog = parent(child).expect("it runs");
+        let children =
+            fs::read_to_string(format!("/proc/{watchdog}/task/{watchdog}/children")).expect("it runs");
+        children.split_whitespace().for_each(|id| until_idle(id.parse().expect("a process id")));
+        until_idle(parent(watchdog).expect("it runs"));
     }
 
     /// Waits until the script has written a PID to the file `name`, and returns the PID.
@@ -225,6 +239,39 @@ fn ctrl_c_stops_the_script_during_the_wait_and_with_a_lock_delay() {
         script.shows(state);
         script.types(CTRL_C);
         script.is_interrupted();
+    }
+}
+
+#[test]
+fn ctrl_c_in_an_interactive_shell_spares_the_script_but_prevents_the_done_mark() {
+    let server = Server::start();
+    for (line, exit, code) in [
+        ("raftlock run k -- bash --norc", 1, 1),
+        ("raftlock run k -- sh", 1, 1),
+        ("raftlock once k --keep 1h -- bash --norc", 0, 130),
+        ("trap : INT; raftlock once k --keep 1h -- raftlock run inner -- bash --norc", 0, 130),
+    ] {
+        let mut script = Script::start(&server, &format!("export HISTFILE=history; {line}; echo code $?."));
+        script.types("echo $$ > child; PS1=ready$?\n");
+        script.shows("ready0");
+        script.interrupts_command();
+        script.types(&format!("exit {exit}\n"));
+        script.shows(&format!("code {code}."));
+        assert!(is_free(&server, "k"));
+    }
+}
+
+#[test]
+fn ctrl_c_reaches_the_script_if_the_command_merely_ignores_stop_signals() {
+    let server = Server::start();
+    for (inherited, own) in [("TSTP TTIN TTOU", ""), ("", "TSTP"), ("", "TTIN TTOU")] {
+        let job = format!(r#"trap "" INT {own}; echo $$ > child; echo began; read x; exit 1"#);
+        let line = format!("trap '' USR1 {inherited}; raftlock run k -- sh -c '{job}'");
+        let mut script = Script::start(&server, &format!("trap 'echo interrupted' INT; {line}"));
+        script.shows("began");
+        script.interrupts_command();
+        script.types("\n");
+        script.shows("interrupted");
     }
 }
 

@@ -302,7 +302,7 @@ impl Supervisor<'_> {
         self.has_exited |= matches!(report, Message::Ended(_));
         if report == Message::CtrlC {
             self.signals.note_ctrl_c();
-            ctrl_c::note_missed();
+            ctrl_c::note_missed(self.tree.group);
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
 use super::super::{exit_code, tree};
-use super::Terminal;
+use super::{REQUESTS, Terminal};
 use crate::os::signals;
 
 /// Whether Ctrl-C went to the command's process group instead of ours.
@@ -28,16 +28,19 @@ pub fn watch() {
     }
 }
 
-pub fn note_missed() {
-    IS_MISSED.store(true, SeqCst);
+/// Records a Ctrl-C that went to the process group of `command`. In an interactive shell, it only clears a line.
+pub fn note_missed(command: i32) {
+    match does_job_control(command) {
+        Some(true) => tell_outer_once(),
+        _ => IS_MISSED.store(true, SeqCst),
+    }
 }
 
 /// Call this last, after the lock is released and all output is written. Does nothing without a terminal.
 pub fn pass_on(code: ExitCode) {
     let is_missed = IS_MISSED.load(SeqCst);
     if is_missed {
-        // Tells the listener of an outer `once`. Other processes ignore this signal by default.
-        let _ = tree::kill(0, libc::SIGURG);
+        tell_outer_once();
         if code != ExitCode::SUCCESS {
             let _ = tree::kill(0, libc::SIGINT);
         }
@@ -45,6 +48,26 @@ pub fn pass_on(code: ExitCode) {
     if code == exit_code(128 + libc::SIGINT) && (is_missed || IS_FROM_OTHERS.load(SeqCst)) && is_handled() {
         signals::die_of(libc::SIGINT);
     }
+}
+
+/// Signals the listener of an outer `once`. Other processes ignore SIGURG by default.
+fn tell_outer_once() {
+    let _ = tree::kill(0, libc::SIGURG);
+}
+
+/// An interactive shell ignores SIGTSTP and one or both of [`REQUESTS`], although readline briefly catches each in turn after
+/// Ctrl-C. Returns `None` if the process is gone.
+fn does_job_control(process: i32) -> Option<bool> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    let mask =
+        |name| u128::from_str_radix(status.lines().find_map(|line| line.strip_prefix(name))?.trim(), 16).ok();
+    let (ignored, caught) = (mask("SigIgn:")?, mask("SigCgt:")?);
+    // A setting that the command has inherited from this process proves nothing.
+    let has = |mask: u128, signal: i32| {
+        mask & (1 << (signal - 1)) != 0 && matches!(signals::is_ignored(signal), Ok(false))
+    };
+    let count = REQUESTS.into_iter().chain([libc::SIGTSTP]).filter(|&signal| has(ignored, signal)).count();
+    Some(count >= 2 && has(ignored | caught, libc::SIGTSTP))
 }
 
 fn is_handled() -> bool {
