@@ -68,7 +68,8 @@ const EXAMPLES: &str = "Examples:
 /// Processes that CMD leaves behind have one second to exit. `run` then terminates them, including daemons, and releases the lock, so
 /// start daemons outside `run`. On Linux, `run` tracks all descendants of CMD; on other systems, only CMD's process group. `run`
 /// cannot terminate another user's processes, and holds the lock until they exit: use `sudo raftlock run …` instead of `raftlock run …
-/// -- sudo …`. Work that CMD starts elsewhere, such as through ssh, docker run or kubectl exec, can outlive the lock.
+/// -- sudo …`. Work that CMD starts elsewhere, such as a database statement or a command under ssh, docker run or kubectl exec,
+/// can outlive the lock.
 ///
 /// Exits with CMD's exit code, or with 75 if the lock was not acquired within --wait, 76 if the lock was lost, 126 if CMD could not be
 /// started, 127 if CMD was not found, and 128+N if signal N terminated CMD.
