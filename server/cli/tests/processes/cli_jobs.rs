@@ -120,12 +120,18 @@ fn a_job_that_shares_its_name_with_a_more_frequent_one_is_not_skipped_silently()
 }
 
 #[test]
-fn a_lock_name_after_the_dashes_gets_a_warning() {
+fn a_lock_name_after_the_dashes_gets_a_warning_if_it_is_a_command() {
     let server = Server::start();
     run(&server, "once --every 1d -- env echo").exits(0).complains(&["using \"env\" as the lock name"]);
-    for intended in
-        ["once --keep 1h -- restored true", "run -- -k echo", "run k -- echo -- a", "run k echo -- a"]
-    {
+    run(&server, "run -- /bin/sh echo").exits(0).complains(&["as the lock name"]);
+    for intended in [
+        "once --keep 1h -- restored true",
+        "run -- -k echo",
+        "run -- job:1 echo",
+        "run -- /etc echo",
+        "run k -- echo -- a",
+        "run k echo -- a",
+    ] {
         assert_eq!(run(&server, intended).exits(0).stderr, "");
     }
 }

@@ -1,6 +1,7 @@
 //! Warns when a job is probably skipped by mistake. A routine skip is silent except on a terminal, because cron mails all output.
 
 use std::io::IsTerminal as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use raftlock::Done;
@@ -50,10 +51,17 @@ pub fn warn_of_forgotten_name(args: &CommandArgs) {
     let name = &args.lease.resource;
     let follows_dashes =
         std::env::args_os().skip_while(|word| word != "--").skip(1).count() > args.command.len();
-    // A name that starts with a dash must follow `--`, and restore scripts use `-- NAME true`.
-    if follows_dashes && !name.starts_with('-') && args.command != ["true"] {
+    // Scripts put a name after `--` in case it starts with a dash, and restore scripts use `-- NAME true`.
+    if follows_dashes && args.command != ["true"] && is_executable(name) {
         print::aside(format_args!(
             "raftlock: using {name:?} as the lock name; if that is your command, put a lock name before `--`"
         ));
     }
+}
+
+/// Whether `name` is an executable file, as a path or on `PATH`.
+fn is_executable(name: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let files = std::env::split_paths(&path).map(|directory| directory.join(name)).chain([name.into()]);
+    files.flat_map(std::fs::metadata).any(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
