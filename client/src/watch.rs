@@ -102,8 +102,8 @@ impl Watch {
     ///
     /// # Errors
     ///
-    /// All errors are permanent: [`Error::Closed`], [`Error::InvalidArgument`] for an invalid lock name or prefix,
-    /// [`Error::PermissionDenied`], or [`Error::LimitReached`] if the server has too many watches.
+    /// All errors are permanent: [`Error::Closed`], [`Error::InvalidArgument`] for an invalid lock name or prefix, or
+    /// [`Error::PermissionDenied`]. If a server has too many watches, the client logs one warning and keeps retrying.
     ///
     /// # Cancel safety
     ///

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftlock_proto::reason::{LIMIT_REACHED, TOO_MANY_WATCHES};
 use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout};
@@ -16,6 +17,7 @@ use crate::exit::EndStage;
 use crate::hold::{HoldEvent, REPORTED};
 use crate::info::LockContention;
 use crate::lease::{GuardCell, Now};
+use crate::log::log;
 use crate::transport::{self, Query, QueryResponse};
 
 /// How much longer a connected client waits after its wait timeout. The cluster times out the wait too, and its response
@@ -50,8 +52,10 @@ pub(super) enum CallState {
     Updating { slot: Slot, reply: ReplySender<()> },
     Pausing { reply: ReplySender<()> },
     // `task` is the latest attempt, or `None` if that attempt failed or lost its connection.
-    Reading { query: Query, task: Option<AbortOnDropHandle<()>>, reply: ReplySender<QueryResponse> },
+    Reading { query: Query, task: Option<ReadTask>, reply: ReplySender<QueryResponse>, has_warned: bool },
 }
+
+type ReadTask = AbortOnDropHandle<()>;
 
 impl CallState {
     /// The lock, if the cluster considers it held and the application has not released it.
@@ -156,7 +160,7 @@ impl Keeper {
             KeeperCommand::Expire { guard, why } => self.expire(guard, why),
             KeeperCommand::Read { request, query, reply } => {
                 let is_watch = query.is_watch();
-                let state = CallState::Reading { query, task: None, reply };
+                let state = CallState::Reading { query, task: None, reply, has_warned: false };
                 if is_watch {
                     self.begin(now, request, state);
                 } else {
@@ -430,7 +434,15 @@ impl Keeper {
         result: Result<QueryResponse, CallFailure>,
     ) {
         let call = self.calls.get_mut(&request).map(|call| &mut call.state);
-        let Some(CallState::Reading { task, .. }) = call else { return };
+        let Some(CallState::Reading { query, task, has_warned, .. }) = call else { return };
+        // A watch has no time limit, so its caller would never learn why nothing arrives.
+        if let Err(CallFailure::Again(ServerFailure { reason, .. })) = &result
+            && query.is_watch()
+            && [TOO_MANY_WATCHES, LIMIT_REACHED].iter().any(|limit| reason.contains(limit))
+            && !std::mem::replace(has_warned, true)
+        {
+            log!(self.reporter.log, WARN, [reason], reason, "watch rejected; retrying");
+        }
         let response = match result {
             Ok(response) => Ok(response),
             Err(CallFailure::Final(error)) => Err(error),

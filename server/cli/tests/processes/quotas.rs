@@ -16,7 +16,7 @@ use raftlock_proto::{NO_FORWARD_KEY, v1};
 use tempfile::TempDir;
 use tonic::{Code, Request};
 
-use crate::cli_support::{Running, Server, finish, raftlock};
+use crate::cli_support::{Running, Server, finish, raftlock, sh};
 
 fn with_acl(text: &str) -> (Server, TempDir) {
     let directory = tempfile::tempdir().expect("a directory");
@@ -38,6 +38,23 @@ async fn connect(server: &Server) -> RaftLockClient<ServerChannel> {
 fn lock(name: &str, owner: &str, wait_ms: i64) -> v1::LockRequest {
     let (resource_id, client_id, request_id) = (name.to_owned(), owner.to_owned(), owner.to_owned());
     v1::LockRequest { resource_id, client_id, request_id, wait_ms, ttl_seconds: 600, ..Default::default() }
+}
+
+#[test]
+fn watch_warns_once_at_the_limit_and_keeps_retrying() {
+    let (server, _acl) = with_acl("[anonymous]\nlock = [\"*\"]\nobserve = true\nstreams = 1\n");
+    let first = Running::printing(server.command(["watch", "a"]));
+    first.line(|line| line.find("a  free"));
+    let mut second = sh("exec raftlock watch b 2>&1");
+    second
+        .env("RAFTLOCK_ENDPOINTS", &server.address)
+        .env("RAFTLOCK_LOG", "warn,raftlock::keeper::streams=debug");
+    let second = Running::printing(second);
+    // Each attempt also logs the reason at the debug level.
+    let is_warning = |line: &str| line.contains("limit of 1 streams").then(|| line.contains("WARN"));
+    assert_eq!([(); 4].map(|()| second.line(is_warning)), [true, false, false, false]);
+    drop(first);
+    second.line(|line| line.find("b  free"));
 }
 
 #[tokio::test]
