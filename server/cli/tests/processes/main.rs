@@ -34,6 +34,7 @@ mod cli_run;
 mod cli_run_terminal;
 mod cli_serve;
 mod cli_services;
+mod cli_transfer;
 mod cli_watch;
 mod cli_why;
 mod connect;
