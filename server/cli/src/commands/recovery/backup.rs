@@ -51,7 +51,7 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     }
     let failed = |error: io::Error| Failure::Other(format!("cannot write {}: {error}", args.file.display()));
     // Write through a symbolic link, and never replace a device.
-    let path = fs::canonicalize(&args.file).or_else(|_| std::path::absolute(&args.file)).map_err(failed)?;
+    let path = resolve(&args.file).map_err(failed)?;
     let directory = path.parent().filter(|_| path.is_file() || !path.exists());
     let directory =
         directory.ok_or_else(|| failed(io::Error::other("not a regular file; for stdout, use -")))?;
@@ -63,6 +63,17 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     #[cfg(unix)]
     fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
     print::line(format_args!("Saved {} (done marks: {count})", args.file.display()))
+}
+
+/// Follows symbolic links, even to a file that does not exist yet. A cycle of links is an error.
+fn resolve(path: &Path) -> io::Result<PathBuf> {
+    match (fs::metadata(path), fs::read_link(path)) {
+        (Err(error), Ok(link)) if error.kind() == io::ErrorKind::NotFound => {
+            resolve(&path.with_file_name(link))
+        }
+        (Err(error), Ok(_)) => Err(error),
+        _ => fs::canonicalize(path).or_else(|_| std::path::absolute(path)),
+    }
 }
 
 /// Keeps a mistake during a recovery from destroying the last copy of the data.

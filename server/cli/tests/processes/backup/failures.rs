@@ -1,6 +1,7 @@
-//! Restores that are interrupted, lose their leader, or are rejected in part.
+//! Restores that are interrupted, lose their leader, or are rejected, and backups with a broken source or destination.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 
 use raftlock_harness::cluster::eventually;
 use serde_json::json;
@@ -70,4 +71,17 @@ async fn looser_limits_are_restored_before_the_marks_and_stricter_ones_after_the
     let backup = run(&cluster, "backup -").exits(0).stdout;
     assert!(backup.contains(&format!("\"limits\":{limits}")));
     assert_eq!(marks_in(&backup).len(), 10);
+}
+
+#[tokio::test]
+async fn a_backup_never_replaces_a_dangling_symbolic_link() {
+    let cluster = Processes::start(1, &[]).await;
+    let links = directory(&cluster).join("links");
+    fs::create_dir(&links).unwrap();
+    for (name, target, code) in [("new", "marks", 0), ("unmounted", "disk/marks", 1), ("cycle", "cycle", 1)] {
+        symlink(target, links.join(name)).unwrap();
+        run(&cluster, &format!("backup links/{name}")).exits(code);
+        assert!(links.join(name).is_symlink(), "{name}");
+    }
+    run(&cluster, "restore links/marks").exits(0);
 }
