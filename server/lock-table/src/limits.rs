@@ -108,7 +108,7 @@ pub struct Settings {
 
 impl Settings {
     /// Validates the settings. The error names the invalid field and its bounds.
-    pub(crate) fn check(&self) -> Result<(), Rejection> {
+    pub fn check(&self) -> Result<(), Rejection> {
         let limits = &self.limits;
         let bounds = [
             ("name_bytes_max", limits.name_bytes_max, 1, NAME_BYTES_CEILING as u64),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};
 use std::time::Duration;
 
+use lock_table::{Name, Owner};
 use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN, METADATA_BYTES_MAX, NAME_BYTES_MAX, OWNER_BYTES_MAX};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -62,7 +63,7 @@ impl SavedMark {
         } else if !self.schedule.is_none_or(is_valid) {
             Some("the period must be between 1s and 366d, and longer than the minimum gap".into())
         } else {
-            None
+            Name::new(&self.name).and(Owner::new(&self.owner)).err().map(|why| why.to_string())
         }
     }
 }

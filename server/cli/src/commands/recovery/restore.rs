@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{BufReader, Seek};
 use std::path::PathBuf;
 
+use lock_table::{Limits, Settings};
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_proto::v1::{SetLimit, StatusResponse};
 
@@ -113,6 +114,11 @@ fn check_cluster(header: &BackupHeader, status: &StatusResponse, age_ms: i64) ->
     if let Some(name) = header.limits.keys().find(|name| !status.limits.contains_key(*name)) {
         return Err(format!("the cluster has no limit {name:?}; upgrade the servers"));
     }
+    let mut limits = Limits::standard();
+    for (name, value) in limits.by_name() {
+        *value = *header.limits.get(name).or(status.limits.get(name)).unwrap_or(value);
+    }
+    Settings { limits, voters: 1 }.check().map_err(|why| why.to_string())?;
     if status.rules < RULES_MIN {
         return Err(format!(
             "the cluster has state machine version {}, but a restore needs {RULES_MIN}; bootstrap it with current servers",

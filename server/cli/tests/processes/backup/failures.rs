@@ -85,3 +85,18 @@ async fn a_backup_never_replaces_a_dangling_symbolic_link() {
     }
     run(&cluster, "restore links/marks").exits(0);
 }
+
+#[tokio::test]
+async fn an_invalid_name_or_limit_is_rejected_before_any_mark_is_restored() {
+    let cluster = Processes::start(1, &[]).await;
+    let file = |limits| file_of(limits, &marks(2));
+    for (file, cause) in [
+        (file(json!({})).replace("job:000001", "z\u{202e}"), "U+202E"),
+        (file(json!({})).replacen("billing/w1", "\\t", 1), "U+0009"),
+        (file(json!({ "ticket_window": 0 })), "must be between 1 and"),
+        (file(json!({ "ttl_ms_max": 999 })), "must be between 1 and 999"),
+    ] {
+        restore(&cluster, file).exits(1).complains(&[cause]);
+        assert_eq!(run(&cluster, "list --json").json(), json!([]), "{cause}");
+    }
+}
