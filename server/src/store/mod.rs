@@ -203,6 +203,9 @@ pub(crate) fn copy(dir: &Path, to: &Path) -> io::Result<SystemTime> {
             }
         }
     }
+    if dir.join(refusal::MARKER).try_exists()? {
+        fs::write(to.join(refusal::MARKER), "")?;
+    }
     Ok(written.expect("there is at least one file"))
 }
 

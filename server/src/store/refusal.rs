@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::StoreError;
 use super::fsync::sync;
 
-const MARKER: &str = "raft.db-corrupt";
+pub(super) const MARKER: &str = "raft.db-corrupt";
 
 /// Passes on the result of checking the WAL, and records a corruption. Fails if an earlier start has recorded one.
 pub(super) fn check(dir: &Path, wal: Result<(), StoreError>) -> Result<(), StoreError> {

@@ -100,3 +100,13 @@ async fn an_invalid_name_or_limit_is_rejected_before_any_mark_is_restored() {
         assert_eq!(run(&cluster, "list --json").json(), json!([]), "{cause}");
     }
 }
+
+#[tokio::test]
+async fn reading_a_stopped_server_warns_if_its_wal_was_found_corrupt() {
+    let mut cluster = Processes::start(1, &[]).await;
+    assert_eq!(cluster.terminate(0).await, Some(0));
+    fs::write(cluster.servers[0].data.join("raft.db-corrupt"), "").unwrap();
+    for line in ["list --stopped n1", "backup - --stopped n1"] {
+        run(&cluster, line).exits(0).complains(&["warning: recent changes may be missing"]);
+    }
+}
