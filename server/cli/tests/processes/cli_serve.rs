@@ -136,6 +136,15 @@ fn settings_that_risk_an_accidental_bootstrap_stop_only_a_new_server() {
 }
 
 #[test]
+fn a_comment_after_the_data_directory_does_not_bootstrap_a_cluster() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut server = Running::start(serve(&dir.path().join("data # state")));
+    let first = server.line(|line| Some(line.to_owned()));
+    assert!(first.contains("is taken literally"), "{first}");
+    assert_eq!(server.wait().code(), Some(2));
+}
+
+#[test]
 fn a_misspelled_variable_is_logged_without_its_value() {
     let data = tempfile::tempdir().expect("a directory");
     let mut command = serve(data.path());

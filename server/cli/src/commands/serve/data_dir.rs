@@ -1,4 +1,4 @@
-//! Detects data directory paths with unexpanded shell syntax, such as `--data-dir=~/locks`, or stray quotes from a settings file.
+//! Detects data directory paths with unexpanded shell syntax, such as `--data-dir=~/locks`, or quotes or a comment from a settings file.
 //! Without this check, a server would create a directory with that literal name, and bootstrap a new cluster in it.
 
 use std::path::Path;
@@ -6,7 +6,8 @@ use std::path::Path;
 /// Describes what is wrong with the path, and suggests the path that was probably meant. Returns `None` for an ordinary path.
 pub fn oddity(dir: &Path, home: Option<&str>) -> Option<String> {
     let name = dir.to_str()?;
-    let bare = name.trim().trim_matches(['"', '\'']).trim();
+    let comment = name.find(" #").or(name.find("\t#")).unwrap_or(name.len());
+    let bare = name[..comment].trim().trim_matches(['"', '\'']).trim();
     let has_variable = bare
         .split('$')
         .skip(1)
@@ -24,7 +25,9 @@ pub fn oddity(dir: &Path, home: Option<&str>) -> Option<String> {
     } else {
         format!("use {meant}")
     };
-    Some(format!("{name:?} is taken literally, including any ~, variable, quote or whitespace; {advice}"))
+    Some(format!(
+        "{name:?} is taken literally, including any ~, variable, quote, comment or whitespace; {advice}"
+    ))
 }
 
 #[cfg(test)]
@@ -41,6 +44,8 @@ mod tests {
             ("\"data\"", "data"),
             ("data\r", "data"),
             (" data", "data"),
+            ("data # state", "data"),
+            ("\"data\"\t#state", "data"),
             ("'~/locks'", "/home/ann/locks"),
             ("/srv/$(POD_NAME)", "the full path"),
             ("~ann/locks", "the full path"),
@@ -48,7 +53,7 @@ mod tests {
             let message = oddity(Path::new(name), Some("/home/ann")).expect(name);
             assert!(message.ends_with(&format!("use {meant}")), "{message}");
         }
-        for name in ["data", "/srv/a b", "/srv/~", "/srv/cash$", "/srv/data-1", "a'b"] {
+        for name in ["data", "/srv/a b", "/srv/~", "/srv/cash$", "/srv/data-1", "a'b", "a#1"] {
             assert_eq!(oddity(Path::new(name), None), None, "{name}");
         }
     }
