@@ -43,13 +43,19 @@ pub struct Target {
     /// `raftlock token` generates auth tokens. Instead of using a file, you can set RAFTLOCK_AUTH_TOKEN to the auth token itself.
     #[arg(long, global = true, value_name = "FILE")]
     auth_token_file: Option<PathBuf>,
-    /// Owner name, which other clients see as the lock's holder.
+    /// Owner name, which other clients see as the lock's holder. Default: HOST:PID for `run`, `once`, `elect` and `hold`, $USER@HOST for
+    /// `revoke` and `dashboard` if $USER is set, and otherwise cli-client.
     ///
     /// Anyone who uses the same owner name can renew and release the locks that you acquired with `lock`.
     ///
-    /// Some commands have a different default. `run`, `once`, `elect` and `hold` use HOST:PID, and the first three pass the owner name to
-    /// their command in RAFTLOCK_ID. `revoke` and `dashboard` use $USER@HOST if $USER is set.
-    #[arg(long, global = true, value_name = "OWNER", default_value = "cli-client")]
+    /// `run`, `once` and `elect` pass the owner name to their command in RAFTLOCK_ID.
+    #[arg(
+        long,
+        global = true,
+        value_name = "OWNER",
+        default_value = "cli-client",
+        hide_default_value = true
+    )]
     pub id: String,
     /// Whether `id` was given.
     #[arg(skip)]

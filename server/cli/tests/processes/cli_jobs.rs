@@ -187,3 +187,12 @@ fn a_waiter_reports_a_cluster_that_never_had_a_leader() {
 fn hold_says_that_it_holds_nothing_without_stdin() {
     run(&Server::start(), "hold k").exits(0).complains(&["releases its locks immediately"]);
 }
+
+#[test]
+fn the_short_help_starts_with_the_main_flag_and_shows_the_real_default_owner() {
+    for (command, first) in [("run", "--wait"), ("once", "--every"), ("elect", "--ttl")] {
+        let help = finish(raftlock([command, "-h"])).exits(0).stdout;
+        assert_eq!(help.split_whitespace().find(|word| word.starts_with("--")), Some(first));
+        assert!(help.contains("HOST:PID") && !help.contains("cli-client]"), "{help}");
+    }
+}

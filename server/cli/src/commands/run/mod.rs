@@ -76,13 +76,6 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    #[command(flatten)]
-    command: CommandArgs,
-    /// Acquire the lock in shared (read) mode, which admits other shared holders.
-    #[arg(long, conflicts_with = "permits")]
-    shared: bool,
-    #[command(flatten)]
-    permits: PermitsArgs,
     /// Maximum time to wait for the lock. Within this time, `run` also retries while a quota is full. Default: wait indefinitely.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     wait: Option<Duration>,
@@ -90,6 +83,13 @@ pub struct Args {
     /// An unavailable cluster is still an error.
     #[arg(long, value_name = "N", requires = "wait")]
     conflict_exit_code: Option<u8>,
+    #[command(flatten)]
+    command: CommandArgs,
+    /// Acquire the lock in shared (read) mode, which admits other shared holders.
+    #[arg(long, conflicts_with = "permits")]
+    shared: bool,
+    #[command(flatten)]
+    permits: PermitsArgs,
 }
 
 pub fn execute(args: Args, target: Target) -> Result<ExitCode, Failure> {

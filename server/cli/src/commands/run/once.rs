@@ -37,8 +37,6 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    #[command(flatten)]
-    command: CommandArgs,
     /// Interval at which the job is scheduled, from 12s to 366d, such as 1h, 1d or 7d. CMD runs unless the last successful run
     /// started less than --min-gap ago. Either --every or --keep is required.
     #[arg(long, value_name = "TIME", value_parser = values::duration, required_unless_present = "keep")]
@@ -57,6 +55,8 @@ pub struct Args {
     /// Maximum time to wait while another host runs CMD. Default: wait indefinitely.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     wait: Option<Duration>,
+    #[command(flatten)]
+    command: CommandArgs,
 }
 
 pub fn execute(args: Args, target: Target) -> Result<ExitCode, Failure> {
