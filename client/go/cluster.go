@@ -214,16 +214,19 @@ func (c *cluster) errorsSince(at time.Duration) (causes []string) {
 	return causes
 }
 
-// admit records the cluster ID in a response from s, and reports whether it is the client's cluster. The client adopts the first
+// admit records the cluster ID in a response from s, and returns errForeign unless it is the client's. The client adopts the first
 // ID that it sees, and switches to another only while it holds no locks.
-func (c *cluster) admit(s *server, id string) bool {
+func (c *cluster) admit(s *server, id string) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.named, s.failure = id, nil
 	if c.id == "" || c.id != id && c.held.Load() == 0 && c.mostName(id) {
 		c.id = id
 	}
-	return c.id == id
+	if c.id != id {
+		s.failure = fmt.Errorf("%w, %s (if the cluster was replaced, update the endpoints and restart this client)", errForeign, id)
+	}
+	return s.failure
 }
 
 // mostName reports whether all servers have been tried, a majority report this cluster ID, and none reports another. So a single

@@ -169,9 +169,9 @@ func (c *cluster) sendJSON(ctx context.Context, conn *connection, method string,
 		return nil, 0, err
 	}
 	if id := response.Header.Get("Raftlock-Cluster-Id"); id != "" {
-		if !c.admit(s, id) {
+		if err := c.admit(s, id); err != nil {
 			response.Body.Close()
-			return nil, 0, fmt.Errorf("%w, %s", errForeign, id)
+			return nil, 0, err
 		}
 		conn.hasResponded.Store(true)
 		if response.StatusCode == http.StatusOK {

@@ -16,6 +16,8 @@
 use crate::environment::{ConnectTarget, is_missed};
 use crate::error::{EndpointFailure, Error, ServerFailure};
 
+const REPLACED_HINT: &str = "if the cluster was replaced, update the endpoints and restart this client";
+
 #[derive(Debug)]
 pub(crate) struct EndpointRotation {
     known: Vec<EndpointRecord>,
@@ -256,8 +258,8 @@ impl EndpointRotation {
                     self.known.iter_mut().for_each(|known| known.warned = false);
                     return Reached::Changed { before: before.unwrap_or_default() };
                 }
-                // The tests of released SDKs match this text.
-                format!("belongs to cluster {cluster}, not to {ours}; skipped")
+                // The tests of released SDKs match the text before the hint.
+                format!("belongs to cluster {cluster}, not to {ours}; skipped ({REPLACED_HINT})")
             }
             (None, _) => "not a RaftLock server (no cluster ID); skipped".to_owned(),
         };
@@ -475,7 +477,7 @@ mod tests {
         let mut e = endpoints(&["a", "b"]);
         let (a, b) = (ConnectTarget::named("a"), ConnectTarget::named("b"));
         assert_eq!(e.reached(&a, Some("C1"), false), Reached::Ours);
-        let reason = "belongs to cluster C2, not to C1; skipped".to_owned();
+        let reason = format!("belongs to cluster C2, not to C1; skipped ({REPLACED_HINT})");
         assert_eq!(
             e.reached(&b, Some("C2"), false),
             Reached::Foreign { reason: reason.clone(), should_warn: true }

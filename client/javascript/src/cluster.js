@@ -249,7 +249,9 @@ class Cluster {
       if (!failure) this.endpoints.served(server);
       return outcome;
     }
-    server.trouble = cluster ? `server is in cluster ${cluster}, expected ${this.id}` : `not a RaftLock server: ${PORT_HINT}`;
+    server.trouble = cluster
+      ? `server is in cluster ${cluster}, expected ${this.id} (if the cluster was replaced, update the endpoints and restart this client)`
+      : `not a RaftLock server: ${PORT_HINT}`;
     if (!failure) call?.onForeign?.(outcome);
     return { ...outcome, answer: {}, failure: unavailable(server.trouble) };
   }

@@ -12,6 +12,7 @@ mod features;
 mod jobs;
 mod loggers;
 mod losses;
+mod recovery;
 mod schedulers;
 mod shortages;
 mod tokens;

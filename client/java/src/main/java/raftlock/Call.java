@@ -452,7 +452,8 @@ class Call extends CallPolicy {
             if (clusterId.isEmpty()) return;
             if (only == null && !cluster.accepts(server, clusterId)) {
                 if (wasExecuted) undo(server, clusterId);
-                throw new Failure("unavailable", "", "server belongs to another cluster, " + clusterId, 0);
+                throw new Failure("unavailable", "", "server belongs to another cluster, " + clusterId
+                    + " (if the cluster was replaced, update the endpoints and restart this client)", 0);
             }
             if (wasExecuted && only == null) server.isInUse = true;
             cluster.reached();
