@@ -59,7 +59,7 @@ class Claim {
     this.#fields = fields;
     this.#scheduled = scheduled;
     this.#marksDone = marksDone;
-    this.#key = { resourceId: name, clientId: cluster.owner, requestId: randomUUID() };
+    this.#key = { resourceId: name, clientId: cluster.owner, requestId: newRequestId() };
   }
 
   /** The length of the newest lease. Less than the TTL if another client has renewed the lock with a shorter one. */
@@ -305,6 +305,11 @@ class Claim {
 /** @param {import("./wire.js").Message} answer */
 function versionOf({ leaseVersion = 0 }) {
   return BigInt(leaseVersion);
+}
+
+/** A UUID that ends in the clock's low 48 bits, because processes that are restored from one snapshot draw the same random numbers. */
+function newRequestId() {
+  return randomUUID().slice(0, -12) + process.hrtime.bigint().toString(16).padStart(12, "0").slice(-12);
 }
 
 module.exports = { Claim };
