@@ -78,6 +78,12 @@ impl IssuedVersion {
     }
 }
 
+/// A hold was certainly granted before `time` if its `granted_by` precedes the result. The leader measures a hold's age on its own
+/// clock, and NTP can slow this host's clock by a twelfth, which makes the hold look older.
+pub fn certainly_before(time: Instant) -> Instant {
+    time - time.elapsed() / 8
+}
+
 impl Claim {
     /// Every claim on a lock needs a new stamp. With the current holder's `client_id`, a `Lock` call would count as a retry and
     /// succeed.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::batch::Batcher;
 use super::caller::{Called, Caller, Purpose};
-use crate::hold::{CLOCK_LAG, Claim, Hold, IssuedVersion};
+use crate::hold::{CLOCK_LAG, Claim, Hold, IssuedVersion, certainly_before};
 use crate::rejection::Rejection;
 
 pub enum Acquired {
@@ -182,7 +182,7 @@ impl Caller {
         let may_have_released = has_lost_attempt && Instant::now() < lasts_until;
         let gone = async || {
             self.check_gone(name, token).await?;
-            let is_older = |next: Hold| next.claim.is_some() && next.granted_by < sent;
+            let is_older = |next: Hold| next.claim.is_some() && next.granted_by < certainly_before(sent);
             let is_released = may_have_released && !self.read(name).await?.is_some_and(is_older);
             Ok(if is_released { Updated::Done } else { Updated::Gone })
         };

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::{Knowledge, Transaction};
 use crate::cluster::{Lease, Updated};
 use crate::draft::{Changes, HoldUpdate, Snapshot};
-use crate::hold::{CLOCK_LAG, Claim, Hold, IssuedVersion};
+use crate::hold::{CLOCK_LAG, Claim, Hold, IssuedVersion, certainly_before};
 use crate::order::Provenance;
 use crate::rejection::Rejection;
 use crate::resp::Reply;
@@ -210,6 +210,6 @@ impl Transaction<'_> {
     fn cutoff(&self, known: &Knowledge) -> Instant {
         let cutoff =
             self.arrived.earliest + if self.origin.has_hung_up() { Duration::ZERO } else { TOLERANCE };
-        known.missed_at.map_or(cutoff, |missed_at| cutoff.min(missed_at))
+        known.missed_at.map_or(cutoff, |missed_at| cutoff.min(certainly_before(missed_at)))
     }
 }

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use raftlock::{Client, Holder};
 use raftlock_harness::cluster::{eventually, soon};
 use raftlock_harness::http::metric;
+use raftlock_proto::v1::GetLockResponse;
 
 use super::gateway::GatewayProcess;
 use super::interceptor::{CaughtCall, Interceptor};
@@ -154,6 +155,50 @@ async fn a_lost_unlock_response_never_frees_the_next_holders_lock() {
         rig.assert_held().await;
         assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_retried_release_on_a_slewed_clock_never_frees_the_next_holders_lock() {
+    retry_a_release_on_a_slewed_clock(SET_NX).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_release_that_outlasts_its_lease_on_a_slewed_clock_never_frees_the_next_holders_lock() {
+    retry_a_release_on_a_slewed_clock(&["SET", "job", "1", "NX", "PX", "3000"]).await;
+}
+
+/// Ann's release is executed, Bob acquires the lock, and her gateway's retry arrives three seconds later.
+async fn retry_a_release_on_a_slewed_clock(acquire: &[&str]) {
+    let mut rig = Rig::start().await;
+    assert_eq!(rig.bob(&["GET", "job"]).await, Reply::Nil);
+    assert_eq!(rig.ann(acquire).await, Reply::Okay);
+    let mut unlocks = rig.interceptor.trap("Unlock");
+    rig.ann.send(RELEASES[1]).await.expect("the gateway is up");
+    let unlock = unlocks.next().await;
+    unlock.execute().await;
+    assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
+    let is_old = |holder: &Holder| holder.held > Duration::from_secs(3);
+    eventually("three seconds pass", async || rig.holder().await.filter(is_old)).await;
+
+    let mut reads = rig.interceptor.trap("GetLock");
+    drop((unlock, unlocks));
+    // chrony slows a clock by up to a twelfth. By such a clock, the leader overstates every age.
+    let overstate = |lock: &mut GetLockResponse| {
+        for ages in lock.holders.iter_mut().filter_map(|holder| holder.ages.as_mut()) {
+            ages.grant_ms += ages.grant_ms / 11;
+        }
+    };
+    let slew = async {
+        loop {
+            let mut read = reads.next().await;
+            read.respond(read.execute().await.edit(overstate));
+        }
+    };
+    let reply = tokio::select! {
+        reply = soon("the gateway replies", rig.ann.receive()) => reply.expect("the gateway is up"),
+        never = slew => never,
+    };
+    assert!(rig.holder().await.is_some(), "Bob lost his lock, and Ann got {reply:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use h2::server::SendResponse;
 use http::{HeaderMap, Request, Response};
+use prost::Message;
 use raftlock_harness::cluster::soon;
 use raftlock_proto::reason;
 use tokio::net::{TcpListener, TcpStream};
@@ -150,6 +151,19 @@ impl CaughtCall {
 
     fn is(&self, methods: &str) -> bool {
         methods.split(' ').any(|method| self.head.uri.path().rsplit('/').next() == Some(method))
+    }
+}
+
+impl Executed {
+    /// Changes the response's message, if it has one.
+    pub fn edit<M: Message + Default>(mut self, change: impl FnOnce(&mut M)) -> Executed {
+        // A gRPC message follows a compression flag and four bytes of length.
+        let Some(bytes) = self.body.get(5..) else { return self };
+        let mut message = M::decode(bytes).expect("the method's response type");
+        change(&mut message);
+        self.body =
+            [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat();
+        self
     }
 }
 
