@@ -33,8 +33,11 @@ impl Keeper {
             // The call is a watch, or the lock was lost before the command arrived.
             _ => return drop(reply.map(|reply| reply.send(Err(LostReason::Expired.into())))),
         };
-        // If the caller waits for a release, the cluster's response decides the report.
-        if reply.is_none() || cell.hold().end != Some(LostReason::Released) {
+        // If the caller waits for a release, the cluster's response decides the report. Nobody waits out a lock delay.
+        if reply.is_none()
+            || action == HoldAction::ReleaseAfterDelay
+            || cell.hold().end != Some(LostReason::Released)
+        {
             self.settle(&cell, LostReason::Released, self.sessions.get(slot));
         }
         match action {

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use raftlock::{Client, EventFilter, EventReceiver, LockEvent, LostReason};
 use raftlock_proto::v1::{self, ticket_outcome::Outcome};
 use raftlock_testing::wait::eventually;
@@ -105,6 +106,39 @@ async fn a_hook_that_panics_gets_all_events_before_close_returns() {
         ["acquired", "released", "skipped", "acquired", "released", "acquired", "lost"]
     );
     assert!(matches!(events[6], LockEvent::Lost { reason: LostReason::ClientClosed, .. }));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_grant_has_one_final_event_even_if_a_lock_delay_is_owed() {
+    let cluster = Cluster::start(1).await;
+    let cancel_work = |guard: &raftlock::LockGuard| {
+        assert!(guard.run(std::future::pending::<()>()).now_or_never().is_none())
+    };
+    for end in ["drop", "release", "finish", "with_lock", "once", "lead"] {
+        for delay in [0.0, 60.0] {
+            let (sender, events) = mpsc::channel();
+            let hook = move |event: &LockEvent| sender.send(event.kind()).unwrap();
+            let client = Client::builder().endpoints(cluster.endpoints()).on_event(hook).lazy().unwrap();
+            let lock = client.lock(format!("{end}-{delay}")).ttl(s(600.0)).lock_delay(s(delay));
+            let work = async |guard: &raftlock::LockGuard| {
+                cancel_work(guard);
+                Ok::<_, raftlock::Error>(())
+            };
+            match end {
+                "drop" => drop(lock.await.inspect(cancel_work).unwrap()),
+                "release" => lock.await.inspect(cancel_work).unwrap().release().await.unwrap(),
+                "finish" => lock.await.inspect(cancel_work).unwrap().finish(s(60.0)).await.unwrap(),
+                "with_lock" => lock.with_lock(work).await.unwrap().unwrap(),
+                "once" => _ = lock.once(s(60.0), work).await.unwrap(),
+                _ => lock.lead(work).await.unwrap().unwrap(),
+            }
+            client.close().await;
+            drop(client);
+            let kinds =
+                std::iter::from_fn(|| events.recv_timeout(PATIENCE).ok()).filter(|kind| *kind != "failover");
+            assert_eq!(Vec::from_iter(kinds), ["acquired", "released"], "{end}, with a delay of {delay} s");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
