@@ -92,7 +92,8 @@ func (c Config) readToken() (string, error) {
 	if c.AuthTokenFile != "" {
 		content, err := os.ReadFile(c.AuthTokenFile)
 		if err != nil {
-			return "", fmt.Errorf("cannot read the auth token file: %w", err)
+			// Unwrapping drops the path, which may be an auth token that was set there by mistake.
+			return "", fmt.Errorf("cannot read the auth token file: %w", errors.Unwrap(err))
 		}
 		token, what = string(content), "the auth token file "+c.AuthTokenFile
 	}

@@ -48,13 +48,11 @@ impl AuthToken {
             TokenSource::File(path) => {
                 let file = path.clone();
                 let read = crate::blocking::run(move || crate::small_file::read_to_string(&file)).await?;
-                let wrong = |error| {
-                    io::Error::other(format!("cannot read auth token file {}: {error}", path.display()))
-                };
-                read.map_err(wrong)?
+                // Omit the path, which may be an auth token that was set there by mistake.
+                read.map_err(|error| io::Error::other(format!("cannot read auth token file: {error}")))?
             }
         };
-        let token = token.trim();
+        let token = token.trim_start_matches('\u{feff}').trim();
         if token.len() > TOKEN_BYTES_MAX {
             let text =
                 format!("the auth token is too long: {} bytes do not fit in a request header", token.len());

@@ -30,7 +30,7 @@ class Credentials {
     }
     if (authTokenFile) {
       const file = resolve(authTokenFile);
-      this.#token = current(() => about(`auth token file ${file}`, () => bearer(readFileSync(file, "utf8"))));
+      this.#token = current(() => about("auth token file", () => bearer(readToken(file))));
     } else if (authToken) {
       this.#token = current(() => bearer(authToken));
     }
@@ -145,6 +145,15 @@ function checkedContext({ ca, cert, key, crl }, [caLabel, certLabel, keyLabel]) 
  */
 function tidy(pem) {
   return `${pem.trim()}\n`;
+}
+
+/** @param {string} file Errors omit it, because it may be an auth token that was set there by mistake. */
+function readToken(file) {
+  try {
+    return readFileSync(file, "utf8");
+  } catch (error) {
+    throw new Error(`cannot be read (${Object(error).code})`);
+  }
 }
 
 /** @param {string} text */

@@ -1,5 +1,6 @@
 //! The global flags that select the servers and identify the caller. They can go before or after the subcommand.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use clap::parser::ValueSource;
@@ -135,8 +136,11 @@ impl Target {
                     "expected a file path, got an auth token; to pass the auth token itself, set {AUTH_TOKEN}"
                 )));
             }
-            let token = raftlock::small_file::read_to_string(file)
-                .map_err(|error| wrong(format!("{path}: {error}")))?;
+            let token = raftlock::small_file::read_to_string(file).map_err(|error| match error.kind() {
+                ErrorKind::FileTooLarge | ErrorKind::InvalidData => wrong(format!("{path}: {error}")),
+                // A path that cannot be opened may be a JWT.
+                _ => wrong(format!("cannot read the file: {error}")),
+            })?;
             check_token(&token).map_err(|why| wrong(format!("{path}: {why}")))?;
             // The SDK rereads a file for each connection, to pick up a rotated auth token. A pipe can be read only once.
             let is_read_again = file.is_file();
@@ -180,13 +184,10 @@ impl Target {
 
 /// Rejects common copy-and-paste mistakes in an auth token. No valid auth token looks like these.
 fn check_token(token: &str) -> Result<(), &'static str> {
-    let token = token.trim();
+    let token = token.trim_start_matches('\u{feff}').trim();
     match token.chars().next() {
         None => Err("the auth token is empty"),
         Some('"' | '\'') => Err("remove the quotes around the auth token"),
-        Some('\u{feff}') => {
-            Err("the auth token starts with a byte order mark (BOM); save it as UTF-8 without a BOM")
-        }
         _ if token.contains(char::is_whitespace) => {
             Err("expected only the auth token, without `Bearer` or any other text")
         }

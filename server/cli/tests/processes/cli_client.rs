@@ -107,7 +107,12 @@ fn errors_never_reveal_an_auth_token() {
     told("RAFTLOCK_AUTH_TOKEN", &format!("'{token}'"), &["get", "a"], &["RAFTLOCK_AUTH_TOKEN: ", "quotes"]);
     told("RAFTLOCK_PORT", &token, &["get", "a"], &["'rlk_…' for 'RAFTLOCK_PORT'"]);
     // A missing auth token file must be reported as a usage error, not as an outage.
-    told("RAFTLOCK_AUTH_TOKEN_FILE", "/nonexistent", &["get", "a"], &["/nonexistent: No such file"]);
+    told(
+        "RAFTLOCK_AUTH_TOKEN_FILE",
+        &format!("eyJ{SECRET}"),
+        &["get", "a"],
+        &["RAFTLOCK_AUTH_TOKEN_FILE: ", "No such file"],
+    );
 }
 
 #[test]

@@ -47,3 +47,11 @@ fn cert_replaces_another_clusters_certificate_only_with_a_cluster_name() {
         in_dir(&dir, &format!("cert . {flag} old")).exits(0);
     }
 }
+
+#[test]
+fn an_auth_token_file_may_start_with_a_byte_order_mark() {
+    let (server, file) =
+        (crate::cli_support::Server::start(), tempfile::NamedTempFile::new().expect("a file"));
+    fs::write(&file, "\u{feff}rlk_0a1b2c3d\r\n").expect("written");
+    server.run(["lock", "a", "--auth-token-file", file.path().to_str().expect("UTF-8")]).exits(0);
+}

@@ -103,20 +103,34 @@ async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_client_rejects_a_token_that_exceeds_the_header_limit() {
+    let output = output_with("RAFTLOCK_AUTH_TOKEN", &"x".repeat(20_000), "is too long: 20000 bytes").await;
+    assert!(!output.contains("xxxxxxxx"), "{output}");
+}
+
+/// Clients of earlier releases print the value.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn an_auth_token_in_place_of_a_file_name_is_not_printed() {
+    // A JWT can be too long for a file name, which is a different error.
+    for token in ["rlk_0a1b2c3d".to_owned(), format!("eyJ{}", "0a1b2c3d".repeat(100))] {
+        let output = output_with("RAFTLOCK_AUTH_TOKEN_FILE", &token, "auth token file").await;
+        assert!(!output.contains("0a1b2c3d"), "{output}");
+    }
+}
+
+/// Requests a lock with this environment variable, waits for `cause`, and returns the driver's stdout and stderr.
+async fn output_with(variable: &str, value: &str, cause: &str) -> String {
     let files = IssuerFiles::new(ISSUER, &[&SigningKey::p256()]);
     let cluster = files.start(1).await;
     let output = File::create(files.path("output")).expect("a file");
     // `Driver` cannot be used here, because some drivers fail before they print `ready`.
     let mut command = Command::new("sh");
     command.args(["-c", &format!("exec {} 2>&1", std::env::var("DRIVER").expect("a driver"))]);
-    command.env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).env("RAFTLOCK_AUTH_TOKEN", "x".repeat(20_000));
+    command.env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).env(variable, value);
     let mut driver = command.stdin(Stdio::piped()).stdout(output).spawn().expect("it starts");
     let _ = writeln!(driver.stdin.as_mut().expect("piped"), "1 lock job");
     let read = || std::fs::read_to_string(files.path("output")).expect("a file");
-    eventually("the error names the cause", async || {
-        read().contains("is too long: 20000 bytes").then_some(())
-    })
-    .await;
-    assert!(!read().contains("xxxxxxxx"), "{}", read());
+    eventually("the error names the cause", async || read().contains(cause).then_some(())).await;
     driver.wait().expect("it exits when its stdin closes");
+    read()
 }

@@ -122,7 +122,7 @@ async fn certificates_and_auth_tokens_get_their_permissions_and_rate_limits() {
         format!("[client]\n{permissions}\n[script]\ntokens = [\"{hash}\"]\n{permissions}\n"),
     )
     .expect("written");
-    std::fs::write(&token_file, format!("{token}\r\n")).expect("written");
+    std::fs::write(&token_file, format!("\u{feff}{token}\r\n")).expect("written");
     let cluster = Processes::start_with_tls(1, &[&format!("--auth={}", acl.display())]).await;
     let (certificate, ca) = (cluster.tls("client"), cluster.ca_only());
     let by_token = [("RAFTLOCK_TLS", ca.path()), ("RAFTLOCK_AUTH_TOKEN_FILE", &token_file)];

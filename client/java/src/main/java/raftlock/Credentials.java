@@ -25,7 +25,7 @@ final class Credentials {
     Credentials(Supplier<Tls> tls, String token, Path file) {
         this.tls = tls;
         this.token = file == null && token != null ? checked(token, "the auth token") : null;
-        tokenFile = file == null ? null : new Reloading<>(old -> checked(read(file), "the auth token in " + file), TOKEN_READ_INTERVAL);
+        tokenFile = file == null ? null : new Reloading<>(old -> checked(readToken(file), "the auth token in " + file), TOKEN_READ_INTERVAL);
     }
 
     /**
@@ -53,6 +53,16 @@ final class Credentials {
             return new String(in.readNBytes(FILE_BYTES_MAX), UTF_8).replace("\uFEFF", "");
         } catch (IOException error) {
             throw new RaftLockException(Kind.INVALID, "cannot read " + error.getMessage(), error);
+        }
+    }
+
+    /** The exception has neither the path nor a cause, because the path may be an auth token that was set there by mistake. */
+    private static String readToken(Path file) {
+        try {
+            return read(file);
+        } catch (RaftLockException unreadable) {
+            var why = file.toFile().exists() ? "check its type and permissions" : "no such file, or no access to its directory";
+            throw RaftLockException.invalid("cannot read the auth token file: " + why);
         }
     }
 
