@@ -1,7 +1,8 @@
 //! Runs blocking code under a lock, on another thread.
 
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -46,6 +47,7 @@ impl LockGuard {
             let (mut running, cell, stop) =
                 (self.begin_work()?, self.cell.clone(), self.cancellation_token());
             let _stops_on_drop = stop.clone().drop_guard();
+            let span = tracing::Span::current();
             // Owns `running`, so that the work has ended before the caller gets its output and releases the lock.
             let run = move || {
                 // A busy pool can start this after a loss or a cancellation.
@@ -53,11 +55,12 @@ impl LockGuard {
                 if stop.is_cancelled() {
                     return Err(Error::Stopped);
                 }
-                let output = sigterm::blocking_under_lock(|| work(stop));
+                let output = sigterm::blocking_under_lock(|| span.in_scope(|| work(stop)));
                 running.complete().map(|()| output)
             };
             let (sender, output) = oneshot::channel();
-            spawn(move || drop(sender.send(catch_unwind(AssertUnwindSafe(run)))))?;
+            spawn(move || drop(sender.send(catch_unwind(AssertUnwindSafe(run)))))
+                .map_err(|error| Error::System(Arc::new(error)))?;
             output.await.map_err(|_| Error::Stopped)?.unwrap_or_else(|panic| resume_unwind(panic))
         };
         self.run(waiting).await?
@@ -65,12 +68,14 @@ impl LockGuard {
 }
 
 /// Prefers tokio's pool, because a runtime waits for those threads when `main` returns.
-fn spawn(task: impl FnOnce() + Send + 'static) -> Result<(), Error> {
-    match Handle::try_current() {
-        Ok(runtime) => drop(runtime.spawn_blocking(task)),
-        Err(_) => {
-            drop(std::thread::Builder::new().spawn(task).map_err(|error| Error::System(Arc::new(error)))?)
-        }
+fn spawn(task: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let Ok(runtime) = Handle::try_current() else { return std::thread::Builder::new().spawn(task).map(drop) };
+    let task = Arc::new(Mutex::new(Some(task)));
+    let take = move || task.lock().ok()?.take();
+    let take_back = take.clone();
+    // tokio panics if it cannot start a thread. Before 1.55, it also leaves the task queued, where it would keep the lock held.
+    match catch_unwind(AssertUnwindSafe(|| runtime.spawn_blocking(move || take().map(|task| task())))) {
+        Err(_) if take_back().is_some() => Err(io::Error::other("tokio cannot start a blocking thread")),
+        _ => Ok(()),
     }
-    Ok(())
 }

@@ -8,6 +8,7 @@ use raftlock_testing::wait::soon;
 use raftlock_testing::{Cluster, Stub};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
+use tracing::Instrument;
 
 use crate::support::s;
 
@@ -82,4 +83,27 @@ fn no_runtime_is_needed() {
     let output = std::iter::repeat_with(std::thread::yield_now).find_map(|()| (&mut job).now_or_never());
     assert_eq!(output.unwrap().unwrap().unwrap(), 7);
     assert!(!stub.is_held("k"));
+}
+
+#[tokio::test]
+async fn the_work_runs_in_the_callers_span() {
+    let (stub, subscriber) = (Stub::new(), tracing::Dispatch::new(tracing_subscriber::registry()));
+    let guard = stub.client().lock("k").await.unwrap();
+    let _default = tracing::dispatcher::set_default(&subscriber);
+    let span = tracing::info_span!("import");
+    let work = move |_| tracing::dispatcher::with_default(&subscriber, || tracing::Span::current().id());
+    let seen = guard.run_blocking(work).instrument(span.clone()).await.unwrap();
+    assert_eq!(seen, Some(span.id().unwrap()));
+}
+
+#[test]
+fn a_pool_that_cannot_start_a_thread_causes_an_error_and_keeps_no_lock() {
+    let stub = Stub::new();
+    // No address space has room for this stack.
+    Builder::new_current_thread().thread_stack_size(usize::MAX / 2).build().unwrap().block_on(async {
+        let guard = stub.client().lock("k").await.unwrap();
+        assert!(matches!(guard.run_blocking(|_| ()).await, Err(Error::System(_))));
+        drop(guard);
+        assert!(!stub.is_held("k"));
+    });
 }
