@@ -429,6 +429,9 @@ impl LockGuard {
     /// The same as [`release`](LockGuard::release). In addition, [`Error::InvalidArgument`] and [`Error::LimitReached`] mean that
     /// the lock could not be marked done. The lock is then released, and the next holder runs the work again.
     ///
+    /// The done mark waits for a pending [`annotate`](LockGuard::annotate). Under overload, or if responses are lost, that wait can
+    /// make this call fail, which a job or [`finish_within_lease`](LockGuard::finish_within_lease) reports as [`Error::MayRunAgain`].
+    ///
     /// # Cancel safety
     ///
     /// See [`release`](LockGuard::release).
