@@ -262,7 +262,8 @@ impl LockBuilder {
     ///
     /// If the lock is lost, `work` is dropped before the cluster can grant the lock to another client. A paused process cannot do
     /// that in time, so send the fencing token, [`LockGuard::token`], with the leader's writes. Tasks spawned by `work` keep
-    /// running after the lock is lost; see [`LockGuard::run`].
+    /// running after the lock is lost; see [`LockGuard::run`]. `lead` does not wait for a [`LockGuard::run_blocking`] thread either,
+    /// so that thread can overlap with the next term.
     ///
     /// The client logs each lost lock through `tracing` at WARN level. A revoked leader keeps leading until its lease expires;
     /// use [`LockGuard::revoked`] to step down earlier.
