@@ -125,7 +125,9 @@ impl AdminService {
                     limits.by_name().into_iter().map(|(name, value)| (name.to_owned(), *value)).collect();
             }
         });
-        status.no_new_locks = self.bootstrap.pending_takeover().or(status.no_new_locks.take());
+        // `raftlock health` matches this text.
+        let deleted = disk.deleted_file.as_ref().map(|file| format!("{file} was deleted"));
+        status.no_new_locks = self.bootstrap.pending_takeover().or(deleted).or(status.no_new_locks.take());
         let membership = raft.membership();
         if let Some(next) = membership.rules().filter(|next| *next > status.rules) {
             status.rules_next = next;

@@ -36,8 +36,9 @@ pub async fn run(
     let mut failing = false;
     let mut ballast_gone = false;
     loop {
-        let is_emptied = store.is_emptied();
-        raft.ranks().disk().has_deleted_files = is_emptied;
+        let deleted_file = store.deleted_file();
+        let is_emptied = deleted_file.is_some();
+        raft.ranks().disk().deleted_file.clone_from(&deleted_file);
         // A deleted directory cannot be measured.
         let no_space =
             |error| if is_emptied { Ok(Space { free_bytes: 0, total_bytes: 0 }) } else { Err(error) };
@@ -54,6 +55,7 @@ pub async fn run(
                     report(was, low, space, marks);
                 } else if emptied.pass().is_some() {
                     tracing::error!(
+                        file = deleted_file,
                         "the data directory was emptied or a file was deleted, so this server rejects new locks. \
                          Run `raftlock health` for the next step"
                     );

@@ -55,7 +55,7 @@ pub struct DiskHealth {
     /// When the probe that is still waiting for the disk began.
     pub probe_began: Option<Instant>,
     pub is_stalled: bool,
-    pub has_deleted_files: bool,
+    pub deleted_file: Option<String>,
     /// The disk is too slow for this server to keep up a leader's quorum.
     pub is_slow: bool,
 }
@@ -66,7 +66,7 @@ impl DiskHealth {
         match self {
             DiskHealth { is_stalled: true, .. } => DiskState::Stalled,
             DiskHealth { corruption: Some(_), .. } => DiskState::Corrupt,
-            DiskHealth { has_deleted_files: true, .. } => DiskState::Deleted,
+            DiskHealth { deleted_file: Some(_), .. } => DiskState::Deleted,
             DiskHealth { is_slow: true, .. } => DiskState::Slow,
             _ => DiskState::Ok,
         }

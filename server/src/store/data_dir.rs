@@ -139,9 +139,12 @@ impl FileLocation {
         }
     }
 
-    /// Whether a database or its WAL has been deleted. The process can still write to the open file, but the next start would not find it.
-    pub(super) fn is_emptied(&self) -> bool {
-        matches!(self, Self::Directory(dir) if files(dir).any(|file| matches!(file.try_exists(), Ok(false))))
+    /// The name of a deleted database or WAL. The process can still write to the open file, but the next start would not find it.
+    pub(super) fn deleted_file(&self) -> Option<String> {
+        let Self::Directory(dir) = self else { return None };
+        let deleted = files(dir).filter(|file| matches!(file.try_exists(), Ok(false)));
+        let names = deleted.filter_map(|file| Some(file.file_name()?.to_str()?.to_owned()));
+        names.min_by_key(|name| name.ends_with("-wal"))
     }
 
     /// Deletes the ballast file, so that a full disk has room for a final checkpoint. Returns `false` if there is no such file.

@@ -265,7 +265,12 @@ impl Store {
 
     /// Returns whether a data file was deleted while the store was open.
     pub fn is_emptied(&self) -> bool {
-        self.inner.location.is_emptied()
+        self.deleted_file().is_some()
+    }
+
+    /// The name of a deleted data file. It is a WAL only if both databases exist, so that a graceful shutdown loses nothing.
+    pub(crate) fn deleted_file(&self) -> Option<String> {
+        self.inner.location.deleted_file()
     }
 
     /// Deletes the ballast file, which only reserves space, so that a full disk has room for a final checkpoint. Returns `false`

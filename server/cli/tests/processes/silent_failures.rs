@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use raftlock_harness::cluster::eventually;
+use raftlock_harness::cluster::{eventually, until};
 use raftlock_harness::http::get;
 
 use crate::cli_support::{Server, finish, raftlock};
@@ -93,6 +93,48 @@ async fn a_voter_whose_files_were_deleted_must_restart_first() {
         cluster.spawn(leader);
     }
     eventually("the restart has repaired the server", may_restart).await;
+}
+
+#[tokio::test]
+async fn following_health_repairs_a_wal_that_was_deleted_on_every_voter() {
+    for count in [1, 3] {
+        let mut cluster = Processes::start(count, &[]).await;
+        let endpoints = cluster.endpoints();
+        let run = |line: &[&str]| finish(raftlock([line, &["--endpoints", &endpoints]].concat()));
+        run(&["lock", "kept", "--ttl=1h"]).exits(0);
+        for server in &cluster.servers {
+            fs::remove_file(server.data.join("raft.db-wal")).expect("deleted");
+        }
+        for damaged in (1..=count).rev() {
+            let next = eventually("health names the next server", async || {
+                let advice = run(&["health"]).stderr;
+                let is_next = |at: &usize| {
+                    advice.contains(&format!("n{} has lost its data files: restart it next", at + 1))
+                };
+                assert!((0..count).filter(is_next).count() <= 1, "{advice}");
+                (0..count)
+                    .find(is_next)
+                    .filter(|_| advice.matches("(raft.db-wal was deleted)").count() == damaged)
+            });
+            let next = next.await;
+            cluster.restart_with(next, None).await;
+        }
+        run(&["unlock", "kept"]).exits(0);
+        run(&["lock", "new"]).exits(0);
+    }
+}
+
+#[test]
+fn health_forbids_a_restart_if_a_database_was_deleted_along_with_a_wal() {
+    let server = Server::start();
+    fs::remove_file(server.data.join("raft.db-wal")).expect("deleted");
+    for file in ["snapshots.db", "raft.db"] {
+        fs::remove_file(server.data.join(file)).expect("deleted");
+        until("health names the file", || {
+            server.run(["health"]).stderr.contains(&format!("({file} was deleted)"))
+        });
+        server.run(["health"]).complains(&["do not restart or wipe it"]);
+    }
 }
 
 #[tokio::test]

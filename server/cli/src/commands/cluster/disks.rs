@@ -34,8 +34,15 @@ pub fn own_member((_, response): &ServerStatus) -> Option<&MemberStatus> {
     status.members.iter().find(|member| Some(member.id) == status.node.as_ref().map(|node| node.id))
 }
 
+/// Which file a member has lost, in its own words. `None` if it is not among the endpoints, or runs an older release.
+fn deletion<'a>(member: &MemberStatus, statuses: &'a [ServerStatus]) -> Option<&'a str> {
+    let is_own = |own: &MemberStatus| own.id == member.id && own.disk_problem == "deleted";
+    let (_, status) = statuses.iter().find(|server| own_member(server).is_some_and(is_own))?;
+    status.as_ref().ok()?.no_new_locks.as_deref().filter(|why| why.ends_with(" was deleted"))
+}
+
 /// One warning for each live member with a disk problem, including the next step. At most one member is to be replaced at a time.
-pub fn warnings(view: &StatusResponse) -> Vec<String> {
+pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String> {
     let mut affected = Vec::from_iter(
         view.members.iter().filter(|member| member.state != "dead" && problem(member).is_some()),
     );
@@ -51,8 +58,21 @@ pub fn warnings(view: &StatusResponse) -> Vec<String> {
         others().all(is_up)
             && 2 * others().filter(|voter| voter.disk_problem != "slow").count() > voters().count()
     };
-    let next = affected.iter().find(|member| is_damaged(member) && is_spare(member)).map(|member| member.id);
+    // A graceful shutdown copies the open WAL into its database, so that repair needs no healthy voter.
+    let lacks_only_wal =
+        |member: &MemberStatus| deletion(member, statuses).is_some_and(|why| why.contains("-wal "));
+    let may_stop = |member: &MemberStatus| match lacks_only_wal(member) {
+        true => is_spare(member) || voters().count() < 3 && voters().all(is_up),
+        false => has_copy && is_damaged(member) && is_spare(member),
+    };
+    let next = affected.iter().find(|member| may_stop(member)).map(|member| member.id);
     let advice = |member: &MemberStatus| match &*member.disk_problem {
+        "deleted" if lacks_only_wal(member) && next != Some(member.id) => {
+            "it needs a restart, but not yet. Repair the other servers first, and check again"
+        }
+        "deleted" if lacks_only_wal(member) && !(has_copy && is_spare(member)) => {
+            "restart it next, with SIGTERM, which saves its data. Do not kill or wipe it"
+        }
         "corrupt" | "deleted" if !has_copy => {
             "do not restart or wipe it, because no healthy voter is up to date. Add a server first"
         }
@@ -68,10 +88,11 @@ pub fn warnings(view: &StatusResponse) -> Vec<String> {
         }
         _ => "it does not count toward fault tolerance. Use a faster disk, or raise --election-max",
     };
-    affected
-        .iter()
-        .filter_map(|member| Some(format!("{} {}: {}", member.name, problem(member)?, advice(member))))
-        .collect()
+    let warning = |member: &MemberStatus| {
+        let file = deletion(member, statuses).map(|why| format!(" ({why})")).unwrap_or_default();
+        Some(format!("{} {}: {}{file}", member.name, problem(member)?, advice(member)))
+    };
+    affected.into_iter().filter_map(warning).collect()
 }
 
 #[cfg(test)]
@@ -91,10 +112,8 @@ mod tests {
             lag: Some(if word.starts_with('-') { LAG_MAX + 1 } else { 0 }),
             ..Default::default()
         };
-        warnings(&StatusResponse {
-            members: voters.split(' ').zip(1..).map(member).collect(),
-            ..Default::default()
-        })
+        let members = voters.split(' ').zip(1..).map(member).collect();
+        warnings(&StatusResponse { members, ..Default::default() }, &[])
     }
 
     #[test]

@@ -81,7 +81,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     for warning in view
         .or_else(any_view)
         .iter()
-        .flat_map(|view| disks::warnings(&disks::with_own_reports(view, &statuses)))
+        .flat_map(|view| disks::warnings(&disks::with_own_reports(view, &statuses), &statuses))
     {
         print::aside(format_args!("warning: {warning}"));
     }
