@@ -6,11 +6,12 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures_util::stream::{self, BoxStream, StreamExt};
 use raftlock_proto::SESSION_REQUEST_BYTES_MAX;
 use tokio::runtime::Handle;
 use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status};
-use tonic_health::ServingStatus;
+use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_health::server::{HealthReporter, HealthService};
@@ -34,7 +35,7 @@ pub fn service(reporter: HealthReporter, raft: Arc<OnceLock<RaftHandle>>) -> Hea
 
 #[tonic::async_trait]
 impl Health for QuorumHealth {
-    type WatchStream = <HealthService as Health>::WatchStream;
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
     async fn check(
         &self,
@@ -47,7 +48,7 @@ impl Health for QuorumHealth {
         }
         let mut response = self.readiness.check(request).await?;
         if self.raft.get().is_some_and(RaftHandle::is_quorum_overdue) {
-            response.get_mut().set_status(ServingStatus::NotServing.into());
+            response.get_mut().set_status(ServingStatus::NotServing);
         }
         Ok(response)
     }
@@ -56,6 +57,11 @@ impl Health for QuorumHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        self.readiness.watch(request).await
+        // tonic fails only for an unknown service. The specification requires a status instead, on a stream that stays open.
+        let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
+        Ok(match self.readiness.watch(request).await {
+            Ok(response) => response.map(StreamExt::boxed),
+            Err(_) => Response::new(stream::iter([Ok(unknown)]).chain(stream::pending()).boxed()),
+        })
     }
 }

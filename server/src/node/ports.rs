@@ -73,6 +73,11 @@ pub async fn serve_public(
     stop: CancellationToken,
 ) {
     let reporter = HealthReporter::new();
+    // Register the services before the first call, because a watch of an unknown service gets no updates.
+    let services = ["", "raftlock.v1.RaftLock", "raftlock.v1.Admin"];
+    for name in services {
+        reporter.set_service_status(name, ServingStatus::NotServing).await;
+    }
     let health = health::service(reporter.clone(), admin.raft.clone());
     let (mut route, mut stuck) = (admin.edge.watch_route(), admin.proposer.stuck());
     // The size limit applies to the decompressed message.
@@ -117,8 +122,9 @@ pub async fn serve_public(
             let is_ready = admin.is_ready();
             ready.send_replace(is_ready);
             let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
-            reporter.set_service_status("", status).await;
-            reporter.set_service_status("raftlock.v1.RaftLock", status).await;
+            for name in services {
+                reporter.set_service_status(name, status).await;
+            }
             // Neither wait can fail, because both senders live as long as `admin`.
             tokio::select! {
                 _ = route.changed() => {}

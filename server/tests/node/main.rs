@@ -4,6 +4,7 @@
 mod coordinator;
 mod disk;
 mod embedded;
+mod grpc_health;
 mod http;
 mod imports;
 mod manual;
