@@ -25,7 +25,8 @@ final class Credentials {
     Credentials(Supplier<Tls> tls, String token, Path file) {
         this.tls = tls;
         this.token = file == null && token != null ? checked(token, "the auth token") : null;
-        tokenFile = file == null ? null : new Reloading<>(old -> checked(readToken(file), "the auth token in " + file), TOKEN_READ_INTERVAL);
+        tokenFile = file == null ? null
+            : new Reloading<>(old -> checked(readToken(file), "the auth token in " + file), TOKEN_READ_INTERVAL);
     }
 
     /**
