@@ -14,7 +14,6 @@ use tonic_types::StatusExt;
 use raftlock_proto::reason;
 
 use crate::info::{FencingToken, LockContention};
-use crate::wire::OpError;
 
 /// The error type for all client operations. Use [`kind`](Error::kind) to classify an error, and
 /// [`is_retryable`](Error::is_retryable) in retry loops.
@@ -164,20 +163,6 @@ impl Error {
                 status.is_some_and(|status| status.code() == tonic::Code::ResourceExhausted)
             }),
             _ => false,
-        }
-    }
-}
-
-/// Converts the cluster's rejection of an operation.
-impl From<OpError> for Error {
-    fn from(OpError { reason, message, .. }: OpError) -> Error {
-        let text = if message.is_empty() { reason.clone() } else { message };
-        match reason.as_str() {
-            reason::INVALID_ARGUMENT => Error::InvalidArgument(text),
-            reason::QUEUE_FULL => Error::QueueFull(text),
-            reason::LIMIT_REACHED | reason::RATE_LIMITED => Error::LimitReached(text),
-            reason::PERMISSION_DENIED => Error::PermissionDenied(text),
-            _ => Error::Refused { reason, message: text },
         }
     }
 }

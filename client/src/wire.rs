@@ -12,6 +12,7 @@ use prost::Message;
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::{SESSION_REQUEST_BYTES_MAX, reason, v1};
 
+use crate::error::Error;
 use crate::info::{FencingToken, LockContention, Mode, Revocation};
 use crate::schedule::RunStart;
 
@@ -204,6 +205,20 @@ pub(crate) struct OpError {
     pub reason: String,
     pub message: String,
     pub retry_after: Option<Duration>,
+}
+
+/// Converts the cluster's rejection of an operation.
+impl From<OpError> for Error {
+    fn from(OpError { reason, message, .. }: OpError) -> Error {
+        let text = if message.is_empty() { reason.clone() } else { message };
+        match reason.as_str() {
+            reason::INVALID_ARGUMENT => Error::InvalidArgument(text),
+            reason::QUEUE_FULL => Error::QueueFull(text),
+            reason::LIMIT_REACHED | reason::RATE_LIMITED => Error::LimitReached(text),
+            reason::PERMISSION_DENIED => Error::PermissionDenied(text),
+            _ => Error::Refused { reason, message: text },
+        }
+    }
 }
 
 impl OpError {
