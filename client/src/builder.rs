@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::auth_token::{AuthToken, TokenSource};
 use crate::client::Client;
-use crate::config::{ClientConfig, Endpoints};
-use crate::environment::ClientEnvironment;
 use crate::error::Error;
 use crate::events::LockEvent;
 use crate::events::queue::{EventHook, EventSender};
-use crate::limits;
-use crate::tls::settings::TlsSettings;
+use crate::keeper::config::{ClientConfig, Endpoints};
+use crate::keeper::limits;
+use crate::net::tls::settings::TlsSettings;
+use crate::system::auth_token::{AuthToken, TokenSource};
+use crate::system::environment::ClientEnvironment;
 
 /// The default lock TTL: 30 seconds.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(30);

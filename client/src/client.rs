@@ -10,21 +10,21 @@ use std::{fmt, io};
 use raftlock_proto::v1::watch_request::What;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::config::ClientConfig;
-use crate::environment::{self, Executor};
 use crate::error::Error;
 use crate::events::queue::EventHook;
 use crate::events::report::Reporter;
 use crate::guard::LockGuard;
 use crate::info::{FencingToken, LockInfo, LockPage, LockSummary};
+use crate::keeper::config::ClientConfig;
+use crate::keeper::limits;
+use crate::keeper::watchdog::LeaseWatchdog;
 use crate::keeper::{Keeper, KeeperCommand, KeeperHandle};
-use crate::limits;
 use crate::lock::LockBuilder;
-use crate::log::Log;
+use crate::net::transport::{Query, QueryResponse};
 use crate::schedule::Schedule;
-use crate::transport::{Query, QueryResponse};
+use crate::system::environment::{self, Executor};
+use crate::system::log::Log;
 use crate::watch::Watch;
-use crate::watchdog::LeaseWatchdog;
 
 /// The number of locks that [`Client::list`] fetches per request.
 const PAGE_SIZE: u32 = 1_000;

@@ -4,6 +4,7 @@
 //! client's background thread). Nothing here blocks or needs a runtime.
 
 mod run_blocking;
+pub(crate) mod work;
 
 use std::fmt;
 use std::future::Future;
@@ -17,15 +18,15 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::error::{Error, LostReason};
-use crate::hold::HoldEvent;
+use crate::guard::work::Work;
 use crate::info::{FencingToken, Revocation};
+use crate::keeper::limits;
 use crate::keeper::{HoldUpdate, KeeperCommand, KeeperHandle};
-use crate::lease::GuardCell;
-use crate::limits;
+use crate::net::transport::{Query, QueryResponse};
+use crate::session::hold::HoldEvent;
+use crate::session::lease::GuardCell;
+use crate::session::tickets::AcquireId;
 use crate::sigterm;
-use crate::tickets::AcquireId;
-use crate::transport::{Query, QueryResponse};
-use crate::work::Work;
 
 /// The state of a [`LockGuard`].
 ///

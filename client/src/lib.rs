@@ -57,84 +57,59 @@
 //! The examples in this documentation run against such a cluster: `cluster` is the test cluster, and
 //! `client` is a [`Client`] connected to it.
 
-// Module overview: `client` and `lock` send commands to the `keeper`, which runs on a background thread. The keeper owns the
-// sessions (`session`, with `lease` and `tickets`) and chooses among the `endpoints`. `wire` builds and batches the messages, and
-// `transport` sends them, optionally over `tls`. `guard` checks its lease without involving the keeper. When a lock is lost, the
-// keeper wakes the tasks that are waiting for that signal, and reports to `events` and `log`. If the keeper is stuck, `watchdog`
-// wakes them. `work` tracks the code that runs under a lock, and `hold` decides how each hold ends. `stub` replaces the keeper in tests.
+// The files in this directory are the API. They send commands to `keeper/`, which runs on a background thread, drives the state
+// machines in `session/`, and reaches the servers through `net/`. ARCHITECTURE.md lists the layers.
 
 #![warn(missing_docs)]
 
-#[doc(hidden)]
-pub mod auth_token;
-mod blocking;
 mod builder;
 mod client;
-mod config;
-mod endpoints;
-#[doc(hidden)]
-pub mod environment;
 mod error;
 mod events;
-mod exit;
 mod guard;
-mod hold;
 mod info;
 mod keeper;
-mod lease;
-mod limits;
-#[doc(hidden)]
-pub mod listen;
 mod lock;
 mod locker;
-mod log;
-#[doc(hidden)]
-pub mod process;
-mod retry;
+mod net;
 mod schedule;
 mod session;
 mod sigterm;
 #[doc(hidden)]
-pub mod small_file;
-#[doc(hidden)]
-pub mod steady;
-#[doc(hidden)]
 pub mod stub;
-mod tickets;
-#[doc(hidden)]
-pub mod tls;
-mod transport;
+mod system;
 mod watch;
-mod watchdog;
-mod wire;
-mod work;
 
 pub use builder::{ClientBuilder, DEFAULT_CONNECT_TIMEOUT, DEFAULT_TTL};
 #[doc(hidden)]
 pub use builder::{default_owner, host_name};
 pub use client::Client;
-pub use config::Endpoints;
-#[doc(hidden)]
-pub use config::address;
 #[doc(hidden)]
 pub use error::innermost_text;
 pub use error::{Done, EndpointFailure, Error, ErrorKind, LostReason, Unavailable, WaitTimeout};
 pub use events::LockEvent;
 #[doc(hidden)]
 pub use events::queue::{EventFilter, EventReceiver, EventSender, event_queue};
+pub use guard::work::Work;
 pub use guard::{GuardState, LockGuard};
 pub use info::{FencingToken, Holder, LockInfo, LockPage, LockSummary, Mode, Revocation, Waiter};
+pub use keeper::config::Endpoints;
 #[doc(hidden)]
-pub use limits::keep as check_keep;
+pub use keeper::config::address;
+#[doc(hidden)]
+pub use keeper::limits::keep as check_keep;
 pub use lock::LockBuilder;
 pub use locker::{Locker, LockerFuture};
+#[doc(hidden)]
+pub use net::tls;
+#[doc(hidden)]
+pub use net::transport::{ServerChannel, channel, is_serving};
 pub use schedule::Schedule;
 pub use sigterm::stop_on_sigterm;
-pub use tokio_util::sync::CancellationToken;
 #[doc(hidden)]
-pub use transport::{ServerChannel, channel, is_serving};
+pub use system::{auth_token, environment, listen, process, small_file, steady};
+pub use tokio_util::sync::CancellationToken;
 pub use watch::Watch;
-pub use work::Work;
 
 /// Compiles the README's examples as doctests.
 #[cfg(doctest)]

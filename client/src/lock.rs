@@ -17,16 +17,16 @@ use tracing::field::Empty;
 
 use crate::error::{Done, Error, HumanDuration, LostReason};
 use crate::guard::{GuardState, LockGuard};
-use crate::hold::HoldAction;
 use crate::info::Mode;
+use crate::keeper::limits;
 use crate::keeper::{AcquireRequest, Acquired, KeeperCommand, KeeperHandle};
-use crate::lease::LeaseTerms;
-use crate::limits;
+use crate::net::wire::LockArguments;
 use crate::schedule::{RunStart, Schedule};
 use crate::session::LeaseUse;
+use crate::session::hold::HoldAction;
+use crate::session::lease::LeaseTerms;
+use crate::session::tickets::AcquireId;
 use crate::sigterm;
-use crate::tickets::AcquireId;
-use crate::wire::LockArguments;
 use stop::unless_stopped;
 
 /// A lock request that has not been sent yet. Await it, or call [`try_acquire`](LockBuilder::try_acquire).

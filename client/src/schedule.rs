@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftlock_proto::limits::KEEP_MIN;
 
-use crate::environment::LeaseClock;
+use crate::system::environment::LeaseClock;
 
 /// How often a periodic job runs. See [`Client::every`](crate::Client::every).
 ///

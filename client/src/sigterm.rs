@@ -94,7 +94,7 @@ fn listen() -> std::io::Result<CancellationToken> {
     use signal_hook::iterator::Signals;
     use signal_hook::low_level;
 
-    use crate::exit::{EndStage, PAUSE, have_all_done, wait_for_releases};
+    use crate::system::exit::{EndStage, PAUSE, have_all_done, wait_for_releases};
 
     /// Terminates the process as an unhandled SIGTERM would.
     fn end() {

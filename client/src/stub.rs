@@ -14,18 +14,18 @@ use tokio::time::Instant;
 
 use crate::builder::ClientBuilder;
 use crate::client::Client;
-use crate::environment::LeaseClock;
 use crate::error::{Error, LostReason};
 use crate::events::report::Reporter;
 use crate::guard::LockGuard;
-use crate::hold::HoldEvent;
 use crate::info::{FencingToken, Holder, LockInfo};
 use crate::keeper::{AcquireRequest, Acquired, CLOSE_LIMIT, HoldUpdate, KeeperCommand};
-use crate::lease::{BootTime, GuardCell, LeaseCell};
 use crate::locker::{Locker, LockerFuture};
+use crate::net::transport::{Query, QueryResponse};
 use crate::session::LeaseUse;
-use crate::tickets::AcquireId;
-use crate::transport::{Query, QueryResponse};
+use crate::session::hold::HoldEvent;
+use crate::session::lease::{BootTime, GuardCell, LeaseCell};
+use crate::session::tickets::AcquireId;
+use crate::system::environment::LeaseClock;
 
 /// How often leases are renewed and checked while a lock is held. The interval is short enough that tests notice no delay.
 const TICK: Duration = Duration::from_millis(10);

@@ -15,12 +15,12 @@ use raftlock_proto::v1::watch_request::What;
 use tokio::sync::mpsc;
 
 use crate::error::Error;
-use crate::hold::HoldAction;
 use crate::info::LockInfo;
+use crate::keeper::limits;
 use crate::keeper::{KeeperCommand, KeeperHandle, Response};
-use crate::limits;
-use crate::tickets::AcquireId;
-use crate::transport::{Query, QueryResponse, WatchedStates};
+use crate::net::transport::{Query, QueryResponse, WatchedStates};
+use crate::session::hold::HoldAction;
+use crate::session::tickets::AcquireId;
 
 /// A watch on one lock, or on all locks with a name prefix. See [`Client::watch`](crate::Client::watch).
 ///

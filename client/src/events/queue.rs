@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::LockEvent;
-use crate::log::{Log, log};
+use crate::system::log::{Log, log};
 
 /// The queue's capacity. It absorbs a burst of tens of thousands of locks, but limits a blocked hook's backlog to a few
 /// megabytes.

@@ -6,10 +6,10 @@ use std::time::Duration;
 use super::LockEvent;
 use super::queue::{EventFilter, EventSender};
 use crate::error::{HumanDuration, LostReason};
-use crate::exit::PAUSE;
-use crate::hold::{HoldEffects, HoldEvent};
-use crate::lease::{BootTime, GuardCell};
-use crate::log::{Log, log};
+use crate::session::hold::{HoldEffects, HoldEvent};
+use crate::session::lease::{BootTime, GuardCell};
+use crate::system::exit::PAUSE;
+use crate::system::log::{Log, log};
 
 /// How long closing a client waits for its hook and its log. A hook that updates metrics needs far less, even for a full queue.
 const DELIVERY_LIMIT: Duration = Duration::from_secs(1);

@@ -13,12 +13,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{AcquireId, AcquireRequest, Acquired, Keeper, KeeperCommand, KeeperEvent, ReplySender, Slot};
 use crate::error::{CallFailure, Error, LostReason, ServerFailure, Unavailable};
-use crate::exit::EndStage;
-use crate::hold::{HoldEvent, REPORTED};
 use crate::info::LockContention;
-use crate::lease::{GuardCell, Now};
-use crate::log::log;
-use crate::transport::{self, Query, QueryResponse};
+use crate::net::transport::{self, Query, QueryResponse};
+use crate::session::hold::{HoldEvent, REPORTED};
+use crate::session::lease::{GuardCell, Now};
+use crate::system::exit::EndStage;
+use crate::system::log::log;
 
 /// How much longer a connected client waits after its wait timeout. The cluster times out the wait too, and its response
 /// identifies the holder, which makes for a better error. This allows for a round trip and two of the 200 ms ticks at which the

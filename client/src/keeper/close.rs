@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use super::{Keeper, Slot};
 use crate::error::{Error, LostReason};
-use crate::exit::EndStage;
-use crate::hold::{HoldAction, HoldEvent};
-use crate::lease::Now;
 use crate::session::ClientSession;
+use crate::session::hold::{HoldAction, HoldEvent};
+use crate::session::lease::Now;
+use crate::system::exit::EndStage;
 
 /// How long `Client::close` waits, and how long the keeper waits for the cluster's responses once all work has ended.
 pub(crate) const CLOSE_LIMIT: Duration = Duration::from_secs(5);

@@ -11,19 +11,19 @@ use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
-use crate::config::ClientConfig;
-use crate::environment::LeaseClock;
 use crate::error::Error;
 use crate::events::queue::HookThread;
-use crate::hold::{CLOSING, HoldAction, HoldEvent};
 use crate::info::Revocation;
-use crate::lease::{GuardCell, LeaseTerms};
-use crate::process::ProcessId;
+use crate::keeper::config::ClientConfig;
+use crate::keeper::watchdog::WatchdogHandle;
+use crate::net::transport::{Query, QueryResponse};
+use crate::net::wire::{LockArguments, WaitLimit};
 use crate::session::LeaseUse;
-use crate::tickets::AcquireId;
-use crate::transport::{Query, QueryResponse};
-use crate::watchdog::WatchdogHandle;
-use crate::wire::{LockArguments, WaitLimit};
+use crate::session::hold::{CLOSING, HoldAction, HoldEvent};
+use crate::session::lease::{GuardCell, LeaseTerms};
+use crate::session::tickets::AcquireId;
+use crate::system::environment::LeaseClock;
+use crate::system::process::ProcessId;
 
 /// Delivers a command's result. If the sender is dropped, the caller gets [`Error::Closed`].
 pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;

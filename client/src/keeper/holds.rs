@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use super::calls::{CallState, Timer};
 use super::{AcquireId, Keeper, ReplySender, Slot};
 use crate::error::{Error, LostReason};
-use crate::hold::{HoldAction, HoldEvent, REPORTED};
-use crate::lease::{GuardCell, Now};
-use crate::log::log;
 use crate::session::ClientSession;
+use crate::session::hold::{HoldAction, HoldEvent, REPORTED};
+use crate::session::lease::{GuardCell, Now};
+use crate::system::log::log;
 
 impl Keeper {
     /// Ends a hold, or cancels a pending acquire. `reply` holds the caller's reply channel and deadline.

@@ -8,13 +8,13 @@ use std::time::Duration;
 use super::calls::{Call, CallState, Timer};
 use super::{AcquireId, AcquireRequest, Acquired, HoldUpdate, Keeper, ReplySender, Slot};
 use crate::error::{Done, EndpointFailure, Error, HumanDuration, LostReason, WaitTimeout};
-use crate::hold::HoldEvent;
 use crate::info::{FencingToken, LockContention, Mode, Revocation};
-use crate::lease::{BootTime, GuardCell, LeaseTerms, Now};
-use crate::log::log;
+use crate::net::wire::{LockArguments, OpError};
+use crate::session::hold::HoldEvent;
+use crate::session::lease::{BootTime, GuardCell, LeaseTerms, Now};
+use crate::session::tickets::{Effect, Effects};
 use crate::session::{ClientSession, LeaseUse};
-use crate::tickets::{Effect, Effects};
-use crate::wire::{LockArguments, OpError};
+use crate::system::log::log;
 
 /// How long a request waits before the keeper checks whether it is blocked by a lock that this same client holds.
 const OWN_LOCK_WAIT: Duration = Duration::from_secs(10);

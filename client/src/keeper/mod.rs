@@ -1,13 +1,15 @@
 //! The keeper owns all of a client's sessions. It renews leases, fails over, and releases locks whose guards were dropped.
 //!
 //! It runs on a dedicated thread, so a blocked application cannot stall it. Callers post commands, and one `select!` loop handles
-//! all events. A *session* (`session.rs`) is one lease (`lease.rs`) and its lock requests (`tickets.rs`). An *open* creates a
+//! all events. A *session* (`session/`) is one lease (`lease.rs`) and its lock requests (`tickets.rs`). An *open* creates a
 //! session on the cluster, and a *resume* recovers its state after a failover. Both *attach* the session to the current stream.
 
 mod calls;
 mod close;
 mod command;
+pub(crate) mod config;
 mod holds;
+pub(crate) mod limits;
 mod locks;
 mod lookups;
 mod probe;
@@ -15,6 +17,7 @@ mod sessions;
 mod spread;
 mod standby;
 mod streams;
+pub(crate) mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,18 +30,18 @@ use rustc_hash::FxHashMap;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::config::ClientConfig;
-use crate::endpoints::EndpointRotation;
-use crate::environment::{ConnectTarget, Executor, LeaseClock, Random};
 use crate::error::{CallFailure, LostReason, ServerFailure};
 use crate::events::report::Reporter;
-use crate::exit::{EndStage, ExitSignal};
-use crate::lease::{BootTime, LeaseTerms, Now};
-use crate::log::log;
+use crate::keeper::config::ClientConfig;
+use crate::net::endpoints::EndpointRotation;
+use crate::net::transport::{AcceptedStream, Conn, Connector, QueryResponse};
+use crate::net::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
+use crate::session::lease::{BootTime, LeaseTerms, Now};
+use crate::session::tickets::{AcquireId, Effects};
 use crate::session::{ClientSession, Over};
-use crate::tickets::{AcquireId, Effects};
-use crate::transport::{AcceptedStream, Conn, Connector, QueryResponse};
-use crate::wire::{Attachment, Key, Number, OpError, ServerEvent, SessionId, millis};
+use crate::system::environment::{ConnectTarget, Executor, LeaseClock, Random};
+use crate::system::exit::{EndStage, ExitSignal};
+use crate::system::log::log;
 use calls::{Call, Timers};
 pub(crate) use close::CLOSE_LIMIT;
 use close::Closing;

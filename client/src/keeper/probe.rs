@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::environment::PROBE_DELAY;
+use crate::system::environment::PROBE_DELAY;
 
 /// The interval between probes of a silent server while the client is only waiting in a lock's queue or watching a lock.
 const WAITING_DELAY: Duration = Duration::from_secs(1);

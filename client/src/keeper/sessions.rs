@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Slot;
-use crate::lease::Now;
 use crate::session::ClientSession;
+use crate::session::lease::Now;
 
 /// All sessions are woken at least this often, to check their leases. Alarms alone would fire too late after the machine was
 /// suspended, because tokio's timers stop during that time while leases keep running.
@@ -118,9 +118,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::environment::LeaseClock;
-    use crate::lease::BootTime;
     use crate::session::LeaseUse;
+    use crate::session::lease::BootTime;
+    use crate::system::environment::LeaseClock;
 
     #[test]
     fn an_event_wakes_only_the_sessions_that_it_concerns() {

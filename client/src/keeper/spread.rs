@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::Keeper;
 use super::calls::Call;
-use crate::environment::PROBE_DELAY;
-use crate::lease::Now;
+use crate::session::lease::Now;
+use crate::system::environment::PROBE_DELAY;
 
 /// A client never pauses or extends a timeout once its lease has only this much time left. That is enough to try several
 /// unresponsive servers.

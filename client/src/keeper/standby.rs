@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::KeeperEvent;
-use crate::environment::{ConnectTarget, Random};
-use crate::transport::{Conn, Connector};
+use crate::net::transport::{Conn, Connector};
+use crate::system::environment::{ConnectTarget, Random};
 
 /// The delay before redialing after a failed attempt or a closed connection.
 const PAUSE: Duration = Duration::from_secs(5);

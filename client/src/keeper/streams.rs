@@ -28,15 +28,15 @@ use super::KeeperEvent;
 use super::lookups::Lookups;
 use super::probe::{Probe, ProbeStep};
 use super::standby::Standby;
-use crate::endpoints::{EndpointRotation, Reached};
-use crate::environment::{
+use crate::error::{EndpointFailure, ServerFailure};
+use crate::net::endpoints::{EndpointRotation, Reached};
+use crate::net::retry::Retry;
+use crate::net::transport::{self, AcceptedStream, Conn, Connector};
+use crate::net::wire::{Attachment, SendQueue};
+use crate::system::environment::{
     ConnectTarget, DIAL_LIMIT, HEAD_START, LOOKUP_LIMIT, REDIAL_DELAY, Random, Resolve,
 };
-use crate::error::{EndpointFailure, ServerFailure};
-use crate::log::{Log, log};
-use crate::retry::Retry;
-use crate::transport::{self, AcceptedStream, Conn, Connector};
-use crate::wire::{Attachment, SendQueue};
+use crate::system::log::{Log, log};
 
 /// The minimum time before a connection attempt counts as overdue.
 const ATTEMPT_MIN: Duration = Duration::from_millis(100);

@@ -6,7 +6,8 @@ use tokio_util::sync::CancellationToken;
 use super::LockBuilder;
 use crate::error::Error;
 use crate::guard::LockGuard;
-use crate::{exit, sigterm};
+use crate::sigterm;
+use crate::system::exit;
 
 impl LockBuilder {
     /// Like [`try_acquire`](LockBuilder::try_acquire), but `None` always means that another client holds the lock or is waiting

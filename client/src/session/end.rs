@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::{ClientSession, CloseState, LeaseUse, Stage};
-use crate::lease::{BootTime, LeaseTerms, Now, margin};
-use crate::tickets::AcquireId;
-use crate::wire::OpError;
+use crate::net::wire::OpError;
+use crate::session::lease::{BootTime, LeaseTerms, Now, margin};
+use crate::session::tickets::AcquireId;
 
 /// How long the client keeps trying to close a session that expired locally during an outage. The cluster's clock stops in an
 /// outage, so without the close, the session's locks stay held for up to one TTL after the cluster recovers.

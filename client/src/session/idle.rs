@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::ClientSession;
-use crate::lease::Now;
+use crate::session::lease::Now;
 
 impl ClientSession {
     /// Whether the session needs nothing from the cluster but its regular renewals.

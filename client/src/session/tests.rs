@@ -7,8 +7,8 @@ use std::sync::Mutex;
 
 use super::*;
 use crate::info::FencingToken;
-use crate::lease::BootTime;
-use crate::wire::UnconfirmedGrant;
+use crate::net::wire::UnconfirmedGrant;
+use crate::session::lease::BootTime;
 
 /// A session, with a manually advanced clock that drives both its lease and its timers.
 struct Rig {

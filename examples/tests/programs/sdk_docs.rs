@@ -14,7 +14,9 @@ fn exported_files(lib: &str) -> BTreeSet<String> {
     let exported = lib.lines().zip(lib.lines().skip(1)).filter(|(above, _)| *above != "#[doc(hidden)]");
     let paths =
         exported.filter_map(|(_, line)| line.strip_prefix("pub use ").or(line.strip_prefix("pub mod ")));
-    let modules = paths.filter_map(|path| path.split([':', ';']).next());
+    let modules = paths.map(|path| {
+        path.rsplit_once("::").map_or(path.trim_end_matches(';'), |(module, _)| module).replace("::", "/")
+    });
     modules.filter(|module| *module != "tokio_util").map(|module| format!("client/src/{module}.rs")).collect()
 }
 

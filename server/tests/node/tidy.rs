@@ -84,7 +84,7 @@ fn tonic_is_used_only_in_network_facing_code() {
         "server/src/peers/",
         "server/src/responses/event_queue.rs",
         "server/cli/src/",
-        "client/src/transport.rs",
+        "client/src/net/transport.rs",
         "client/src/error.rs",
     ];
     for word in ["tonic", "tonic_types", "tonic_health", "tonic_reflection"] {
@@ -114,7 +114,7 @@ fn the_lock_table_has_no_io_or_nondeterminism() {
 
 #[test]
 fn clocks_are_read_in_the_clock_files_only() {
-    let clock_files = ["server/src/system/clock.rs", "client/src/steady.rs"];
+    let clock_files = ["server/src/system/clock.rs", "client/src/system/steady.rs"];
     let reads =
         ["std::time::Instant::now", "SystemTime::now", "clock_gettime", "CLOCK_BOOTTIME", "UNIX_EPOCH"];
     let mut wrong = Vec::new();

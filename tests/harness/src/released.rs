@@ -74,10 +74,14 @@ mod tests {
     #[test]
     #[ignore = "needs what tests/compat/rustdoc-json writes: .ci/run rust-api"]
     fn the_rust_api_is_kept() {
+        // rustdoc names another crate's type by the module that defines it, but the SDK re-exports these modules at its root.
+        let public_path = |item: String| {
+            item.replace("raftlock::system::", "raftlock::").replace("raftlock::net::", "raftlock::")
+        };
         let of_crate = |name| {
             let api =
                 public_api::Builder::from_rustdoc_json(rustdoc_json(name)).omit_blanket_impls(true).build();
-            api.expect("rustdoc has described it").into_items().map(|item| item.to_string())
+            api.expect("rustdoc has described it").into_items().map(|item| public_path(item.to_string()))
         };
         let crates = ["raftlock", "raftlock_fence", "raftlock_server", "raftlock_testing"];
         let items: BTreeSet<String> = crates.into_iter().flat_map(of_crate).collect();

@@ -100,7 +100,7 @@ fn the_limits_reference_is_current() {
         ),
         (
             "Configuration, ACL, JWKS, certificate or auth token file",
-            constant("client/src/small_file.rs", "SIZE_MAX_MIB") + " MiB",
+            constant("client/src/system/small_file.rs", "SIZE_MAX_MIB") + " MiB",
         ),
         ("Keys in a JWKS file", constant("server/src/auth/jwt/jwks.rs", "KEYS_MAX")),
         ("Reply of a script in the Redis gateway", "64 KiB, nested 8 levels deep".to_owned()),

@@ -13,8 +13,8 @@
 //! - Only hints from configured endpoints are followed. A round does not track other servers, so two of them that pointed to each
 //!   other would be retried forever, without backoff.
 
-use crate::environment::{ConnectTarget, is_missed};
 use crate::error::{EndpointFailure, Error, ServerFailure};
+use crate::system::environment::{ConnectTarget, is_missed};
 
 const REPLACED_HINT: &str = "if the cluster was replaced, update the endpoints and restart this client";
 

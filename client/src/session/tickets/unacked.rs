@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::wire::Ticket;
+use crate::net::wire::Ticket;
 
 /// A set of tickets that are added in ascending order and removed in any order. Only the lowest ticket is ever read.
 #[derive(Debug, Default)]

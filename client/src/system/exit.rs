@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::log::Log;
-use crate::process::ProcessId;
+use crate::system::log::Log;
+use crate::system::process::ProcessId;
 
 /// The longest wait for pending releases. A reachable cluster responds within milliseconds, so waiting longer does not help.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);

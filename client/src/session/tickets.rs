@@ -37,11 +37,11 @@ use tokio::time::Instant;
 
 use crate::error::LostReason;
 use crate::info::FencingToken;
-use crate::lease::{BootTime, Lease, Now};
-use crate::wire::{
+use crate::net::wire::{
     LockArguments, Number, OpError, Resumed, SessionId, Ticket, TicketResponse, UnconfirmedGrant, WaitLimit,
     millis,
 };
+use crate::session::lease::{BootTime, Lease, Now};
 pub(crate) use effect::{Effect, Effects};
 pub(crate) use expiry::LockEnd;
 use metadata::MetadataUpdate;

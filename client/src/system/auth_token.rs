@@ -47,7 +47,9 @@ impl AuthToken {
             TokenSource::Text(token) => token.to_string(),
             TokenSource::File(path) => {
                 let file = path.clone();
-                let read = crate::blocking::run(move || crate::small_file::read_to_string(&file)).await?;
+                let read =
+                    crate::system::blocking::run(move || crate::system::small_file::read_to_string(&file))
+                        .await?;
                 // Omit the path, which may be an auth token that was set there by mistake.
                 read.map_err(|error| io::Error::other(format!("cannot read auth token file: {error}")))?
             }

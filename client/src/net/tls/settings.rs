@@ -5,8 +5,8 @@ use std::io;
 use std::path::PathBuf;
 
 use super::{TlsDirectory, TlsFiles, over, over_with};
-use crate::environment::Dial;
 use crate::error::Error;
+use crate::system::environment::Dial;
 
 /// The TLS settings of a client builder. The application sets all fields explicitly, except for `from_environment`.
 #[derive(Clone, Default)]
@@ -85,7 +85,7 @@ impl fmt::Debug for TlsSettings {
 mod tests {
     use super::*;
     use crate::ClientBuilder;
-    use crate::environment::ClientEnvironment;
+    use crate::system::environment::ClientEnvironment;
 
     #[test]
     fn conflicting_settings_are_rejected() {

@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::environment::LeaseClock;
-use crate::process::ProcessId;
-use crate::wire::Number;
+use crate::net::wire::Number;
+use crate::system::environment::LeaseClock;
+use crate::system::process::ProcessId;
 pub(crate) use grant::GuardCell;
 
 /// The same moment on the lease clock and on the keeper's timers.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::{AcquireId, Effect, Effects, PendingTicket, Phase, Tickets};
 use crate::error::LostReason;
-use crate::lease::{BootTime, margin};
-use crate::wire::{Number, Ticket, UnconfirmedGrant};
+use crate::net::wire::{Number, Ticket, UnconfirmedGrant};
+use crate::session::lease::{BootTime, margin};
 
 /// When an individual lock expires while its session stays alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -27,12 +27,12 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::auth_token::AuthToken;
-use crate::environment::{ConnectTarget, Connection, Dial};
 use crate::error::{CallFailure, ServerFailure, innermost_text};
 use crate::info::{FencingToken, Holder, LockInfo, LockPage, LockSummary, Mode, Revocation, Waiter};
-use crate::tls;
-use crate::wire::{self, ServerEvent};
+use crate::net::tls;
+use crate::net::wire::{self, ServerEvent};
+use crate::system::auth_token::AuthToken;
+use crate::system::environment::{ConnectTarget, Connection, Dial};
 
 /// The HTTP/2 ping interval. A dead connection is detected after the interval plus the timeout. With the default TTL, renewals
 /// are at most 11 s apart, so a connection that carries them needs no pings.

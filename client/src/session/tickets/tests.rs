@@ -3,8 +3,8 @@
 //! A grant to a waiter is provisional: it expires at a *confirmation deadline* unless a later renewal confirms it.
 
 use super::*;
-use crate::environment::LeaseClock;
 use crate::info::LockContention;
+use crate::system::environment::LeaseClock;
 
 const SESSION: SessionId = SessionId(1);
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::mpsc;
 use tracing::Level;
 
-use crate::environment::Executor;
+use crate::system::environment::Executor;
 
 /// The queue's capacity. It absorbs the debug lines of a large burst, but limits a blocked subscriber's backlog to a few megabytes.
 const LINES_MAX: usize = 16_384;

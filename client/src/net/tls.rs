@@ -33,7 +33,7 @@ use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig as TlsConfig, Error, RootCertStore,
 };
 
-use crate::environment::{Connection, Dial};
+use crate::system::environment::{Connection, Dial};
 
 /// The ALPN name of HTTP/2 (RFC 9113, 3.2).
 pub const HTTP2: &[u8] = b"h2";
@@ -68,7 +68,7 @@ pub struct TlsFiles {
 impl TlsFiles {
     /// Reads the files in `directory`. Only `ca.crt` must exist.
     pub fn read(directory: &Path) -> io::Result<TlsFiles> {
-        let read = |name: &str| match crate::small_file::read(&directory.join(name)) {
+        let read = |name: &str| match crate::system::small_file::read(&directory.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             // Windows editors prepend a byte order mark, which would hide the first PEM block.
             read => read
@@ -261,7 +261,9 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         let is_due = self.loaded().next_read.take_if(|at| *at <= Instant::now()).is_some();
         if is_due {
             let directory = self.clone();
-            if let Ok(Err(_)) = timeout(READ_LIMIT, crate::blocking::run(move || directory.reload())).await {
+            if let Ok(Err(_)) =
+                timeout(READ_LIMIT, crate::system::blocking::run(move || directory.reload())).await
+            {
                 // No thread could be started for the reload, so let the next connection retry.
                 self.loaded().next_read = Some(Instant::now());
             }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::environment::ClientEnvironment;
 use crate::error::Error;
 use crate::events::queue::{EventHook, EventSender};
+use crate::system::environment::ClientEnvironment;
 
 /// A set of server endpoints, built from a comma-separated string or a list. Each endpoint is `host:port`, optionally prefixed
 /// with `http://`, or with `https://` if the client uses TLS.

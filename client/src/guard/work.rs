@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use crate::error::Error;
-use crate::hold::HoldEvent;
 use crate::keeper::KeeperHandle;
-use crate::lease::GuardCell;
-use crate::tickets::AcquireId;
+use crate::session::hold::HoldEvent;
+use crate::session::lease::GuardCell;
+use crate::session::tickets::AcquireId;
 
 /// Work that is running under a lock, from [`LockGuard::begin_work`](crate::LockGuard::begin_work) until this value is dropped.
 /// Use it for threads that you manage yourself. Otherwise, prefer [`run_blocking`](crate::LockGuard::run_blocking).

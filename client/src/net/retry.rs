@@ -5,8 +5,8 @@ use std::time::Duration;
 use backoff::backoff::Backoff;
 use backoff::{ExponentialBackoff, ExponentialBackoffBuilder};
 
-use crate::environment::Random;
-use crate::wire::RETRY_AFTER_MAX;
+use crate::net::wire::RETRY_AFTER_MAX;
+use crate::system::environment::Random;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);

@@ -3,8 +3,8 @@
 use super::AcquireId;
 use crate::error::LostReason;
 use crate::info::{FencingToken, LockContention};
-use crate::lease::BootTime;
-use crate::wire::OpError;
+use crate::net::wire::OpError;
+use crate::session::lease::BootTime;
 
 /// What happened to a request.
 #[derive(Clone, Debug, PartialEq)]

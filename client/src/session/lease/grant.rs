@@ -9,9 +9,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{BootTime, Deadline, LeaseCell};
 use crate::error::LostReason;
-use crate::hold::{HoldEffects, HoldEvent, HoldState};
 use crate::info::{FencingToken, Revocation};
-use crate::wire::LockArguments;
+use crate::net::wire::LockArguments;
+use crate::session::hold::{HoldEffects, HoldEvent, HoldState};
 
 /// The state of one grant, shared by the guard, the keeper (the client's background thread) and any futures that wait for the
 /// lock to be lost or released.

@@ -10,7 +10,10 @@
 //! - Only an attached session sends lock operations and renewals. The resume response shows which of them must be resent.
 
 mod end;
+pub(crate) mod hold;
 mod idle;
+pub(crate) mod lease;
+pub(crate) mod tickets;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +21,13 @@ use std::time::Duration;
 use raftlock_proto::v1::{self, session_op::Op};
 use tokio::time::Instant;
 
-use crate::environment::LeaseClock;
-use crate::lease::{BootTime, Lease, LeaseCell, LeaseTerms, Now, RenewalResponse, response_limit};
-use crate::tickets::{AcquireId, BUSY_LIMIT, Effect, Effects, LockEnd, RETRY_PAUSE, Tickets};
-use crate::wire::{
+use crate::net::wire::{
     Attachment, Key, LockArguments, Number, OpError, Resumed, SessionId, SessionSecret, Ticket,
     TicketResponse, WaitLimit, millis,
 };
+use crate::session::lease::{BootTime, Lease, LeaseCell, LeaseTerms, Now, RenewalResponse, response_limit};
+use crate::session::tickets::{AcquireId, BUSY_LIMIT, Effect, Effects, LockEnd, RETRY_PAUSE, Tickets};
+use crate::system::environment::LeaseClock;
 use end::HoldLimit;
 
 /// The minimum timeout for a close, and for an open or resume while no lock is held. Allows for slow links and an election.

@@ -18,8 +18,8 @@ use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::auth_token::AuthToken;
-use crate::steady::{ClockChoice, SteadyClock};
+use crate::system::auth_token::AuthToken;
+use crate::system::steady::{ClockChoice, SteadyClock};
 
 /// The clock that every lease check reads. It never undercounts elapsed time, and includes time spent suspended.
 pub type LeaseClock = Arc<dyn Fn() -> Duration + Send + Sync>;
@@ -156,7 +156,7 @@ pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 async fn ask_resolver(name: impl ToSocketAddrs + Send + 'static) -> io::Result<Vec<SocketAddr>> {
-    crate::blocking::run(move || name.to_socket_addrs().map(Iterator::collect)).await?
+    crate::system::blocking::run(move || name.to_socket_addrs().map(Iterator::collect)).await?
 }
 
 /// Like [`look_up`], but returns the addresses as strings, without duplicates.

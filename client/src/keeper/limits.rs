@@ -10,8 +10,8 @@ use raftlock_proto::limits::{
 
 use crate::error::Error;
 use crate::info::Mode;
-use crate::lease::LeaseTerms;
 use crate::schedule::Schedule;
+use crate::session::lease::LeaseTerms;
 
 pub(crate) fn names(names: &[String]) -> Result<(), Error> {
     let count = names.len();

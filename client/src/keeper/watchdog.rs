@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::Thread;
 use std::time::Duration;
 
-use crate::lease::GuardCell;
+use crate::session::lease::GuardCell;
 
 /// The longest time between two checks. It is less than the shortest lease, so a lease that `extend` shortens is still checked in
 /// time. Timers also stop while the machine is suspended, but leases do not.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::wire::Ticket;
+use crate::net::wire::Ticket;
 
 #[derive(Debug, Default)]
 pub(super) struct RateLimitedTickets {

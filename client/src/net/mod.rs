@@ -1,0 +1,8 @@
+//! Talks to the servers. `endpoints` chooses one, `retry` paces the attempts, `wire` builds and batches the messages, and `transport`
+//! sends them, optionally over `tls`.
+
+pub(crate) mod endpoints;
+pub(crate) mod retry;
+pub mod tls;
+pub(crate) mod transport;
+pub(crate) mod wire;
