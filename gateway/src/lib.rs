@@ -21,8 +21,9 @@
 //! | `gateway`, `listener` | startup checks, accepting clients, TLS, shutdown |
 //! | `connection` | the loop of one client |
 //! | `session`, `sentinel` | authentication, and the commands that are not about keys |
-//! | `inbox`, `arrival`, `outbox` | reads requests, bounds when each arrived, and writes replies |
+//! | `inbox`, `outbox` | reads requests, and writes replies |
 //! | `transaction` | reads locks, runs a command or script on the copies, and commits its changes |
+//! | `arrival` | bounds when each request arrived |
 //! | `window` | runs a connection's commands concurrently, and keeps their order |
 //! | `order`, `origin` | orders the commands on one lock across connections |
 //! | `admission` | queues acquires under load, so that they do not delay renewals and releases |

@@ -9,13 +9,19 @@ use super::imports::{self, is_word};
 
 /// The path (relative to the workspace root) and text of each product source file.
 fn sources() -> Vec<(String, String)> {
+    let found =
+        sources_in(&["server/src", "server/cli/src", "server/lock-table/src", "client/src", "fence/src"]);
+    assert!(found.len() > 50, "the sources moved: update the list of directories");
+    found
+}
+
+fn sources_in(dirs: &[&str]) -> Vec<(String, String)> {
     let root =
         Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("server/ is in the workspace").to_owned();
     let mut found = Vec::new();
-    for dir in ["server/src", "server/cli/src", "server/lock-table/src", "client/src", "fence/src"] {
+    for dir in dirs {
         collect(&root, &root.join(dir), &mut found);
     }
-    assert!(found.len() > 50, "the sources moved: update the list of directories");
     found
 }
 
@@ -161,26 +167,33 @@ fn dependency_cycle(mut uses: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<St
 
 #[test]
 fn each_server_layer_uses_only_lower_layers() {
-    // The layers from top to bottom. Each may use only those below it.
-    const ORDER: [&str; 13] = [
-        "node",
-        "api",
-        "leader",
-        "cluster",
-        "proposer",
-        "raft",
-        "peers",
-        "auth",
-        "store",
-        "responses",
-        "net",
-        "system",
-        "config",
-    ];
-    let sources = sources();
-    let layer = |name: &str| ORDER.iter().position(|other| *other == name).expect("ORDER lists all layers");
+    assert_layers(
+        "server/src",
+        "node api leader cluster proposer raft peers auth store responses net system config",
+    );
+}
+
+#[test]
+fn each_sdk_layer_uses_only_lower_layers() {
+    let api = "stub locker builder client watch lock guard sigterm";
+    assert_layers("client/src", &format!("{api} keeper events session net error info schedule system"));
+}
+
+#[test]
+fn each_gateway_layer_uses_only_those_below_it_in_the_crates_documentation() {
+    let rows =
+        include_str!("../../../gateway/src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! | `"));
+    let modules: String = rows.filter_map(|row| row.split('|').next()).collect();
+    assert_layers("gateway/src", &modules.replace(['`', ','], ""));
+}
+
+/// `order` lists a crate's modules from top to bottom. Each may use only those below it.
+fn assert_layers(crate_dir: &str, order: &str) {
+    let layer = |name: &str| {
+        order.split(' ').position(|other| other == name).unwrap_or_else(|| panic!("{name} has no layer"))
+    };
     let mut up = Vec::new();
-    for (user, others) in &uses("server/src", &sources)[""] {
+    for (user, others) in &uses(crate_dir, &sources_in(&[crate_dir]))[""] {
         up.extend(
             others
                 .iter()
