@@ -109,9 +109,8 @@ class ClientBase(Generic[LockT]):
             self._readers = start_client(self._calls, self._settings["on_event"]) or self._readers
             if util := sys.modules.get("multiprocessing.util"):
                 # Children of `multiprocessing` end without the handlers of `atexit`.
-                from ._client import close_clients
-
-                util.Finalize(None, close_clients, exitpriority=0)
+                for handler in exit_handlers:
+                    util.Finalize(None, handler, exitpriority=0)
         else:
             for reader in self._readers:
                 reader.start()
@@ -470,6 +469,9 @@ _open_blocks: weakref.WeakKeyDictionary[GuardBase, threading.Thread] = weakref.W
 
 #: The threads and tasks whose last `acquire` failed, and the lock object of that call.
 _failed: weakref.WeakKeyDictionary[object, weakref.ref[LockBase[Any]]] = weakref.WeakKeyDictionary()
+
+#: The `atexit` handlers that children of `multiprocessing` need too.
+exit_handlers: list[Callable[[], None]] = []
 
 #: Clients to close when Python ends.
 clients: weakref.WeakSet[ClientBase[Any]] = weakref.WeakSet()

@@ -12,7 +12,7 @@ import time
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, acquired, clients, ends_block, rest_of_wait
+from ._base import ClientBase, GuardBase, LockBase, acquired, clients, ends_block, exit_handlers, rest_of_wait
 from ._doorbell import current_pool
 from ._events import wait_for_readers
 from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, may_run_again
@@ -449,3 +449,6 @@ def close_clients() -> None:
         except TimeoutError:
             return
     wait_for_readers(until)
+
+
+exit_handlers.append(close_clients)
