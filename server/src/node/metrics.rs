@@ -48,11 +48,26 @@ pub struct Observed {
 
 /// Writes all metrics.
 pub fn page(observed: &Observed) -> String {
-    let status = &observed.status;
     let mut page = MetricsPage(String::new());
-    let node = status.node.clone().unwrap_or_default();
-    let counters = status.counters.unwrap_or_default();
+    server(&mut page, observed);
+    members(&mut page, &observed.status);
+    raft_log(&mut page, &observed.status);
+    lock_table(&mut page, &observed.status);
+    activity(&mut page, &observed.activity);
+    clock(&mut page, &observed.status);
+    commits(&mut page, observed);
+    disk(&mut page, &observed.status);
+    traffic(&mut page, observed);
+    credentials(&mut page, observed);
+    history(&mut page, observed);
+    principals(&mut page, observed);
+    process(&mut page, observed);
+    page.0
+}
 
+fn server(page: &mut MetricsPage, observed: &Observed) {
+    let status = &observed.status;
+    let node = status.node.clone().unwrap_or_default();
     page.family(
         "gauge",
         "raftlock_build_info",
@@ -97,7 +112,9 @@ pub fn page(observed: &Observed) -> String {
          cluster.",
         cluster,
     );
+}
 
+fn members(page: &mut MetricsPage, status: &StatusResponse) {
     let voters = || status.members.iter().filter(|member| member.role == "voter");
     let is_healthy = |member: &&MemberStatus| member.state == "alive" && member.disk_problem.is_empty();
     let (all, healthy) = (voters().count(), voters().filter(is_healthy).count());
@@ -144,7 +161,9 @@ pub fn page(observed: &Observed) -> String {
     let help =
         "1 if `--election-max` is too short for this server's round-trip and fsync times, otherwise 0.";
     page.gauge("raftlock_election_timeout_too_short", help, (!status.timing_warning.is_empty()).into());
+}
 
+fn raft_log(page: &mut MetricsPage, status: &StatusResponse) {
     let indexes = [
         ("last", status.last_log_index),
         ("committed", status.commit_index),
@@ -160,7 +179,9 @@ pub fn page(observed: &Observed) -> String {
          or `purged`.",
         indexes,
     );
+}
 
+fn lock_table(page: &mut MetricsPage, status: &StatusResponse) {
     page.gauge(
         "raftlock_locks",
         "Number of locks currently held. Nearly the same on all servers: aggregate with `max`.",
@@ -204,8 +225,9 @@ pub fn page(observed: &Observed) -> String {
         "The cluster's memory limit for the lock table (`table_bytes_max`), or 0 if not known yet.",
         table_max as f64,
     );
+}
 
-    let activity = &observed.activity;
+fn activity(page: &mut MetricsPage, activity: &LockActivity) {
     let count = |count: &AtomicU64| count.load(Ordering::Relaxed) as f64;
     let help = "Elections that this server started because it lost contact with the leader or the cluster was \
          new. A graceful shutdown of the leader and a leadership transfer are not counted.";
@@ -243,7 +265,9 @@ pub fn page(observed: &Observed) -> String {
          lease in time. Counted only by the leader: sum over all servers.",
         ends,
     );
+}
 
+fn clock(page: &mut MetricsPage, status: &StatusResponse) {
     let cluster_time = status.cluster_time_ms as f64 / 1e3;
     page.known(
         "raftlock_cluster_time_seconds",
@@ -265,7 +289,10 @@ pub fn page(observed: &Observed) -> String {
         "Number of times this server stalled for more than 0.6 seconds while it was the leader.",
         status.tick_stalls as f64,
     );
+}
 
+fn commits(page: &mut MetricsPage, observed: &Observed) {
+    let counters = observed.status.counters.unwrap_or_default();
     page.counter(
         "raftlock_batches_total",
         "Batches that this server proposed as the leader. Sum across servers for the cluster total.",
@@ -292,6 +319,9 @@ pub fn page(observed: &Observed) -> String {
         "Bytes written to the write-ahead log (WAL) by commits of the Raft log on this server.",
         counters.wal_bytes as f64,
     );
+}
+
+fn disk(page: &mut MetricsPage, status: &StatusResponse) {
     page.gauge(
         "raftlock_disk_free_bytes",
         "Free space on the file system of the data directory.",
@@ -307,7 +337,9 @@ pub fn page(observed: &Observed) -> String {
     page.gauge("raftlock_disk_wait_seconds", help, status.disk_wait_ms as f64 / 1e3);
     let help = "1 if this server has found corrupt data in its log or snapshot, until a full check passes. Otherwise 0.";
     page.gauge("raftlock_data_corrupt", help, (!status.corruption.is_empty()).into());
+}
 
+fn traffic(page: &mut MetricsPage, observed: &Observed) {
     let codes = observed.calls.codes();
     let codes = codes.map(|(method, code, count)| (vec![("method", method), ("code", code)], count as f64));
     page.family(
@@ -348,6 +380,9 @@ pub fn page(observed: &Observed) -> String {
          `peer` or `http`.",
         of_ports(|port| port.2 as f64),
     );
+}
+
+fn credentials(page: &mut MetricsPage, observed: &Observed) {
     let handshakes = observed.handshakes.iter();
     let handshakes =
         handshakes.map(|(port, result, count)| (vec![("port", *port), ("result", *result)], *count as f64));
@@ -376,10 +411,16 @@ pub fn page(observed: &Observed) -> String {
     let help = "JWT signature checks. An accepted token is checked once per server, and a rejected one on every request.";
     let verifications = [(vec![], observed.jwt_verifications as f64)];
     page.family("counter", "raftlock_jwt_verifications_total", help, verifications);
+}
+
+fn history(page: &mut MetricsPage, observed: &Observed) {
     let help = "Failed attempts to write the lock history (`--history`). The server retries every second, and \
          the history has a gap until it succeeds.";
     let failures = [(vec![], observed.history_failures as f64)];
     page.family("counter", "raftlock_history_write_failures_total", help, failures);
+}
+
+fn principals(page: &mut MetricsPage, observed: &Observed) {
     let acl = observed.acl.as_ref();
     let hash = acl.map_or("none", |acl| &*acl.hash);
     let help = "Always 1. Label `hash`: the hash of the ACL file in use, or `none` without one.";
@@ -436,6 +477,9 @@ pub fn page(observed: &Observed) -> String {
          this server. Label `principal`: its name in the ACL file.",
         ends,
     );
+}
+
+fn process(page: &mut MetricsPage, observed: &Observed) {
     if let Some(process) = &observed.process {
         page.counter("process_cpu_seconds_total", "CPU time used by this process.", process.cpu_seconds);
         page.gauge(
@@ -449,7 +493,6 @@ pub fn page(observed: &Observed) -> String {
             process.started,
         );
     }
-    page.0
 }
 
 struct MetricsPage(String);
