@@ -53,6 +53,7 @@ use crate::config::{Config, ConfigError};
 use crate::net::dns_cache::DnsCache;
 use crate::net::tls::{Callers, NodeTls};
 use crate::net::{Listen, Net, TcpNet};
+use crate::peers::identity::Boot;
 use crate::proposer::Proposer;
 use crate::raft::Member;
 use crate::raft::rank::Ranks;
@@ -248,48 +249,9 @@ impl Node {
         let tls = NodeTls::open(&config, thread_count.max(1))?;
         let acl = Acl::open_with(&config, &extra.jwks, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
-        let mut client_port = match config.public_port {
-            true => Some(listen(&*environment.net, "listen", &config.listen).await?),
-            false => None,
-        };
-        let mut peer_port = listen(&*environment.net, "peer-listen", &config.peer_listen).await?;
-        let mut http_port = http_port::open(&*environment.net, &config.http_listen).await?;
-        environment.net = Arc::new(DnsCache::new(environment.net));
-        if let Some(tls) = &tls {
-            client_port = client_port.map(|port| tls.listen(port, Callers::Clients));
-            peer_port = tls.listen(peer_port, Callers::Peers);
-            http_port = http_port.map(|port| tls.listen(port, Callers::Anybody));
-            environment.net = tls.net(environment.net);
-        }
-        if store.value(REMOVED).is_some() {
-            return Err(NodeError::Removed);
-        }
-        if let Some(why) = store.value(STALE) {
-            return Err(NodeError::StaleStorage(String::from_utf8_lossy(&why).into_owned()));
-        }
-        let (id, boot) = next_boot(&store).await?;
-        let reached_at = |given: &Option<String>, port: &dyn Listen| {
-            advertised(given.as_deref(), &port.address(), &config.node_name)
-        };
-        let client_address = client_port.as_deref().map(|port| reached_at(&config.advertise, port));
-        if let (Some(tls), Some(address)) = (&tls, &client_address) {
-            tls.check_address(address).await;
-        }
-        let member = Member {
-            name: config.node_name.clone(),
-            peer_address: reached_at(&config.peer_advertise, &*peer_port),
-            client_address: client_address.unwrap_or_default(),
-            boot: boot.count,
-            rules: environment.rules,
-        };
-        let bootstrap = Bootstrap::open(config.cluster_name.clone(), (id, member), boot.nonce, store.clone());
-        let bootstrap = bootstrap.map_err(|_| NodeError::Identity { what: "promise" })?;
-        check_cluster_name(&store, &config.cluster_name, bootstrap.cluster().is_some()).await?;
-        tracing::info!(
-            node = config.node_name, id, boot = boot.count, listen = bootstrap.me().1.client_address, peers = peer_port.address(),
-            http = http_port.as_ref().map(|port| port.address()), data = %config.data_dir.display(), "server starting"
-        );
-
+        let listeners = Listeners::bind(&config, tls.as_ref(), &mut environment).await?;
+        let (bootstrap, boot) =
+            load_identity(&config, &store, &listeners, tls.as_deref(), environment.rules).await?;
         let admin = AdminService {
             bootstrap: bootstrap.clone(),
             edge: Edge::new(),
@@ -301,11 +263,21 @@ impl Node {
             rules: Arc::default(),
             raft: Arc::default(),
             acl: acl.clone(),
-            tls: tls.clone(),
+            tls,
             log_level: Arc::new(LogLevel::new(extra.log_control.clone())),
         };
-        let peers = PeerService::new(bootstrap, acl.clone());
-        let (stop, ports) = (CancellationToken::new(), CancellationToken::new());
+        let peers = PeerService::new(bootstrap, acl);
+        let (connection_threads, stop) = (threads.runtimes(), CancellationToken::new());
+        let life = NodeTask { boot, store, admin, peers, config, environment, connection_threads, stop };
+        Ok(Self::spawn_tasks(life, listeners, threads))
+    }
+
+    /// Starts serving the ports, and looking for the cluster.
+    fn spawn_tasks(life: NodeTask, listeners: Listeners, threads: ConnectionThreads) -> Node {
+        let Listeners { client_port, peer_port, http_port } = listeners;
+        let NodeTask { config, environment, peers, .. } = &life;
+        let (admin, store, stop) = (life.admin.clone(), life.store.clone(), life.stop.clone());
+        let (acl, ports) = (&admin.acl, CancellationToken::new());
         let (fail, failed) = watch::channel(None);
         let peer_address = &admin.bootstrap.me().1.peer_address;
         let (in_process, in_process_port) =
@@ -341,16 +313,6 @@ impl Node {
             (port.address(), AbortOnDropHandle::new(tokio::spawn(endpoints.serve(port))))
         });
         let election_max = config.election_max;
-        let life = NodeTask {
-            boot,
-            store: store.clone(),
-            admin: admin.clone(),
-            peers,
-            config,
-            environment,
-            connection_threads: threads.runtimes(),
-            stop: stop.clone(),
-        };
         let at_the_end = (admin.edge.clone(), in_process.clone());
         tasks.spawn(async move {
             let lived = AssertUnwindSafe(life.run()).catch_unwind().await;
@@ -363,7 +325,7 @@ impl Node {
                 in_process.close().await;
             }
         });
-        Ok(Node {
+        Node {
             admin,
             store,
             failed,
@@ -375,7 +337,7 @@ impl Node {
             in_process,
             _connection_threads: threads,
             runtime: None,
-        })
+        }
     }
 
     /// Returns an SDK client connected to this server in-process. The server forwards the client's requests to the leader
@@ -507,6 +469,77 @@ impl Node {
         };
         let _ = tokio::time::timeout(DRAIN_LIMIT, gone).await;
     }
+}
+
+/// The ports that a server has bound, but does not serve yet.
+struct Listeners {
+    client_port: Option<Box<dyn Listen>>,
+    peer_port: Box<dyn Listen>,
+    http_port: Option<Box<dyn Listen>>,
+}
+
+impl Listeners {
+    /// Also adds a DNS cache and TLS to the connections that `environment` dials.
+    async fn bind(
+        config: &Config,
+        tls: Option<&Arc<NodeTls>>,
+        environment: &mut Environment,
+    ) -> Result<Listeners, NodeError> {
+        let mut client_port = match config.public_port {
+            true => Some(listen(&*environment.net, "listen", &config.listen).await?),
+            false => None,
+        };
+        let mut peer_port = listen(&*environment.net, "peer-listen", &config.peer_listen).await?;
+        let mut http_port = http_port::open(&*environment.net, &config.http_listen).await?;
+        environment.net = Arc::new(DnsCache::new(environment.net.clone()));
+        if let Some(tls) = tls {
+            client_port = client_port.map(|port| tls.listen(port, Callers::Clients));
+            peer_port = tls.listen(peer_port, Callers::Peers);
+            http_port = http_port.map(|port| tls.listen(port, Callers::Anybody));
+            environment.net = tls.net(environment.net.clone());
+        }
+        Ok(Listeners { client_port, peer_port, http_port })
+    }
+}
+
+/// Reads this server's ID and cluster from the store, and records a new boot. Fails if the server was removed, or its data is stale.
+async fn load_identity(
+    config: &Config,
+    store: &Store,
+    listeners: &Listeners,
+    tls: Option<&NodeTls>,
+    rules: u32,
+) -> Result<(Arc<Bootstrap>, Boot), NodeError> {
+    let Listeners { client_port, peer_port, http_port } = listeners;
+    if store.value(REMOVED).is_some() {
+        return Err(NodeError::Removed);
+    }
+    if let Some(why) = store.value(STALE) {
+        return Err(NodeError::StaleStorage(String::from_utf8_lossy(&why).into_owned()));
+    }
+    let (id, boot) = next_boot(store).await?;
+    let reached_at = |given: &Option<String>, port: &dyn Listen| {
+        advertised(given.as_deref(), &port.address(), &config.node_name)
+    };
+    let client_address = client_port.as_deref().map(|port| reached_at(&config.advertise, port));
+    if let (Some(tls), Some(address)) = (tls, &client_address) {
+        tls.check_address(address).await;
+    }
+    let member = Member {
+        name: config.node_name.clone(),
+        peer_address: reached_at(&config.peer_advertise, &**peer_port),
+        client_address: client_address.unwrap_or_default(),
+        boot: boot.count,
+        rules,
+    };
+    let bootstrap = Bootstrap::open(config.cluster_name.clone(), (id, member), boot.nonce, store.clone());
+    let bootstrap = bootstrap.map_err(|_| NodeError::Identity { what: "promise" })?;
+    check_cluster_name(store, &config.cluster_name, bootstrap.cluster().is_some()).await?;
+    tracing::info!(
+        node = config.node_name, id, boot = boot.count, listen = bootstrap.me().1.client_address, peers = peer_port.address(),
+        http = http_port.as_ref().map(|port| port.address()), data = %config.data_dir.display(), "server starting"
+    );
+    Ok((bootstrap, boot))
 }
 
 /// Waits for a value. Never resolves if the sender is dropped without one.
