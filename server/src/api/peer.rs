@@ -203,7 +203,7 @@ impl Peer for PeerService {
             };
             let sender = first.envelope.clone();
             let envelope = member.envelope(sender.as_ref());
-            let mut results = member.raft.take_appends(ReceiverStream::new(checked));
+            let mut results = member.raft.handle_appends(ReceiverStream::new(checked));
             let check = async {
                 let mut next = Some(Ok(first));
                 while let Some(request) = next {
@@ -245,7 +245,7 @@ impl Peer for PeerService {
         let request = request.into_inner();
         let member = self.0.member(request.envelope.as_ref()).await?;
         let envelope = member.envelope(request.envelope.as_ref());
-        let result = member.raft.take_append(request).await?;
+        let result = member.raft.handle_append(request).await?;
         Ok(Response::new(member.append_reply(envelope, result)))
     }
 
@@ -253,7 +253,7 @@ impl Peer for PeerService {
         let request = request.into_inner();
         let (member, is_pre_vote) = (self.0.member(request.envelope.as_ref()).await?, request.pre_vote);
         let envelope = member.envelope(request.envelope.as_ref());
-        let reply = member.raft.take_vote(request).await?;
+        let reply = member.raft.handle_vote(request).await?;
         if is_pre_vote && !reply.granted {
             // The pre-vote shows that a peer has lost the leader. The leader may have crashed without this server noticing yet,
             // so check whether its port still accepts connections. Only one such check runs at a time.
@@ -287,7 +287,7 @@ impl Peer for PeerService {
         let request = request.into_inner();
         let member = self.0.member(request.envelope.as_ref()).await?;
         let envelope = member.envelope(request.envelope.as_ref());
-        let result = member.raft.take_transfer(request).await?;
+        let result = member.raft.handle_transfer(request).await?;
         Ok(Response::new(peer::TransferReply { envelope, result: Some(result) }))
     }
 

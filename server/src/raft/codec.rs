@@ -58,7 +58,7 @@ pub fn vote(vote: Vote) -> peer::Vote {
     peer::Vote { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
 }
 
-pub fn vote_back(vote: Option<peer::Vote>) -> Result<Vote, Malformed> {
+pub fn vote_from_wire(vote: Option<peer::Vote>) -> Result<Vote, Malformed> {
     let vote = vote.ok_or(Malformed::Missing("vote"))?;
     let term = bounded("vote.term", vote.term, TERM_MAX)?;
     Ok(Vote { leader_id: LeaderId { term, node_id: vote.node }, committed: vote.committed })
@@ -68,7 +68,7 @@ pub fn log_id(id: LogId) -> peer::LogId {
     peer::LogId { term: id.leader_id.term, node: id.leader_id.node_id, index: id.index }
 }
 
-pub fn log_id_back(id: peer::LogId) -> Result<LogId, Malformed> {
+pub fn log_id_from_wire(id: peer::LogId) -> Result<LogId, Malformed> {
     let term = bounded("log_id.term", id.term, TERM_MAX)?;
     let index = bounded("log_id.index", id.index, INDEX_MAX)?;
     Ok(LogId::new(LeaderId { term, node_id: id.node }, index))
@@ -76,12 +76,12 @@ pub fn log_id_back(id: peer::LogId) -> Result<LogId, Malformed> {
 
 /// Decodes a log id that may be absent, as it is before the first entry.
 pub fn log_id_maybe(id: Option<peer::LogId>) -> Result<Option<LogId>, Malformed> {
-    id.map(log_id_back).transpose()
+    id.map(log_id_from_wire).transpose()
 }
 
 /// Decodes the vote in a request or a reply. Rejects a term that is too far above this server's term.
 pub fn checked_vote(vote: Option<peer::Vote>, our_term: u64) -> Result<Vote, Malformed> {
-    let vote = vote_back(vote)?;
+    let vote = vote_from_wire(vote)?;
     check_term(vote.leader_id.term, our_term)?;
     Ok(vote)
 }
@@ -105,7 +105,7 @@ pub fn membership(membership: &Membership) -> peer::Membership {
     }
 }
 
-pub fn membership_back(membership: peer::Membership) -> Result<Membership, Malformed> {
+pub fn membership_from_wire(membership: peer::Membership) -> Result<Membership, Malformed> {
     let peer::Membership { configs, nodes } = membership;
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
@@ -123,12 +123,12 @@ pub fn entry(entry: &Entry) -> peer::Entry {
     peer::Entry { id: Some(log_id(entry.log_id)), payload: Some(payload) }
 }
 
-pub fn entry_back(entry: peer::Entry) -> Result<Entry, Malformed> {
-    let id = log_id_back(entry.id.ok_or(Malformed::Missing("entry.id"))?)?;
+pub fn entry_from_wire(entry: peer::Entry) -> Result<Entry, Malformed> {
+    let id = log_id_from_wire(entry.id.ok_or(Malformed::Missing("entry.id"))?)?;
     let payload = match entry.payload.ok_or(Malformed::Missing("entry.payload"))? {
         peer::entry::Payload::Blank(_) => Payload::Blank,
         peer::entry::Payload::Batch(bytes) => Payload::Normal(EncodedBatch(bytes)),
-        peer::entry::Payload::Membership(members) => Payload::Membership(membership_back(members)?),
+        peer::entry::Payload::Membership(members) => Payload::Membership(membership_from_wire(members)?),
     };
     Ok(Entry::new(id, payload))
 }
@@ -139,10 +139,10 @@ pub fn entry_bytes(one: &Entry) -> Bytes {
 }
 
 /// Decodes entries that must follow `prev` and each other without a gap: a server must not acknowledge entries after a gap.
-pub fn entries_back(prev: Option<LogId>, entries: Vec<peer::Entry>) -> Result<Vec<Entry>, Malformed> {
+pub fn entries_from_wire(prev: Option<LogId>, entries: Vec<peer::Entry>) -> Result<Vec<Entry>, Malformed> {
     let mut next = prev.map_or(0, |id| id.index + 1);
     let follows = |entry: peer::Entry| {
-        let entry = entry_back(entry)?;
+        let entry = entry_from_wire(entry)?;
         let index = entry.log_id.index;
         if index != next {
             return Err(Malformed::Gap { index, before: next.saturating_sub(1) });
@@ -154,7 +154,7 @@ pub fn entries_back(prev: Option<LogId>, entries: Vec<peer::Entry>) -> Result<Ve
 }
 
 pub fn entry_from_bytes(bytes: Bytes) -> Result<Entry, Malformed> {
-    entry_back(peer::Entry::decode(bytes)?)
+    entry_from_wire(peer::Entry::decode(bytes)?)
 }
 
 pub fn vote_bytes(one: Vote) -> Bytes {
@@ -162,7 +162,7 @@ pub fn vote_bytes(one: Vote) -> Bytes {
 }
 
 pub fn vote_from_bytes(bytes: &[u8]) -> Result<Vote, Malformed> {
-    vote_back(Some(peer::Vote::decode(bytes)?))
+    vote_from_wire(Some(peer::Vote::decode(bytes)?))
 }
 
 pub fn log_id_bytes(id: LogId) -> Bytes {
@@ -170,7 +170,7 @@ pub fn log_id_bytes(id: LogId) -> Bytes {
 }
 
 pub fn log_id_from_bytes(bytes: &[u8]) -> Result<LogId, Malformed> {
-    log_id_back(peer::LogId::decode(bytes)?)
+    log_id_from_wire(peer::LogId::decode(bytes)?)
 }
 
 /// Encodes a snapshot's metadata, together with its id and size.
@@ -185,19 +185,19 @@ pub fn snapshot_meta(id: &str, meta: &SnapshotMeta, chunks: u64, bytes: u64) -> 
     }
 }
 
-pub fn snapshot_meta_back(meta: &peer::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
+pub fn snapshot_meta_from_wire(meta: &peer::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
     let members = meta.membership.clone().ok_or(Malformed::Missing("snapshot.membership"))?;
     let membership_log = log_id_maybe(meta.membership_log)?;
     Ok(SnapshotMeta {
         last_log_id: log_id_maybe(meta.last_log)?,
-        last_membership: StoredMembership::new(membership_log, membership_back(members)?),
+        last_membership: StoredMembership::new(membership_log, membership_from_wire(members)?),
     })
 }
 
 /// Decodes a snapshot's metadata. The second value is the whole message, including the id and the size.
 pub fn snapshot_from_bytes(bytes: &[u8]) -> Result<(SnapshotMeta, peer::SnapshotMeta), Malformed> {
     let info = peer::SnapshotMeta::decode(bytes)?;
-    Ok((snapshot_meta_back(&info)?, info))
+    Ok((snapshot_meta_from_wire(&info)?, info))
 }
 
 /// The kinds of bytes that a server decodes from its disk or from its peers.
@@ -272,10 +272,10 @@ mod tests {
         let at =
             |index| entry(&Entry::new(LogId::new(LeaderId { term: 3, node_id: 1 }, index), Payload::Blank));
         let prev = Some(LogId::new(LeaderId { term: 3, node_id: 1 }, 9));
-        assert_eq!(entries_back(prev, vec![at(10), at(11)]).map(|taken| taken.len()), Ok(2));
-        assert_eq!(entries_back(None, vec![at(0)]).map(|taken| taken.len()), Ok(1));
+        assert_eq!(entries_from_wire(prev, vec![at(10), at(11)]).map(|taken| taken.len()), Ok(2));
+        assert_eq!(entries_from_wire(None, vec![at(0)]).map(|taken| taken.len()), Ok(1));
         for gap in [vec![at(11)], vec![at(9)], vec![at(10), at(12)], vec![at(10), at(10)]] {
-            assert!(matches!(entries_back(prev, gap), Err(Malformed::Gap { .. })));
+            assert!(matches!(entries_from_wire(prev, gap), Err(Malformed::Gap { .. })));
         }
     }
 
@@ -289,9 +289,9 @@ mod tests {
     #[test]
     fn an_implausible_term_or_index_is_rejected() {
         let absurd_vote = peer::Vote { term: u64::MAX, node: 1, committed: true };
-        assert_eq!(vote_back(Some(absurd_vote)), Err(Malformed::Absurd("vote.term")));
+        assert_eq!(vote_from_wire(Some(absurd_vote)), Err(Malformed::Absurd("vote.term")));
         let absurd_id = peer::LogId { term: 1, node: 1, index: u64::MAX };
-        assert_eq!(log_id_back(absurd_id), Err(Malformed::Absurd("log_id.index")));
+        assert_eq!(log_id_from_wire(absurd_id), Err(Malformed::Absurd("log_id.index")));
     }
 
     #[test]
