@@ -7,7 +7,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use crate::rejection::Rejection;
-use crate::work::Work;
+use crate::work::ParsedRequest;
 
 /// How many keys the running commands may use before acquires wait. This is the size of one full `Batch` call, which is enough to
 /// keep the gateway busy even if a commit takes 50 ms.
@@ -27,7 +27,7 @@ impl Admission {
         Admission(Semaphore::new(RUNNING_KEYS_MAX))
     }
 
-    pub async fn admit(&self, work: &Work) -> Result<Admitted<'_>, Rejection> {
+    pub async fn admit(&self, work: &ParsedRequest) -> Result<Admitted<'_>, Rejection> {
         let keys = u32::try_from(work.declared_keys().clamp(1, RUNNING_KEYS_MAX)).expect("it was clamped");
         // While permits are available, every command takes them, acquire or not. That avoids the dry run that is needed to tell
         // whether a script is an acquire.

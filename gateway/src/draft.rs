@@ -18,7 +18,7 @@ pub type Snapshot = BTreeMap<String, Option<Hold>>;
 #[derive(Debug)]
 pub enum Stop {
     /// The run needs locks that are not in the snapshot. The caller must read them and start over.
-    Unread(Vec<String>),
+    NeedsLocks(Vec<String>),
     Rejected(Rejection),
 }
 
@@ -111,7 +111,7 @@ impl Draft {
     /// Returns the copy of a key.
     pub fn key(&mut self, key: &[u8]) -> Result<&mut Key, Stop> {
         let name = lock_name(key, self.database)?;
-        let Some(hold) = self.snapshot.get(&name) else { return Err(Stop::Unread(vec![name])) };
+        let Some(hold) = self.snapshot.get(&name) else { return Err(Stop::NeedsLocks(vec![name])) };
         Ok(self.keys.entry(name).or_insert_with(|| Key {
             hold: hold.clone(),
             value: hold.as_ref().map(|hold| hold.value.clone()),
@@ -120,7 +120,7 @@ impl Draft {
         }))
     }
 
-    /// Fails with [`Stop::Unread`] if any of the keys is not in the snapshot. Lists all such keys, so that they are read
+    /// Fails with [`Stop::NeedsLocks`] if any of the keys is not in the snapshot. Lists all such keys, so that they are read
     /// concurrently.
     pub fn need<'a>(&self, keys: impl ExactSizeIterator<Item = &'a Word>) -> Result<(), Stop> {
         check_key_count(keys.len())?;
@@ -128,7 +128,7 @@ impl Draft {
         names.retain(|name| !self.snapshot.contains_key(name));
         names.sort();
         names.dedup();
-        if names.is_empty() { Ok(()) } else { Err(Stop::Unread(names)) }
+        if names.is_empty() { Ok(()) } else { Err(Stop::NeedsLocks(names)) }
     }
 
     pub fn has_used(&self, key: &[u8]) -> Result<bool, Rejection> {

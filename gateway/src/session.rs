@@ -22,7 +22,7 @@ use crate::script::{Invocation, Script, Scripts};
 use crate::sentinel::{Primary, own_host};
 use crate::transaction::Transaction;
 use crate::window::{Executed, Scope, Vacancy, Window};
-use crate::work::{Program, Work};
+use crate::work::{ParsedRequest, Program};
 
 /// The Redis version that the gateway reports. From 8.4 on, the .NET client StackExchange.Redis uses `DELEX` and `SET IFEQ` for
 /// locks. With a lower version it would use `MULTI`, which the gateway does not support.
@@ -57,7 +57,7 @@ pub struct Shared {
 /// A command or script on locks, which is ready to start.
 pub struct KeyCommand {
     pub scope: Scope,
-    work: Work,
+    work: ParsedRequest,
     credentials: Credentials,
     arrived: Arrival,
 }
@@ -224,7 +224,8 @@ impl Session {
     }
 
     fn prepare(&self, program: Program, credentials: Credentials, arrived: Arrival) -> KeyCommand {
-        let work = Work { program, database: self.database, ttl_if_missing: self.shared.ttl_if_missing };
+        let work =
+            ParsedRequest { program, database: self.database, ttl_if_missing: self.shared.ttl_if_missing };
         let scope = Scope { names: work.declared_names(), is_open: work.may_use_undeclared_keys() };
         KeyCommand { scope, work, credentials, arrived }
     }

@@ -1,5 +1,11 @@
-//! [`Work`] is a command or script with its arguments. Its methods use dry runs to find out what it would do to the locks.
-//! Nothing here calls the cluster.
+//! A [`ParsedRequest`] is a command or script with its arguments. A dry run executes the request on copies of the locks, to find out
+//! what the request would change. Nothing here calls the cluster. For `SET job abc NX PX 5000`:
+//!
+//! 1. On an empty snapshot, the dry run stops with `Stop::NeedsLocks(["job"])`, which tells the caller what to read.
+//! 2. If the snapshot shows `job` as held, the [`DryRun`] has the reply nil and no changes.
+//! 3. If `job` is free, it has the reply `OK` and `Changes::Acquire`. `transaction` acquires the lock, and only then sends the reply.
+//!
+//! For a plain `SET NX`, `transaction` saves the read by assuming that the lock is free: see [`ParsedRequest::blind_acquire`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +19,7 @@ use crate::hold::{Claim, Hold, Stamp};
 use crate::resp::{Reply, Word};
 use crate::script::{Invocation, KeyUse, Scripts};
 
-pub struct Work {
+pub struct ParsedRequest {
     pub program: Program,
     pub database: u16,
     pub ttl_if_missing: Option<Duration>,
@@ -25,22 +31,22 @@ pub enum Program {
 }
 
 /// The result of a run. The reply is valid once the changes are committed.
-pub struct Plan {
+pub struct DryRun {
     pub reply: Reply,
     pub changes: Changes,
     /// Whether the run depended on the time that a lease has left.
     pub has_shown_lease: bool,
 }
 
-impl Work {
-    pub async fn plan(&self, snapshot: Arc<Snapshot>) -> Result<Plan, Stop> {
+impl ParsedRequest {
+    pub async fn dry_run(&self, snapshot: Arc<Snapshot>) -> Result<DryRun, Stop> {
         let mut draft = Draft::new(snapshot, self.database);
         let (reply, draft) = match &self.program {
             Program::Command(command, arguments) => (commands::run(&mut draft, command, arguments)?, draft),
             Program::Script(scripts, invocation) => scripts.run(invocation, draft).await?,
         };
         let has_shown_lease = draft.has_shown_lease();
-        Ok(Plan { reply, changes: draft.into_changes(self.ttl_if_missing)?, has_shown_lease })
+        Ok(DryRun { reply, changes: draft.into_changes(self.ttl_if_missing)?, has_shown_lease })
     }
 
     /// The locks that a command uses, or that a script declares in `KEYS`. Empty for an invalid command.
@@ -48,7 +54,7 @@ impl Work {
         match &self.program {
             Program::Command(command, arguments) => {
                 match commands::run(&mut Draft::new(Arc::default(), self.database), command, arguments) {
-                    Err(Stop::Unread(names)) => names,
+                    Err(Stop::NeedsLocks(names)) => names,
                     _ => Vec::new(),
                 }
             }
@@ -63,9 +69,9 @@ impl Work {
         matches!(&self.program, Program::Script(_, invocation) if !invocation.script.declares_its_keys())
     }
 
-    pub fn note(&self, key_use: KeyUse) {
+    pub fn record_key_use(&self, key_use: KeyUse) {
         if let Program::Script(_, invocation) = &self.program {
-            invocation.script.note(key_use);
+            invocation.script.record_key_use(key_use);
         }
     }
 
@@ -75,7 +81,7 @@ impl Work {
         invocation.input.as_ref().map_or(0, |(keys, _)| keys.len())
     }
 
-    /// Returns false if the work would acquire nothing even if all its locks were free. A positive result for a script is cached.
+    /// Returns false if the request would acquire nothing even if all its locks were free. A positive result for a script is cached.
     pub async fn may_acquire(&self) -> bool {
         let is_known = match &self.program {
             Program::Script(_, invocation) => Some(&invocation.script.is_acquire),
@@ -86,10 +92,10 @@ impl Work {
         }
         let mut free = Arc::new(Snapshot::new());
         loop {
-            match self.plan(free.clone()).await {
-                Ok(Plan { changes: Changes::Acquire(_), .. }) => break,
+            match self.dry_run(free.clone()).await {
+                Ok(DryRun { changes: Changes::Acquire(_), .. }) => break,
                 Ok(_) => return false,
-                Err(Stop::Unread(names)) if check_key_count(free.len() + names.len()).is_ok() => {
+                Err(Stop::NeedsLocks(names)) if check_key_count(free.len() + names.len()).is_ok() => {
                     Arc::make_mut(&mut free).extend(names.into_iter().map(|name| (name, None)));
                 }
                 Err(_) => return true,
@@ -101,13 +107,13 @@ impl Work {
         true
     }
 
-    /// The lock name, if the work is a `SET NX` that can be executed without reading the lock first.
+    /// The lock name, if the request is a `SET NX` that can be executed without reading the lock first.
     pub fn blind_acquire(&self) -> Option<String> {
         let Program::Command(command, arguments) = &self.program else { return None };
         lock_name(commands::blind_acquire(command, arguments)?, self.database).ok()
     }
 
-    /// The lock name, if the work could be a compare-and-delete. For a script, this is its first key.
+    /// The lock name, if the request could be a compare-and-delete. For a script, this is its first key.
     pub fn conditional_release(&self) -> Option<String> {
         let key = match &self.program {
             Program::Command(command, arguments) => match (command.as_str(), arguments.as_slice()) {
@@ -119,11 +125,11 @@ impl Work {
         lock_name(key, self.database).ok()
     }
 
-    /// Whether a retry of the work might recognize the locks of an earlier attempt as its own, as reentrant scripts and `SET NX
+    /// Whether a retry of the request might recognize the locks of an earlier attempt as its own, as reentrant scripts and `SET NX
     /// GET` do.
     ///
     /// The gateway does not know what a reply means, so it compares two dry runs: one with the locks held under the client's own
-    /// value, and one under another value. The work counts as reentrant unless both give the same reply, and that reply differs
+    /// value, and one under another value. The request counts as reentrant unless both give the same reply, and that reply differs
     /// from `success`.
     pub async fn is_reentrant(
         &self,
@@ -156,8 +162,8 @@ impl Work {
             };
             Arc::make_mut(&mut snapshot).insert(name.clone(), Some(hold));
         }
-        match self.plan(snapshot).await {
-            Ok(Plan { reply, changes: Changes::Nothing, .. }) => Some(reply),
+        match self.dry_run(snapshot).await {
+            Ok(DryRun { reply, changes: Changes::Nothing, .. }) => Some(reply),
             _ => None,
         }
     }

@@ -71,7 +71,7 @@ pub enum KeyUse {
 }
 
 impl Script {
-    pub fn note(&self, key_use: KeyUse) {
+    pub fn record_key_use(&self, key_use: KeyUse) {
         self.key_use.fetch_max(key_use as u8, Ordering::Relaxed);
     }
 

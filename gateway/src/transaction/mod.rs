@@ -33,14 +33,14 @@ use crate::rejection::Rejection;
 use crate::resp::Reply;
 use crate::script::KeyUse;
 use crate::window::Position;
-use crate::work::{Plan, Work};
+use crate::work::{DryRun, ParsedRequest};
 
 /// How many times a command may start over because a lock changed after it was read.
 const CONFLICTS_MAX: u32 = 16;
 const _: () = assert!((CONFLICTS_MAX as u64) < NUMBER_STEP, "each run needs a number for its claims");
 
 pub struct Transaction<'a> {
-    pub work: Work,
+    pub work: ParsedRequest,
     pub caller: Caller,
     pub admitted: Admitted<'a>,
     pub releaser: &'a Releaser,
@@ -98,7 +98,7 @@ impl Transaction<'_> {
     /// `names` are the locks that the command is expected to use.
     pub async fn execute(mut self, names: &[String]) -> Result<Reply, Rejection> {
         let reply = self.run(names).await?;
-        self.work.note(KeyUse::Declared);
+        self.work.record_key_use(KeyUse::Declared);
         Ok(reply)
     }
 
@@ -118,15 +118,15 @@ impl Transaction<'_> {
         }
         let mut conflicts = 0;
         while conflicts <= CONFLICTS_MAX {
-            let Plan { reply, changes, has_shown_lease } = match self.work.plan(known.snapshot.clone()).await
-            {
-                Ok(plan) => plan,
-                Err(Stop::Rejected(rejection)) => return Err(rejection),
-                Err(Stop::Unread(names)) => {
-                    self.read(names, &mut known).await?;
-                    continue;
-                }
-            };
+            let DryRun { reply, changes, has_shown_lease } =
+                match self.work.dry_run(known.snapshot.clone()).await {
+                    Ok(plan) => plan,
+                    Err(Stop::Rejected(rejection)) => return Err(rejection),
+                    Err(Stop::NeedsLocks(names)) => {
+                        self.read(names, &mut known).await?;
+                        continue;
+                    }
+                };
             self.admitted.finish_reading();
             // A release confirms nothing to its client, so it need not wait for other releases.
             if !changes.is_release() && !self.follow_reducers(&changes, &mut known).await? {
@@ -161,7 +161,7 @@ impl Transaction<'_> {
         check_key_count(known.snapshot.len() + names.len())?;
         self.place.join(&names);
         if !self.position.covers(&names) {
-            self.work.note(KeyUse::Undeclared);
+            self.work.record_key_use(KeyUse::Undeclared);
             self.position.widen(&names)?;
             in_order(self.caller.deadline, self.turn()).await?;
         }

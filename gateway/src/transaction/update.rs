@@ -17,7 +17,7 @@ use crate::hold::{CLOCK_LAG, Claim, Hold, IssuedVersion, certainly_before};
 use crate::order::Provenance;
 use crate::rejection::Rejection;
 use crate::resp::Reply;
-use crate::work::Plan;
+use crate::work::DryRun;
 
 /// A grant or renewal up to this long after a command's arrival still counts as older than the command. Both times are estimates,
 /// so without a tolerance, a release sent right after its grant could be rejected. A client that has closed its connection may
@@ -35,8 +35,8 @@ impl Transaction<'_> {
         let Some(name) = self.work.conditional_release() else { return Ok(None) };
         let hold = self.grants.hold(&name, &self.caller.credentials);
         let Some(hold) = hold.filter(|hold| self.may_release(&name, hold, known)) else { return Ok(None) };
-        let plan = self.work.plan(Arc::new(Snapshot::from([(name.clone(), Some(hold))]))).await;
-        let Ok(Plan { reply, changes: Changes::Update(holds), has_shown_lease: false }) = plan else {
+        let plan = self.work.dry_run(Arc::new(Snapshot::from([(name.clone(), Some(hold))]))).await;
+        let Ok(DryRun { reply, changes: Changes::Update(holds), has_shown_lease: false }) = plan else {
             return Ok(None);
         };
         if !matches!(holds[..], [(_, _, HoldUpdate::Release)]) {
