@@ -84,8 +84,12 @@ impl LockTable {
         self.check_window(info, ticket)?;
         self.check_arguments(names, mode, &request.metadata)?;
         let sequence = self.next_sequence()?;
+        // A lack of room is an error only if the request would be added. One that is denied anyway, because the lock is busy or
+        // marked done, gets that outcome instead. The order of all these checks is part of the state machine version.
         let room = self.check_room(info.lock_count, names);
         if let Some(mark) = self.mark_to_replace(&names[0], request.run.as_deref()) {
+            // A rejected command must change nothing, so check that the grant can succeed before removing the mark. `next_token`
+            // does not consume a token.
             self.next_token()?;
             room.clone()?;
             self.note_if_early(mark, self.owner(&request), request.run.as_deref().copied());
