@@ -30,6 +30,34 @@ pub(crate) struct RevokedIndex {
     len: usize,
 }
 
+impl RevokedIndex {
+    fn of<'a>(revocations: impl Iterator<Item = (&'a str, Sequence)>) -> RevokedIndex {
+        let mut index = RevokedIndex::default();
+        revocations.for_each(|(holder, sequence)| index.insert(holder, sequence));
+        index
+    }
+
+    /// Whether the index is incomplete or mostly stale, given the number of revoked holds that have not ended.
+    fn needs_rebuild(&self, pending: usize) -> bool {
+        self.len < pending || self.len > 2 * pending
+    }
+
+    fn is_full(&self, holder: &str) -> bool {
+        self.by_holder.get(holder).is_some_and(|holds| holds.len() as u64 >= REVOCATIONS_MAX)
+    }
+
+    fn insert(&mut self, holder: &str, sequence: Sequence) {
+        self.by_holder.entry(holder.into()).or_default().push(sequence);
+        self.len += 1;
+    }
+
+    fn retain(&mut self, holder: &str, is_pending: impl Fn(&Sequence) -> bool) {
+        if let Some(holds) = self.by_holder.get_mut(holder) {
+            self.len -= holds.extract_if(.., |hold| !is_pending(hold)).count();
+        }
+    }
+}
+
 /// A revoked hold that has not ended yet.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct EndingHold {
@@ -76,21 +104,19 @@ impl LockTable {
             return if pending as u64 >= max { Err(full) } else { Ok(()) };
         }
         let mut index = std::mem::take(&mut self.principals.revoked);
-        // Rebuild the index if it is incomplete or mostly stale.
-        if index.len < pending || index.len > 2 * pending {
-            index = RevokedIndex { by_holder: BTreeMap::new(), len: pending };
-            for (revoked, _) in self.revocations.iter() {
-                index.by_holder.entry(self.holder_name(revoked).into()).or_default().push(revoked);
-            }
+        if index.needs_rebuild(pending) {
+            index = RevokedIndex::of(
+                self.revocations.iter().map(|(revoked, _)| (self.holder_name(revoked), revoked)),
+            );
         }
-        let own = index.by_holder.entry(self.holder_name(sequence).into()).or_default();
-        let before = own.len();
-        if before as u64 >= max && index.len > pending {
-            own.retain(|revoked| self.revocations.get(*revoked).is_some());
+        let holder = self.holder_name(sequence);
+        if index.is_full(holder) && index.len > pending {
+            index.retain(holder, |revoked| self.revocations.get(*revoked).is_some());
         }
-        let has_room = (own.len() as u64) < max;
-        own.extend(has_room.then_some(sequence));
-        index.len = index.len - before + own.len();
+        let has_room = !index.is_full(holder);
+        if has_room {
+            index.insert(holder, sequence);
+        }
         self.principals.revoked = index;
         has_room.then_some(()).ok_or(Rejection::LimitReached { what: "revoked locks of one holder", max })
     }
