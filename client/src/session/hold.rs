@@ -63,16 +63,25 @@ pub(crate) struct HoldState {
     flags: u16,
 }
 
+/// The lock was requested with a lock delay.
 const HAS_LOCK_DELAY: u16 = 1;
+/// The hold is a term of `lead`.
 const ELECTION: u16 = 1 << 1;
+/// The guard belongs to a callback, which the client aborts at a loss.
 const SCOPED: u16 = 1 << 2;
+/// The guard was dropped, so the lock is given up when the last work ends.
 const GUARD_GONE: u16 = 1 << 3;
+/// The client is closing.
 pub(crate) const CLOSING: u16 = 1 << 4;
+/// The work may have seen the stop signal, and returned early.
 const STOP_OBSERVED: u16 = 1 << 5;
 /// Canceled work may have left a request in flight.
 const DELAY_OWED: u16 = 1 << 6;
+/// The callback was dropped or has panicked, so the work that it started must stop.
 const CALLBACK_CANCELED: u16 = 1 << 7;
+/// The hold's one `HoldAction` has been issued.
 const ACTED: u16 = 1 << 8;
+/// The hold's final event has been reported.
 pub(crate) const REPORTED: u16 = 1 << 9;
 
 impl HoldState {
