@@ -1,4 +1,9 @@
-//! Starts the command under a held lock, and terminates it before the lock is lost.
+//! Starts the command under a held lock, and terminates it before the lock is lost. Four processes take part:
+//!
+//! - `run`, this process, renews the lease, forwards signals and decides when the command must stop.
+//! - The watchdog (`watchdog.rs`) is its child. It starts the command, and kills it in time even if `run` dies or stalls.
+//! - The command has its own process group, which its descendants normally share.
+//! - The listener (`terminal/listener.rs`) exists only with a terminal, on Linux. It joins that group, and reports Ctrl-C.
 
 use std::io;
 use std::process::ExitCode;
@@ -58,7 +63,7 @@ pub async fn hold(
     }
     let reports = watchdog.reports().map_err(watchdog_failed)?;
     // The watchdog may have been killed during a long wait. No command is running then, so the lock can be released.
-    if !matches!(watchdog.left(), Remaining::StillRunning) {
+    if !matches!(watchdog.processes(), Remaining::StillRunning) {
         return Err(watchdog_failed(io::Error::other("exited before it could start the command")));
     }
     watchdog.start(guard.token().get());
@@ -159,9 +164,9 @@ impl Supervisor<'_> {
                 Duration::ZERO
             }
         };
-        let left = self.terminate_all(patience).await;
+        let processes = self.terminate_all(patience).await;
         // The listener can report after the command has exited.
-        while left == Remaining::AllExited
+        while processes == Remaining::AllExited
             && let Some(report) = self.reports.next().await
         {
             self.note(report);
@@ -170,7 +175,7 @@ impl Supervisor<'_> {
         let name = self.guard.name();
         // Unkillable leftovers that outlast the maximum hold time fail the job.
         let is_in_time = held && !self.overtime_left().is_zero();
-        match (ended, left) {
+        match (ended, processes) {
             (Some(code), Remaining::AllExited) if is_in_time => Ok(exit_code(code)),
             (_, Remaining::Unknown) => {
                 // The watchdog was killed, so the command's descendants can no longer be tracked. Kill at least its process
@@ -232,9 +237,9 @@ impl Supervisor<'_> {
         // After a revocation or at the maximum hold time, a service drains its own workers. They get SIGTERM when it has exited.
         let mut spares_workers = self.args.signal_command_only && self.cause.is_some() && !self.has_exited;
         loop {
-            let left = self.watchdog.left();
-            if left != Remaining::StillRunning {
-                return left;
+            let processes = self.watchdog.processes();
+            if processes != Remaining::StillRunning {
+                return processes;
             }
             let remaining = self.guard.remaining().min(self.overtime_left());
             self.watchdog.kill_at(remaining, self.plan.watchdog_at());
@@ -267,7 +272,7 @@ impl Supervisor<'_> {
                     self.report_unkillable(held);
                 }
                 if !held {
-                    return left;
+                    return processes;
                 }
                 has_warned = true;
             }
@@ -366,13 +371,13 @@ impl Supervisor<'_> {
     }
 
     fn report_unkillable(&self, held: bool) {
-        let (left, name) = (tree::names(&self.tree.living()), self.guard.name());
+        let (survivors, name) = (tree::names(&self.tree.living()), self.guard.name());
         let then = match held {
             true => format!("The lock {name} stays held until all processes exit"),
             false => format!("The lock {name} is lost, but the command may still be running"),
         };
         print::aside(format_args!(
-            "raftlock: cannot kill {left}: owned by another user, or stuck in the kernel. {then}"
+            "raftlock: cannot kill {survivors}: owned by another user, or stuck in the kernel. {then}"
         ));
     }
 }

@@ -174,7 +174,7 @@ impl Watchdog {
 
     /// Whether any of the command's processes are alive. Unless the result is `StillRunning`, the watchdog has been reaped, and
     /// this method must not be called again.
-    pub fn left(&self) -> Remaining {
+    pub fn processes(&self) -> Remaining {
         let mut status = 0;
         // SAFETY: `status` outlives the call.
         match unsafe { libc::waitpid(self.id, &raw mut status, libc::WNOHANG) } {
