@@ -214,8 +214,8 @@ impl ClientBuilder {
 
     /// Sets the TTL for locks that do not specify one, from 1 s to 24 h. Default: 30 s.
     ///
-    /// A short TTL frees a crashed process's locks sooner, while a long TTL tolerates longer outages. A lock survives `g` seconds
-    /// without a leader if its TTL is greater than 1.6·(g + 0.5 s). With the default server timeouts, a TTL of about 4 s survives
+    /// A short TTL frees a crashed process's locks sooner, while a long TTL tolerates longer outages
+    /// (`docs/guarantees.md#outage-tolerance`). With the default server timeouts, a TTL of about 4 s survives
     /// a leader election. The client logs one warning if you use less.
     pub fn default_ttl(mut self, ttl: Duration) -> ClientBuilder {
         self.default_ttl = ttl;

@@ -34,7 +34,7 @@
 //! # Behavior
 //!
 //! - **Renewal**: the client renews leases every third of the TTL on a dedicated thread, so a blocked runtime does not lose
-//!   locks. A lock survives `g` seconds without a leader if its TTL is greater than 1.6·(g + 0.5 s).
+//!   locks. See `docs/guarantees.md#outage-tolerance` for how long a lock survives without a quorum.
 //! - **Failover**: list all servers, or use a DNS name that resolves to all of them. While the client holds a lock, it fails over
 //!   to the next server immediately. Waiters keep their queue position, and retrying after a lost response never creates a second
 //!   holder.

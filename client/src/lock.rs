@@ -76,8 +76,8 @@ impl LockBuilder {
         LockBuilder { handle, wanted, stop: None }
     }
 
-    /// Sets the TTL, from 1 s to 24 h: how long the lock stays held after its holder crashes. A holder survives an outage of
-    /// almost two thirds of the TTL. Defaults to the client's [`default_ttl`](crate::ClientBuilder::default_ttl).
+    /// Sets the TTL, from 1 s to 24 h: how long the lock stays held after its holder crashes. A longer TTL survives longer outages
+    /// (`docs/guarantees.md#outage-tolerance`). Defaults to the client's [`default_ttl`](crate::ClientBuilder::default_ttl).
     pub fn ttl(mut self, ttl: Duration) -> LockBuilder {
         self.wanted.terms.ttl = ttl;
         self
