@@ -89,7 +89,8 @@ impl Client {
 
     /// Builds a request for one lock. Awaiting the request waits until the lock is granted, like locking a mutex.
     ///
-    /// A lock name is 1 to 512 bytes of UTF-8 without control characters. Names are compared byte by byte.
+    /// A lock name is 1 to 512 bytes of UTF-8 without control characters, direction marks, line separators or noncharacters.
+    /// Names are compared byte by byte.
     ///
     /// Locks are not reentrant: a client that already holds the lock is not granted it again.
     ///

@@ -2,7 +2,8 @@
 /// The request for `Lock`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockRequest {
-    /// The lock name: 1 to 512 bytes of UTF-8 without control characters. Names are compared byte by byte.
+    /// The lock name: 1 to 512 bytes of UTF-8 without control characters, direction marks, line separators or noncharacters.
+    /// Names are compared byte by byte.
     #[prost(string, tag = "1")]
     pub resource_id: ::prost::alloc::string::String,
     /// The owner: 1 to 256 bytes. Use a different value for each thread or process. If the owner already holds the lock with the same `request_id`,
@@ -36,10 +37,8 @@ pub struct LockRequest {
     /// Key-value pairs that `GetLock` shows with the holder. Keys and values may total up to 4 KiB.
     /// A retry keeps the old metadata after `Annotate`, or if the new metadata would exceed the `memory` quota.
     #[prost(btree_map = "string, string", tag = "10")]
-    pub metadata: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
+    pub metadata:
+        ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     /// Internal, set only by servers: the error to return unless the request is a retry of one that the cluster already knows.
     #[prost(message, optional, tag = "11")]
     pub unless_repeated: ::core::option::Option<OpError>,
@@ -103,10 +102,8 @@ pub struct LockResponse {
     pub done: bool,
     /// If `done` is true: the metadata of the holder that completed the work.
     #[prost(btree_map = "string, string", tag = "9")]
-    pub metadata: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
+    pub metadata:
+        ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     /// Whether the request is still waiting after `answer_ms`. The request keeps its queue position for 10 seconds.
     /// Retry the call immediately to keep waiting, or call `Unlock` with the `request_id` to leave the queue.
     #[prost(bool, tag = "10")]
@@ -217,10 +214,8 @@ pub struct AnnotateRequest {
     pub fencing_token: u64,
     /// The new metadata, which replaces all old entries. Keys and values may total up to 4 KiB.
     #[prost(btree_map = "string, string", tag = "4")]
-    pub metadata: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
+    pub metadata:
+        ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     /// The number of this update: 1 for a grant's first update, and higher for each later one. A request whose number is not above that of the
     /// last applied update succeeds without effect, so a delayed duplicate cannot overwrite newer metadata.
     #[prost(uint64, tag = "5")]
@@ -415,10 +410,8 @@ pub struct LockHolder {
     pub capacity: u32,
     /// The holder's metadata.
     #[prost(btree_map = "string, string", tag = "7")]
-    pub metadata: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
+    pub metadata:
+        ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     /// Milliseconds of cluster time since the lock was granted, or since it was marked done.
     #[prost(int64, tag = "8")]
     pub held_ms: i64,
@@ -589,10 +582,8 @@ pub struct LockSummary {
 pub struct DoneMark {
     /// The metadata of the holder that completed the work.
     #[prost(btree_map = "string, string", tag = "1")]
-    pub metadata: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
+    pub metadata:
+        ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     /// The period of the job's `Schedule`, or 0 if the job is not periodic.
     #[prost(uint64, tag = "2")]
     pub period_ms: u64,
@@ -712,17 +703,7 @@ pub struct PastHold {
 /// Nested message and enum types in `PastHold`.
 pub mod past_hold {
     /// How a hold ended.
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum End {
         /// Not used.
@@ -895,10 +876,8 @@ pub struct Acquire {
     pub capacity: u32,
     /// Key-value pairs that `GetLock` shows with the holder. Keys and values may total up to 4 KiB.
     #[prost(btree_map = "string, string", tag = "9")]
-    pub metadata: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
+    pub metadata:
+        ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     /// Acknowledges that the client has received the outcome of every lower ticket that is not still queued. Never decreases.
     #[prost(uint64, tag = "10")]
     pub acked: u64,
@@ -975,10 +954,8 @@ pub struct Annotate {
     pub token: u64,
     /// The new metadata. Keys and values may total up to 4 KiB.
     #[prost(btree_map = "string, string", tag = "4")]
-    pub metadata: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
+    pub metadata:
+        ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     /// The acknowledged ticket, as in `Acquire`.
     #[prost(uint64, tag = "5")]
     pub acked: u64,
@@ -1219,10 +1196,8 @@ pub struct Contention {
     pub place: u32,
     /// For `DONE`: the metadata of the holder that completed the work.
     #[prost(btree_map = "string, string", tag = "9")]
-    pub metadata: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
+    pub metadata:
+        ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
     /// For `DONE`: as in `LockResponse`.
     #[prost(uint64, tag = "10")]
     pub last_run_ms: u64,
@@ -1230,17 +1205,7 @@ pub struct Contention {
 /// Nested message and enum types in `Contention`.
 pub mod contention {
     /// What is blocking the request.
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum Kind {
         /// No details are available.
@@ -1287,17 +1252,7 @@ pub struct Finished {
 /// Nested message and enum types in `Finished`.
 pub mod finished {
     /// How a request finished.
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum How {
         /// Not used.
@@ -1403,17 +1358,7 @@ pub struct SessionLost {
 /// Nested message and enum types in `SessionLost`.
 pub mod session_lost {
     /// Why a session was lost.
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum Reason {
         /// Not used.
@@ -1549,10 +1494,7 @@ pub struct StatusResponse {
     pub table_bytes: u64,
     /// The cluster's limits, by name. Empty until this server has learned them.
     #[prost(btree_map = "string, uint64", tag = "35")]
-    pub limits: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        u64,
-    >,
+    pub limits: ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, u64>,
     /// The state machine version. The cluster switches to a newer version 24 hours after all members support it, and never switches back.
     /// A split-brain takeover, or a `--token-floor` above a single server's fencing tokens, triggers the switch immediately.
     /// Until the switch, servers can be downgraded.
@@ -1871,10 +1813,10 @@ pub mod raft_lock_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use,
+        clippy::double_must_use
     )]
-    use tonic::codegen::*;
     use tonic::codegen::http::Uri;
+    use tonic::codegen::*;
     /// The lock service. Clients can call any server: a follower forwards requests to the leader over the peer port, in one hop.
     /// To disable forwarding, set the metadata key `raftlock-no-forward`. A follower then returns `UNAVAILABLE` with the reason `NOT_LEADER`.
     ///
@@ -1910,22 +1852,18 @@ pub mod raft_lock_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> RaftLockClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> RaftLockClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                    http::Request<tonic::body::Body>,
+                    Response = http::Response<
+                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                    >,
                 >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
+                Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             RaftLockClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -1975,15 +1913,9 @@ pub mod raft_lock_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/Lock",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/Lock");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "Lock"));
             self.inner.unary(req, path, codec).await
@@ -2003,18 +1935,11 @@ pub mod raft_lock_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/Unlock",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/Unlock");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Unlock"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "Unlock"));
             self.inner.unary(req, path, codec).await
         }
         /// Renews the lease of a lock that `client_id` acquired with `Lock`. The new lease starts when the cluster applies the request.
@@ -2030,18 +1955,11 @@ pub mod raft_lock_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/Renew",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/Renew");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Renew"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "Renew"));
             self.inner.unary(req, path, codec).await
         }
         /// Replaces the metadata of a lock that `client_id` acquired with `Lock`. Does not renew the lease. Rejected with `INVALID_ARGUMENT` before
@@ -2053,25 +1971,15 @@ pub mod raft_lock_client {
         pub async fn annotate(
             &mut self,
             request: impl tonic::IntoRequest<super::AnnotateRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AnnotateResponse>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<super::AnnotateResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/Annotate",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/Annotate");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Annotate"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "Annotate"));
             self.inner.unary(req, path, codec).await
         }
         /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
@@ -2084,25 +1992,16 @@ pub mod raft_lock_client {
         pub async fn batch(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::BatchResponse>>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::BatchResponse>>, tonic::Status>
+        {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/Batch",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/Batch");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Batch"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "Batch"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Revokes any client's lock. The holder can no longer renew, and the lock becomes free when the holder releases it or the current lease expires.
@@ -2119,18 +2018,11 @@ pub mod raft_lock_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/Revoke",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/Revoke");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Revoke"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "Revoke"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the holders and waiters of a lock. A free lock has no holders and is not an error. The read is linearizable.
@@ -2141,25 +2033,15 @@ pub mod raft_lock_client {
         pub async fn get_lock(
             &mut self,
             request: impl tonic::IntoRequest<super::GetLockRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetLockResponse>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<super::GetLockResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/GetLock",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/GetLock");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "GetLock"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "GetLock"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the locks that have holders, waiters or a done mark, ordered by name. Results are paginated. Each page is a separate linearizable read.
@@ -2170,25 +2052,15 @@ pub mod raft_lock_client {
         pub async fn list_locks(
             &mut self,
             request: impl tonic::IntoRequest<super::ListLocksRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListLocksResponse>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<super::ListLocksResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/ListLocks",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/ListLocks");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "ListLocks"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "ListLocks"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns past holders of locks and how each hold ended. Each server reports only what it has observed itself. For a complete history,
@@ -2200,25 +2072,15 @@ pub mod raft_lock_client {
         pub async fn history(
             &mut self,
             request: impl tonic::IntoRequest<super::HistoryRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::HistoryResponse>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/History",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/History");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "History"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "History"));
             self.inner.unary(req, path, codec).await
         }
         /// Streams the current state of one lock or of all locks under a prefix, followed by the new state after each change. Each server serves watches
@@ -2230,25 +2092,16 @@ pub mod raft_lock_client {
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::WatchResponse>>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::WatchResponse>>, tonic::Status>
+        {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/Watch",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/Watch");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Watch"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Multiplexes any number of sessions and their locks over one bidirectional stream. The Rust client uses this method. Not available over JSON.
@@ -2269,18 +2122,11 @@ pub mod raft_lock_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.RaftLock/Session",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.RaftLock/Session");
             let mut req = request.into_streaming_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.RaftLock", "Session"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.RaftLock", "Session"));
             self.inner.streaming(req, path, codec).await
         }
     }
@@ -2293,7 +2139,7 @@ pub mod raft_lock_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use,
+        clippy::double_must_use
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RaftLockServer.
@@ -2342,10 +2188,7 @@ pub mod raft_lock_server {
         async fn annotate(
             &self,
             request: tonic::Request<super::AnnotateRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AnnotateResponse>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<super::AnnotateResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("annotate"))
         }
         /// Executes up to 256 `Lock`, `Unlock` and `Renew` operations, and streams each result as soon as it is known. Each operation behaves like its
@@ -2358,7 +2201,10 @@ pub mod raft_lock_server {
         async fn batch(
             &self,
             request: tonic::Request<super::BatchRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codegen::BoxStream<super::BatchResponse>>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codegen::BoxStream<super::BatchResponse>>,
+            tonic::Status,
+        > {
             Err(tonic::Status::unimplemented("batch"))
         }
         /// Revokes any client's lock. The holder can no longer renew, and the lock becomes free when the holder releases it or the current lease expires.
@@ -2389,10 +2235,7 @@ pub mod raft_lock_server {
         async fn list_locks(
             &self,
             request: tonic::Request<super::ListLocksRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListLocksResponse>,
-            tonic::Status,
-        >;
+        ) -> std::result::Result<tonic::Response<super::ListLocksResponse>, tonic::Status>;
         /// Returns past holders of locks and how each hold ended. Each server reports only what it has observed itself. For a complete history,
         /// query every server and deduplicate the results by lock name, fencing token and `end`.
         ///
@@ -2408,8 +2251,7 @@ pub mod raft_lock_server {
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::WatchResponse, tonic::Status>,
-            >
-            + std::marker::Send
+            > + std::marker::Send
             + 'static;
         /// Streams the current state of one lock or of all locks under a prefix, followed by the new state after each change. Each server serves watches
         /// from its own copy of the lock table, and closes the stream with `UNAVAILABLE` when it shuts down or loses contact with the leader.
@@ -2424,8 +2266,7 @@ pub mod raft_lock_server {
         /// Server streaming response type for the Session method.
         type SessionStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::SessionResponse, tonic::Status>,
-            >
-            + std::marker::Send
+            > + std::marker::Send
             + 'static;
         /// Multiplexes any number of sessions and their locks over one bidirectional stream. The Rust client uses this method. Not available over JSON.
         ///
@@ -2466,10 +2307,7 @@ pub mod raft_lock_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -2513,10 +2351,7 @@ pub mod raft_lock_server {
         type Response = http::Response<tonic::body::Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
+        fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
@@ -2524,21 +2359,12 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/Lock" => {
                     #[allow(non_camel_case_types)]
                     struct LockSvc<T: RaftLock>(pub Arc<T>);
-                    impl<T: RaftLock> tonic::server::UnaryService<super::LockRequest>
-                    for LockSvc<T> {
+                    impl<T: RaftLock> tonic::server::UnaryService<super::LockRequest> for LockSvc<T> {
                         type Response = super::LockResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::LockRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::LockRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::lock(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::lock(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2567,21 +2393,12 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/Unlock" => {
                     #[allow(non_camel_case_types)]
                     struct UnlockSvc<T: RaftLock>(pub Arc<T>);
-                    impl<T: RaftLock> tonic::server::UnaryService<super::UnlockRequest>
-                    for UnlockSvc<T> {
+                    impl<T: RaftLock> tonic::server::UnaryService<super::UnlockRequest> for UnlockSvc<T> {
                         type Response = super::UnlockResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::UnlockRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::UnlockRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::unlock(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::unlock(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2610,21 +2427,12 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/Renew" => {
                     #[allow(non_camel_case_types)]
                     struct RenewSvc<T: RaftLock>(pub Arc<T>);
-                    impl<T: RaftLock> tonic::server::UnaryService<super::RenewRequest>
-                    for RenewSvc<T> {
+                    impl<T: RaftLock> tonic::server::UnaryService<super::RenewRequest> for RenewSvc<T> {
                         type Response = super::RenewResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RenewRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::RenewRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::renew(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::renew(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2653,21 +2461,12 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/Annotate" => {
                     #[allow(non_camel_case_types)]
                     struct AnnotateSvc<T: RaftLock>(pub Arc<T>);
-                    impl<T: RaftLock> tonic::server::UnaryService<super::AnnotateRequest>
-                    for AnnotateSvc<T> {
+                    impl<T: RaftLock> tonic::server::UnaryService<super::AnnotateRequest> for AnnotateSvc<T> {
                         type Response = super::AnnotateResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AnnotateRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::AnnotateRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::annotate(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::annotate(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2696,24 +2495,13 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/Batch" => {
                     #[allow(non_camel_case_types)]
                     struct BatchSvc<T: RaftLock>(pub Arc<T>);
-                    impl<
-                        T: RaftLock,
-                    > tonic::server::ServerStreamingService<super::BatchRequest>
-                    for BatchSvc<T> {
+                    impl<T: RaftLock> tonic::server::ServerStreamingService<super::BatchRequest> for BatchSvc<T> {
                         type Response = super::BatchResponse;
                         type ResponseStream = tonic::codegen::BoxStream<super::BatchResponse>;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BatchRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::BatchRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::batch(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::batch(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2742,21 +2530,12 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/Revoke" => {
                     #[allow(non_camel_case_types)]
                     struct RevokeSvc<T: RaftLock>(pub Arc<T>);
-                    impl<T: RaftLock> tonic::server::UnaryService<super::RevokeRequest>
-                    for RevokeSvc<T> {
+                    impl<T: RaftLock> tonic::server::UnaryService<super::RevokeRequest> for RevokeSvc<T> {
                         type Response = super::RevokeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RevokeRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::RevokeRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::revoke(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::revoke(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2785,21 +2564,12 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/GetLock" => {
                     #[allow(non_camel_case_types)]
                     struct GetLockSvc<T: RaftLock>(pub Arc<T>);
-                    impl<T: RaftLock> tonic::server::UnaryService<super::GetLockRequest>
-                    for GetLockSvc<T> {
+                    impl<T: RaftLock> tonic::server::UnaryService<super::GetLockRequest> for GetLockSvc<T> {
                         type Response = super::GetLockResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetLockRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::GetLockRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::get_lock(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::get_lock(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2828,23 +2598,12 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/ListLocks" => {
                     #[allow(non_camel_case_types)]
                     struct ListLocksSvc<T: RaftLock>(pub Arc<T>);
-                    impl<
-                        T: RaftLock,
-                    > tonic::server::UnaryService<super::ListLocksRequest>
-                    for ListLocksSvc<T> {
+                    impl<T: RaftLock> tonic::server::UnaryService<super::ListLocksRequest> for ListLocksSvc<T> {
                         type Response = super::ListLocksResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListLocksRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::ListLocksRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::list_locks(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::list_locks(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2873,21 +2632,12 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/History" => {
                     #[allow(non_camel_case_types)]
                     struct HistorySvc<T: RaftLock>(pub Arc<T>);
-                    impl<T: RaftLock> tonic::server::UnaryService<super::HistoryRequest>
-                    for HistorySvc<T> {
+                    impl<T: RaftLock> tonic::server::UnaryService<super::HistoryRequest> for HistorySvc<T> {
                         type Response = super::HistoryResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::HistoryRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::HistoryRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::history(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::history(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2916,24 +2666,13 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/Watch" => {
                     #[allow(non_camel_case_types)]
                     struct WatchSvc<T: RaftLock>(pub Arc<T>);
-                    impl<
-                        T: RaftLock,
-                    > tonic::server::ServerStreamingService<super::WatchRequest>
-                    for WatchSvc<T> {
+                    impl<T: RaftLock> tonic::server::ServerStreamingService<super::WatchRequest> for WatchSvc<T> {
                         type Response = super::WatchResponse;
                         type ResponseStream = T::WatchStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::WatchRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::WatchRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::watch(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::watch(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -2962,26 +2701,16 @@ pub mod raft_lock_server {
                 "/raftlock.v1.RaftLock/Session" => {
                     #[allow(non_camel_case_types)]
                     struct SessionSvc<T: RaftLock>(pub Arc<T>);
-                    impl<
-                        T: RaftLock,
-                    > tonic::server::StreamingService<super::SessionRequest>
-                    for SessionSvc<T> {
+                    impl<T: RaftLock> tonic::server::StreamingService<super::SessionRequest> for SessionSvc<T> {
                         type Response = super::SessionResponse;
                         type ResponseStream = T::SessionStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
+                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
                         fn call(
                             &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::SessionRequest>,
-                            >,
+                            request: tonic::Request<tonic::Streaming<super::SessionRequest>>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftLock>::session(&inner, request).await
-                            };
+                            let fut = async move { <T as RaftLock>::session(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -3007,25 +2736,13 @@ pub mod raft_lock_server {
                     };
                     Box::pin(fut)
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => Box::pin(async move {
+                    let mut response = http::Response::new(tonic::body::Body::default());
+                    let headers = response.headers_mut();
+                    headers.insert(tonic::Status::GRPC_STATUS, (tonic::Code::Unimplemented as i32).into());
+                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+                    Ok(response)
+                }),
             }
         }
     }
@@ -3055,10 +2772,10 @@ pub mod admin_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use,
+        clippy::double_must_use
     )]
-    use tonic::codegen::*;
     use tonic::codegen::http::Uri;
+    use tonic::codegen::*;
     /// Cluster administration. Responses describe the responding server's own view unless a field says otherwise.
     #[derive(Debug, Clone)]
     pub struct AdminClient<T> {
@@ -3090,22 +2807,18 @@ pub mod admin_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> AdminClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> AdminClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                    http::Request<tonic::body::Body>,
+                    Response = http::Response<
+                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                    >,
                 >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
+                Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             AdminClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -3152,11 +2865,7 @@ pub mod admin_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
             let path = http::uri::PathAndQuery::from_static("/raftlock.v1.Admin/Status");
             let mut req = request.into_request();
@@ -3175,11 +2884,7 @@ pub mod admin_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
             let path = http::uri::PathAndQuery::from_static("/raftlock.v1.Admin/Teams");
             let mut req = request.into_request();
@@ -3196,25 +2901,15 @@ pub mod admin_client {
         pub async fn change_members(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeMembersRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangeMembersResponse>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<super::ChangeMembersResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.Admin/ChangeMembers",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.Admin/ChangeMembers");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.Admin", "ChangeMembers"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.Admin", "ChangeMembers"));
             self.inner.unary(req, path, codec).await
         }
         /// Temporarily changes the log level of the server that receives the request. Works without a quorum.
@@ -3225,25 +2920,15 @@ pub mod admin_client {
         pub async fn set_log_level(
             &mut self,
             request: impl tonic::IntoRequest<super::SetLogLevelRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SetLogLevelResponse>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<super::SetLogLevelResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
             let codec = crate::WireCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/raftlock.v1.Admin/SetLogLevel",
-            );
+            let path = http::uri::PathAndQuery::from_static("/raftlock.v1.Admin/SetLogLevel");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("raftlock.v1.Admin", "SetLogLevel"));
+            req.extensions_mut().insert(GrpcMethod::new("raftlock.v1.Admin", "SetLogLevel"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -3256,7 +2941,7 @@ pub mod admin_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use,
+        clippy::double_must_use
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AdminServer.
@@ -3292,10 +2977,7 @@ pub mod admin_server {
         async fn change_members(
             &self,
             request: tonic::Request<super::ChangeMembersRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangeMembersResponse>,
-            tonic::Status,
-        >;
+        ) -> std::result::Result<tonic::Response<super::ChangeMembersResponse>, tonic::Status>;
         /// Temporarily changes the log level of the server that receives the request. Works without a quorum.
         ///
         /// Safe to retry: each request replaces the previous one.
@@ -3304,10 +2986,7 @@ pub mod admin_server {
         async fn set_log_level(
             &self,
             request: tonic::Request<super::SetLogLevelRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SetLogLevelResponse>,
-            tonic::Status,
-        > {
+        ) -> std::result::Result<tonic::Response<super::SetLogLevelResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("set_log_level"))
         }
     }
@@ -3333,10 +3012,7 @@ pub mod admin_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -3380,10 +3056,7 @@ pub mod admin_server {
         type Response = http::Response<tonic::body::Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
+        fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
@@ -3391,21 +3064,12 @@ pub mod admin_server {
                 "/raftlock.v1.Admin/Status" => {
                     #[allow(non_camel_case_types)]
                     struct StatusSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::StatusRequest>
-                    for StatusSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::StatusRequest> for StatusSvc<T> {
                         type Response = super::StatusResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StatusRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::StatusRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::status(&inner, request).await
-                            };
+                            let fut = async move { <T as Admin>::status(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -3434,21 +3098,12 @@ pub mod admin_server {
                 "/raftlock.v1.Admin/Teams" => {
                     #[allow(non_camel_case_types)]
                     struct TeamsSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::TeamsRequest>
-                    for TeamsSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::TeamsRequest> for TeamsSvc<T> {
                         type Response = super::TeamsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TeamsRequest>,
-                        ) -> Self::Future {
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::TeamsRequest>) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::teams(&inner, request).await
-                            };
+                            let fut = async move { <T as Admin>::teams(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -3477,23 +3132,15 @@ pub mod admin_server {
                 "/raftlock.v1.Admin/ChangeMembers" => {
                     #[allow(non_camel_case_types)]
                     struct ChangeMembersSvc<T: Admin>(pub Arc<T>);
-                    impl<
-                        T: Admin,
-                    > tonic::server::UnaryService<super::ChangeMembersRequest>
-                    for ChangeMembersSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::ChangeMembersRequest> for ChangeMembersSvc<T> {
                         type Response = super::ChangeMembersResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ChangeMembersRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::change_members(&inner, request).await
-                            };
+                            let fut = async move { <T as Admin>::change_members(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -3522,21 +3169,15 @@ pub mod admin_server {
                 "/raftlock.v1.Admin/SetLogLevel" => {
                     #[allow(non_camel_case_types)]
                     struct SetLogLevelSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::SetLogLevelRequest>
-                    for SetLogLevelSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::SetLogLevelRequest> for SetLogLevelSvc<T> {
                         type Response = super::SetLogLevelResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::SetLogLevelRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::set_log_level(&inner, request).await
-                            };
+                            let fut = async move { <T as Admin>::set_log_level(&inner, request).await };
                             Box::pin(fut)
                         }
                     }
@@ -3562,25 +3203,13 @@ pub mod admin_server {
                     };
                     Box::pin(fut)
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => Box::pin(async move {
+                    let mut response = http::Response::new(tonic::body::Body::default());
+                    let headers = response.headers_mut();
+                    headers.insert(tonic::Status::GRPC_STATUS, (tonic::Code::Unimplemented as i32).into());
+                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+                    Ok(response)
+                }),
             }
         }
     }
