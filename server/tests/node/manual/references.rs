@@ -99,7 +99,11 @@ fn the_limits_reference_is_current() {
             constant("server/src/leader/calls.rs", "VIEW_MAX"),
         ),
         (
-            "Configuration, ACL, JWKS, certificate or auth token file",
+            "Configuration file",
+            constant("server/cli/src/commands/serve/settings.rs", "FILE_MIB_MAX") + " MiB",
+        ),
+        (
+            "ACL, JWKS, certificate or auth token file",
             constant("client/src/system/small_file.rs", "SIZE_MAX_MIB") + " MiB",
         ),
         ("Keys in a JWKS file", constant("server/src/auth/jwt/jwks.rs", "KEYS_MAX")),

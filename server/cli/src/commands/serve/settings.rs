@@ -229,14 +229,18 @@ fn default_threads(cores: usize) -> usize {
 }
 
 /// Far more than any configuration needs. Parsing takes about 30 times as much memory, even if the first line is invalid.
-pub const FILE_BYTES_MAX: usize = 1 << 20;
+pub const FILE_BYTES_MAX: usize = FILE_MIB_MAX << 20;
+const FILE_MIB_MAX: usize = 1;
 
 /// Parses a configuration file. The error quotes no long text, because a wrong file may be huge or contain a secret.
 pub fn parse(text: &str) -> Result<ServeSettings, String> {
     const WORD_BYTES_MAX: usize = 40;
     const WORDS_MAX: usize = 100;
     if text.len() > FILE_BYTES_MAX {
-        return Err(format!("the configuration file must be at most 1 MiB, got {} bytes", text.len()));
+        return Err(format!(
+            "the configuration file must be at most {FILE_MIB_MAX} MiB, got {} bytes",
+            text.len()
+        ));
     }
     toml::from_str(text).map_err(|error| {
         let words =
