@@ -18,7 +18,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let archive = format!("backup-{}.tar", guard.token()); // the fencing token increases with every grant
     let tar = Command::new("tar").args(["-cf", &archive, "Cargo.toml"]).kill_on_drop(true).status();
     let status = guard.run(tar).await?; // kills tar and fails if the lock is lost
-    println!("{archive}: {}", status?);
+    assert!(status?.success(), "tar failed");
     guard.release().await?; // or drop the guard
     Ok(())
 }
