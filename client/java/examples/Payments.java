@@ -29,7 +29,9 @@ public record Payments(LockClient locks, DataSource pool, Provider provider) {
     private static final String STATE = """
         SELECT CASE WHEN state = 'charging' AND began <= now() - ?::text::interval
         THEN 'too old' ELSE state END AS state FROM payments WHERE id = ?""";
-    private static final String SWEEP = "SELECT id FROM payments WHERE state = 'charging' ORDER BY random() LIMIT 100";
+    private static final String SWEEP = """
+        SELECT id FROM payments WHERE state = 'charging' AND began > now() - ?::text::interval
+        ORDER BY random() LIMIT 100""";
 
     public interface Provider {
         /** Returns whether the charge was approved. Anything but a definite approval or decline must throw. */
@@ -69,7 +71,7 @@ public record Payments(LockClient locks, DataSource pool, Provider provider) {
 
     /** Finishes payments whose outcome is unknown, because their callers may never retry. Call it periodically. */
     public void sweep() throws SQLException, InterruptedException {
-        for (String id : query(SWEEP)) {
+        for (String id : query(SWEEP, RETRY_WINDOW)) {
             try {
                 pay(Long.parseLong(id));
             } catch (InterruptedException stopped) {

@@ -17,7 +17,8 @@ const RECORD = `WITH recorded AS (
   SELECT state FROM recorded`;
 const STATE = `SELECT CASE WHEN state = 'charging' AND began <= now() - $2::text::interval
   THEN 'too old' ELSE state END AS state FROM payments WHERE id = $1`;
-const SWEEP = "SELECT id FROM payments WHERE state = 'charging' ORDER BY random() LIMIT 100";
+const SWEEP = `SELECT id FROM payments WHERE state = 'charging' AND began > now() - $1::text::interval
+  ORDER BY random() LIMIT 100`;
 
 export class NoSuchPayment extends Error {}
 export class TooOld extends Error {}
@@ -62,7 +63,7 @@ export function pay({ locks, pool, charge }, id) {
  * @returns {Promise<void>}
  */
 export async function sweep(services) {
-  for (const { id } of (await services.pool.query(SWEEP)).rows) {
+  for (const { id } of (await services.pool.query(SWEEP, [RETRY_WINDOW])).rows) {
     await pay(services, id).catch((error) => console.error(`payment ${id}: ${error}`));
   }
 }

@@ -28,7 +28,8 @@ RECORD = """WITH recorded AS (
     SELECT state FROM recorded"""
 STATE = """SELECT CASE WHEN state = 'charging' AND began <= now() - %s::text::interval
     THEN 'too old' ELSE state END AS state FROM payments WHERE id = %s"""
-SWEEP = "SELECT id FROM payments WHERE state = 'charging' ORDER BY random() LIMIT 100"
+SWEEP = """SELECT id FROM payments WHERE state = 'charging' AND began > now() - %s::text::interval
+    ORDER BY random() LIMIT 100"""
 
 # `charge(idempotency_key, cents, timeout)` calls your provider. Anything but a definite approval (True) or decline must raise.
 Charge = Callable[[str, int, float], bool]
@@ -75,7 +76,7 @@ def pay(locks: raftlock.Client, charge: Charge, payment: int | str | UUID) -> st
 def sweep(locks: raftlock.Client, charge: Charge) -> None:
     """Finish payments whose outcome is unknown, because their callers may never retry. Call this periodically."""
     with connection.cursor() as cursor:
-        cursor.execute(SWEEP)
+        cursor.execute(SWEEP, [RETRY_WINDOW])
         unfinished = cursor.fetchall()
     for [payment] in unfinished:
         try:

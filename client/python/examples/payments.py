@@ -27,7 +27,8 @@ RECORD = """WITH recorded AS (
     SELECT state FROM recorded"""
 STATE = """SELECT CASE WHEN state = 'charging' AND began <= now() - $2::text::interval
     THEN 'too old' ELSE state END AS state FROM payments WHERE id = $1"""
-SWEEP = "SELECT id FROM payments WHERE state = 'charging' ORDER BY random() LIMIT 100"
+SWEEP = """SELECT id FROM payments WHERE state = 'charging' AND began > now() - $1::text::interval
+    ORDER BY random() LIMIT 100"""
 
 # `charge(idempotency_key, cents)` calls your provider. Anything but a definite approval (True) or decline must raise.
 Charge = Callable[[str, int], Awaitable[bool]]
@@ -67,7 +68,7 @@ async def pay(locks: raftlock.AsyncClient, pool: asyncpg.Pool, charge: Charge, p
 
 async def sweep(locks: raftlock.AsyncClient, pool: asyncpg.Pool, charge: Charge) -> None:
     """Finish payments whose outcome is unknown, because their callers may never retry. Call this periodically."""
-    for [payment] in await pool.fetch(SWEEP):
+    for [payment] in await pool.fetch(SWEEP, RETRY_WINDOW):
         try:
             await pay(locks, pool, charge, payment)
         except Exception:

@@ -28,7 +28,9 @@ const RECORD: &str = "
 const STATE: &str = "
     SELECT CASE WHEN state = 'charging' AND began <= now() - $2::text::interval
     THEN 'too old' ELSE state END AS state FROM payments WHERE id = $1";
-const SWEEP: &str = "SELECT id FROM payments WHERE state = 'charging' ORDER BY random() LIMIT 100";
+const SWEEP: &str = "
+    SELECT id FROM payments WHERE state = 'charging' AND began > now() - $1::text::interval
+    ORDER BY random() LIMIT 100";
 
 pub enum Payment {
     Charged,
@@ -78,11 +80,9 @@ impl Service {
 
     /// Finishes payments whose outcome is unknown, because their callers may never retry. Call it periodically.
     pub async fn sweep(&self) -> Result<()> {
-        for id in query_scalar(SWEEP).fetch_all(&self.database).await? {
-            match self.pay(id).await {
-                Ok(Payment::TooOld) => eprintln!("payment {id}: too old to retry"),
-                Err(error) => eprintln!("payment {id}: {error:#}"),
-                Ok(_) => {}
+        for id in query_scalar(SWEEP).bind(RETRY_WINDOW).fetch_all(&self.database).await? {
+            if let Err(error) = self.pay(id).await {
+                eprintln!("payment {id}: {error:#}");
             }
         }
         Ok(())

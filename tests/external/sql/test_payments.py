@@ -81,10 +81,12 @@ def test_the_sweep_finishes_a_charge_that_timed_out(new_shop: Callable[..., Shop
         cases.append((language, shop, worker, payment, worker.park(payment, after_the_charge(shop, worker))))
     for language, shop, worker, payment, attempt in cases:
         assert attempt.result(WAIT_SECONDS).startswith("error") and shop.books(payment) == UNKNOWN, language
-        not_started, too_old = shop.new_payment(), [shop.new_payment("charging", "6 hours") for _ in range(5)]
+        not_started = shop.new_payment()
+        # Payments that are too old must not crowd out the others.
+        shop.sql("INSERT INTO payments SELECT generate_series(-10000, -1), -1, 'charging', 0, now() - interval '6 hours'")
         assert worker.call("sweep") == "swept", language
         assert (shop.books(payment), shop.books(not_started)) == (CHARGED_ONCE, UNTOUCHED), language
-        assert not any(shop.calls[each] for each in too_old), language
+        assert not shop.calls[-1], language
 
 
 def test_the_leader_is_killed_at_every_step(shop: Shop, rig: Rig) -> None:

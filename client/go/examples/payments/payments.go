@@ -30,7 +30,8 @@ const (
 		SELECT state FROM recorded`
 	stateSQL = `SELECT CASE WHEN state = 'charging' AND began <= now() - $2::text::interval
 		THEN 'too old' ELSE state END AS state FROM payments WHERE id = $1`
-	sweepSQL = `SELECT id FROM payments WHERE state = 'charging' ORDER BY random() LIMIT 100`
+	sweepSQL = `SELECT id FROM payments WHERE state = 'charging' AND began > now() - $1::text::interval
+		ORDER BY random() LIMIT 100`
 )
 
 // Do not retry after these errors.
@@ -96,7 +97,7 @@ func (p Payments) finalState(ctx context.Context, id int64) (state string, err e
 
 // Sweep finishes payments whose outcome is unknown, because their callers may never retry. Call it periodically.
 func (p Payments) Sweep(ctx context.Context) error {
-	rows, err := p.DB.QueryContext(ctx, sweepSQL)
+	rows, err := p.DB.QueryContext(ctx, sweepSQL, retryWindow)
 	if err != nil {
 		return err
 	}
