@@ -26,8 +26,8 @@ export class TooOld extends Error {}
 /**
  * @typedef {object} Services
  * @property {import("raftlock").LockClient} locks
- * @property {{ query(sql: string, values?: unknown[]): Promise<{ rows: Record<string, string>[] }> }} pool
- *   A node-postgres `Pool`. Never pass a client, which could be inside a transaction.
+ * @property {{ totalCount: number, query(sql: string, values?: unknown[]): Promise<{ rows: Record<string, string>[] }> }} pool
+ *   A node-postgres `Pool`.
  * @property {(idempotencyKey: string, cents: number, signal: AbortSignal) => Promise<boolean>} charge
  *   Calls your provider, and stops when `signal` aborts. Anything but a definite approval (true) or decline must reject.
  */
@@ -39,13 +39,15 @@ export class TooOld extends Error {}
  * @param {string | number | bigint} id
  * @returns {Promise<string>}
  */
-export function pay({ locks, pool, charge }, id) {
+export async function pay({ locks, pool, charge }, id) {
+  if (!("totalCount" in pool)) throw new TypeError("pay needs a Pool, because a client could be inside a transaction");
   return locks.using(`payment:${id}`, { wait: 5000 }, async (_signal, lock) => {
     const [claim] = (await pool.query(CLAIM, [id, lock.token, RETRY_WINDOW])).rows;
     if (claim) {
       lock.check();
       // An error leaves the payment "charging": the outcome is unknown.
       const approved = await charge(claim.key, Number(claim.cents), AbortSignal.timeout(10_000));
+      if (typeof approved !== "boolean") throw new TypeError("charge must return true or false");
       const [recorded] = (await pool.query(RECORD, [id, lock.token, approved ? "charged" : "declined"])).rows;
       if (recorded) return recorded.state;
     }

@@ -57,7 +57,10 @@ def pay(locks: raftlock.Client, charge: Charge, payment: int | str | UUID) -> st
             key, cents = claim
             guard.check()
             # An exception leaves the payment "charging": the outcome is unknown.
-            state = "charged" if charge(key, cents, 10) else "declined"
+            approved = charge(key, cents, 10)
+            if not isinstance(approved, bool):
+                raise TypeError("charge must return True or False")
+            state = "charged" if approved else "declined"
             cursor.execute(RECORD, [state, payment, guard.token])
             if cursor.fetchone():
                 return state

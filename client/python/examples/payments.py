@@ -48,11 +48,16 @@ async def pay(locks: raftlock.AsyncClient, pool: asyncpg.Pool, charge: Charge, p
 
     After any exception other than the two above, call `pay` again: the customer may have been charged.
     """
+    if not isinstance(pool, asyncpg.Pool):
+        raise TypeError("pay needs a Pool, because a connection could be inside a transaction")
     async with locks.lock(f"payment:{payment}", wait=5) as guard:
         if claim := await pool.fetchrow(CLAIM, payment, guard.token, RETRY_WINDOW):
             guard.check()
             async with asyncio.timeout(10):  # an exception leaves the payment "charging": the outcome is unknown
-                state = "charged" if await charge(claim["key"], claim["cents"]) else "declined"
+                approved = await charge(claim["key"], claim["cents"])
+            if not isinstance(approved, bool):
+                raise TypeError("charge must return True or False")
+            state = "charged" if approved else "declined"
             if await pool.fetchval(RECORD, payment, guard.token, state):
                 return state
         match await pool.fetchval(STATE, payment, RETRY_WINDOW):

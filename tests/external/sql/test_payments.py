@@ -141,12 +141,20 @@ def test_an_id_in_two_spellings_is_charged_once(shop: Shop) -> None:
     assert (first.result(WAIT_SECONDS), shop.books(payment)) == ("charged", CHARGED_ONCE)
 
 
-@pytest.mark.parametrize("language", ["django", "java"])
+@pytest.mark.parametrize("language", ["django", "java", "javascript", "python"])
 def test_an_outer_transaction_is_rejected(shop: Shop) -> None:
-    """The other recipes' pools always commit each statement."""
+    """In Go and Rust, the types accept only a pool."""
     payment = shop.new_payment()
     assert "inside a transaction" in shop.worker(IN_TRANSACTION="1").call(payment)
     assert shop.books(payment) == UNTOUCHED
+
+
+@pytest.mark.parametrize("language", ["django", "javascript", "python"])
+def test_a_provider_result_that_is_not_a_boolean_records_nothing(shop: Shop) -> None:
+    payment = shop.new_payment()
+    shop.declined.add(payment)
+    assert "charge must return" in shop.worker(RAW_RESPONSE="1").call(payment)
+    assert shop.books(payment) == Books("charging", 0, 0)
 
 
 @pytest.mark.long

@@ -4,7 +4,8 @@ Each line of its stdin is `NUMBER ID`, which pays a payment, or `NUMBER sweep`. 
 `NUMBER RESULT`. A result is the payment's state, `swept`, `busy`, `no such payment`, `too old` or `error: …`.
 
 Its environment has RAFTLOCK_ENDPOINTS, libpq's variables, PROVIDER (a URL), TTL (in seconds) and POOL (the number of connections).
-With IN_TRANSACTION, the Django and Java workers call the recipe inside a transaction.
+Two variables make a user's mistakes, where the types allow them. With IN_TRANSACTION, the recipe is called inside a transaction. With
+RAW_RESPONSE, `charge` returns the provider's response instead of a boolean.
 """
 
 import os

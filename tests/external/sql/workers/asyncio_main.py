@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from os import environ
+from typing import Any
 from urllib.parse import urlsplit
 
 import asyncpg
@@ -12,11 +13,12 @@ from payments import NoSuchPayment, TooOld, pay, sweep
 ERRORS = {raftlock.NotAcquired: "busy", NoSuchPayment: "no such payment", TooOld: "too old"}
 
 
-async def charge(key: str, cents: int) -> bool:
+async def charge(key: str, cents: int) -> Any:
     reader, writer = await asyncio.open_connection("127.0.0.1", urlsplit(environ["PROVIDER"]).port)
     try:
         writer.write(f"POST /{cents}/{key} HTTP/1.0\r\n\r\n".encode())
-        return (await reader.read()).endswith(b"approved")
+        response = await reader.read()
+        return response if "RAW_RESPONSE" in environ else response.endswith(b"approved")
     finally:
         writer.close()
 
@@ -24,6 +26,9 @@ async def charge(key: str, cents: int) -> bool:
 async def main() -> None:
     locks = raftlock.AsyncClient(default_ttl=int(environ["TTL"]))
     pool = await asyncpg.create_pool(min_size=1, max_size=int(environ["POOL"]))
+    if "IN_TRANSACTION" in environ:
+        pool = await pool.acquire()
+        await pool.execute("BEGIN")
 
     async def execute(number: str, command: str) -> None:
         try:

@@ -3,6 +3,7 @@
 import os
 import sys
 from threading import Thread
+from typing import Any
 from urllib.request import urlopen
 
 import django
@@ -20,9 +21,9 @@ django.setup()
 locks = raftlock.Client(default_ttl=int(os.environ["TTL"]))
 
 
-def charge(key: str, cents: int, timeout: float) -> bool:
+def charge(key: str, cents: int, timeout: float) -> Any:
     with urlopen(f"{os.environ['PROVIDER']}/{cents}/{key}", b"", timeout) as response:
-        return bool(response.read() == b"approved")
+        return response if "RAW_RESPONSE" in os.environ else response.read() == b"approved"
 
 
 def view(command: str) -> str:
