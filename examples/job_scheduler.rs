@@ -30,7 +30,7 @@ const CRON: &str = "*/2 * * * * *";
 /// The shortest interval in `CRON`. Change the two together. The hosts' clocks must agree to within a sixth of the period.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// How long the other schedulers wait for one that has crashed. The default of 30 s survives longer outages.
+/// How long the other schedulers wait for one that has crashed. In production, use 30 s, which survives longer outages.
 const TTL: Duration = Duration::from_secs(5);
 
 /// Runs the job whenever it is due, competing with the other schedulers. Start one such task per job.

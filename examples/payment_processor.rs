@@ -22,7 +22,7 @@ use rusqlite::{Connection, OptionalExtension};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// Keep this shorter than your provider keeps idempotency keys, or a late retry charges again.
+/// Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
 const RETRY_WINDOW_SECONDS: i64 = 5 * 3600;
 
 pub trait Provider {
@@ -35,7 +35,7 @@ pub trait Provider {
 pub enum Rejected {
     #[error("no such payment")]
     NoSuchPayment,
-    #[error("too old to retry: look the payment up at the provider")]
+    #[error("too old to retry: check the payment's status with the provider")]
     TooOld,
     #[error("invalid transfer: {0}")]
     Transfer(&'static str),

@@ -10,10 +10,10 @@ import raftlock.LockClient;
  * docs/guides/payments.md has the tables, and explains what each step prevents.
  */
 public record Payments(LockClient locks, DataSource pool, Provider provider) {
-    /** Keep this shorter than your provider keeps idempotency keys, or a late retry charges again. */
+    /** Keep this below your provider's retention period for idempotency keys, or a late retry charges again. */
     private static final String RETRY_WINDOW = "5 hours";
 
-    // Each statement commits by itself, so a paused process holds no row lock.
+    // Each statement autocommits, so a paused process holds no row lock.
     private static final String CLAIM = """
         UPDATE payments SET state = 'charging', token = ?, began = coalesce(began, now())
         WHERE id = ? AND token <= ?
@@ -41,7 +41,7 @@ public record Payments(LockClient locks, DataSource pool, Provider provider) {
     @SuppressWarnings("serial")
     public static class NoSuchPaymentException extends Exception {}
 
-    /** The payment is too old to retry: look it up at the provider. */
+    /** The payment is too old to retry: check its status with the provider. */
     @SuppressWarnings("serial")
     public static class TooOldException extends Exception {}
 

@@ -1,10 +1,10 @@
 // Charges each payment once, on PostgreSQL. Copy this file into your application.
 // docs/guides/payments.md has the tables, and explains what each step prevents.
 
-// Keep this shorter than your provider keeps idempotency keys, or a late retry charges again.
+// Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
 const RETRY_WINDOW = "5 hours";
 
-// Each statement commits by itself, so a paused process holds no row lock.
+// Each statement autocommits, so a paused process holds no row lock.
 const CLAIM = `UPDATE payments SET state = 'charging', token = $2, began = coalesce(began, now())
   WHERE id = $1 AND token <= $2
     AND (state = 'open' OR state = 'charging' AND began > now() - $3::text::interval)
@@ -53,7 +53,7 @@ export async function pay({ locks, pool, charge }, id) {
     }
     const [row] = (await pool.query(STATE, [id, RETRY_WINDOW])).rows;
     if (!row) throw new NoSuchPayment(`no such payment: ${id}`);
-    if (row.state === "too old") throw new TooOld(`payment ${id} is too old to retry: look it up at the provider`);
+    if (row.state === "too old") throw new TooOld(`payment ${id} is too old to retry: check its status with the provider`);
     if (row.state === "open" || row.state === "charging") throw new Error(`payment ${id} has a newer holder`);
     return row.state;
   });

@@ -12,10 +12,10 @@ from uuid import UUID
 import raftlock
 from django.db import connection, transaction
 
-# Keep this shorter than your provider keeps idempotency keys, or a late retry charges again.
+# Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
 RETRY_WINDOW = "5 hours"
 
-# Each statement commits by itself, so a paused process holds no row lock.
+# Each statement autocommits, so a paused process holds no row lock.
 CLAIM = """UPDATE payments SET state = 'charging', token = %s, began = coalesce(began, now())
     WHERE id = %s AND token <= %s
       AND (state = 'open' OR state = 'charging' AND began > now() - %s::text::interval)
@@ -69,7 +69,7 @@ def pay(locks: raftlock.Client, charge: Charge, payment: int | str | UUID) -> st
             case None:
                 raise NoSuchPayment(f"no such payment: {payment}")
             case ["too old"]:
-                raise TooOld(f"payment {payment} is too old to retry: look it up at the provider")
+                raise TooOld(f"payment {payment} is too old to retry: check its status with the provider")
             case ["open" | "charging"]:
                 raise RuntimeError(f"payment {payment} has a newer holder")
             case finished:

@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable
 import asyncpg
 import raftlock
 
-# Keep this shorter than your provider keeps idempotency keys, or a late retry charges again.
+# Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
 RETRY_WINDOW = "5 hours"
 
-# Each statement commits by itself, so a paused process holds no row lock.
+# Each statement autocommits, so a paused process holds no row lock.
 CLAIM = """UPDATE payments SET state = 'charging', token = $2, began = coalesce(began, now())
     WHERE id = $1 AND token <= $2
       AND (state = 'open' OR state = 'charging' AND began > now() - $3::text::interval)
@@ -64,7 +64,7 @@ async def pay(locks: raftlock.AsyncClient, pool: asyncpg.Pool, charge: Charge, p
             case None:
                 raise NoSuchPayment(f"no such payment: {payment}")
             case "too old":
-                raise TooOld(f"payment {payment} is too old to retry: look it up at the provider")
+                raise TooOld(f"payment {payment} is too old to retry: check its status with the provider")
             case "open" | "charging":
                 raise RuntimeError(f"payment {payment} has a newer holder")
             case finished:

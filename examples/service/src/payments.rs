@@ -1,4 +1,5 @@
 //! Charges each payment once, on PostgreSQL. `docs/guides/payments.md` explains what each step prevents.
+//! `Service` needs three fields: `locks` (a `raftlock::Client`), `database` (a `PgPool`) and your `provider`.
 
 use std::time::Duration;
 
@@ -8,11 +9,11 @@ use tokio::time::timeout;
 
 use crate::Service;
 
-/// Keep this shorter than your provider keeps idempotency keys, or a late retry charges again.
+/// Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
 pub const RETRY_WINDOW: &str = "5 hours";
 pub const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 
-// Each statement commits by itself, so a paused process holds no row lock.
+// Each statement autocommits, so a paused process holds no row lock.
 const CLAIM: &str = "
     UPDATE payments SET state = 'charging', token = $2, began = coalesce(began, now())
     WHERE id = $1 AND token <= $2
@@ -38,7 +39,7 @@ pub enum Payment {
     /// Another request has left the payment in this final state.
     Already(String),
     NotFound,
-    /// The outcome is unknown, and a retry could charge again: look the payment up at the provider.
+    /// The outcome is unknown, and a retry could charge again: check the payment's status with the provider.
     TooOld,
 }
 

@@ -13,10 +13,10 @@ import (
 	"raftlock"
 )
 
-// Keep this shorter than your provider keeps idempotency keys, or a late retry charges again.
+// Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
 const retryWindow = "5 hours"
 
-// Each statement commits by itself, so a paused process holds no row lock.
+// Each statement autocommits, so a paused process holds no row lock.
 const (
 	claimSQL = `UPDATE payments SET state = 'charging', token = $2, began = coalesce(began, now())
 		WHERE id = $1 AND token <= $2
@@ -37,7 +37,7 @@ const (
 // Do not retry after these errors.
 var (
 	ErrNoSuchPayment = errors.New("no such payment")
-	ErrTooOld        = errors.New("too old to retry: look the payment up at the provider")
+	ErrTooOld        = errors.New("too old to retry: check the payment's status with the provider")
 )
 
 // Payments is safe for concurrent use.
