@@ -243,9 +243,10 @@ mod tests {
     #[test]
     fn an_auth_token_with_quotes_or_extra_text_is_rejected() {
         assert_eq!(check_token("rlk_1\n"), Ok(()));
+        assert_eq!(check_token("\u{feff}rlk_1"), Ok(()));
         assert_eq!(check_token(&"a".repeat(15 << 10)), Ok(()));
         assert!(check_token(&"a".repeat((15 << 10) + 1)).is_err_and(|error| error.contains("15 KiB")));
-        for wrong in ["", "\n", "\"rlk_1\"", "'rlk_1'", "\u{feff}rlk_1", "Bearer rlk_1", "rlk_1\nrlk_2"] {
+        for wrong in ["", "\n", "\"rlk_1\"", "'rlk_1'", "\u{feff}", "Bearer rlk_1", "rlk_1\nrlk_2"] {
             assert!(check_token(wrong).is_err(), "{wrong:?}");
         }
     }
