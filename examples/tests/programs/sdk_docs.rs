@@ -17,7 +17,10 @@ fn exported_files(lib: &str) -> BTreeSet<String> {
     let modules = paths.map(|path| {
         path.rsplit_once("::").map_or(path.trim_end_matches(';'), |(module, _)| module).replace("::", "/")
     });
-    modules.filter(|module| *module != "tokio_util").map(|module| format!("client/src/{module}.rs")).collect()
+    modules
+        .filter(|module| !module.starts_with("tokio_util"))
+        .map(|module| format!("client/src/{module}.rs"))
+        .collect()
 }
 
 /// Returns a message for each doc example in a source file that is missing, does not run, or asserts nothing.
