@@ -105,6 +105,14 @@ async fn following_health_repairs_a_wal_that_was_deleted_on_every_voter() {
         for server in &cluster.servers {
             fs::remove_file(server.data.join("raft.db-wal")).expect("deleted");
         }
+        for server in cluster.servers.iter().filter(|_| count > 1) {
+            let alone = eventually("this server knows of every deletion", async || {
+                let advice = finish(raftlock(["health", "--endpoints", &server.listen])).stderr;
+                (advice.matches("has lost its data files").count() == count).then_some(advice)
+            });
+            let advice = alone.await;
+            assert!(advice.contains("with all endpoints") && !advice.contains("restart it next"), "{advice}");
+        }
         for damaged in (1..=count).rev() {
             let next = eventually("health names the next server", async || {
                 let advice = run(&["health"]).stderr;

@@ -66,7 +66,13 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
         false => has_copy && is_damaged(member) && is_spare(member),
     };
     let next = affected.iter().find(|member| may_stop(member)).map(|member| member.id);
+    // With only its own report, each server would name itself as the next.
+    let is_reported =
+        |member: &&MemberStatus| statuses.iter().filter_map(own_member).any(|own| own.id == member.id);
     let advice = |member: &MemberStatus| match &*member.disk_problem {
+        "deleted" if lacks_only_wal(member) && !has_copy && !affected.iter().all(is_reported) => {
+            "it needs a restart. Run `raftlock health` with all endpoints to see which server goes first"
+        }
         "deleted" if lacks_only_wal(member) && next != Some(member.id) => {
             "it needs a restart, but not yet. Repair the other servers first, and check again"
         }
@@ -92,7 +98,7 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
         let file = deletion(member, statuses).map(|why| format!(" ({why})")).unwrap_or_default();
         Some(format!("{} {}: {}{file}", member.name, problem(member)?, advice(member)))
     };
-    affected.into_iter().filter_map(warning).collect()
+    affected.iter().copied().filter_map(warning).collect()
 }
 
 #[cfg(test)]
