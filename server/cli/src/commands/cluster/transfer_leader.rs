@@ -1,5 +1,6 @@
 //! `raftlock transfer-leader`: transfers leadership to another voter, for example before maintenance.
 
+use futures_util::future::select_ok;
 use raftlock_proto::v1::StatusResponse;
 use raftlock_proto::v1::change_members_request::Change;
 
@@ -7,6 +8,7 @@ use super::members;
 use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::output::print;
+use crate::rpc::calls;
 
 /// Transfer leadership to another voter.
 #[derive(Debug, clap::Args)]
@@ -16,16 +18,24 @@ pub struct Args {
 }
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let (member, before) = (args.member.unwrap_or_default(), members::best_view(target).await);
+    let (member, before) = (args.member.unwrap_or_default(), first_ready_status(target).await);
     let outcome = members::change(Change::TransferLeader(member.clone()), false, target).await;
     // A leader with a stalled disk cannot store the new term, so it reports a failure even if its successor has taken over.
-    if let (Err(Failure::Other(_)), Ok(before)) = (&outcome, before)
+    if let (Err(Failure::Other(_)), Some(before)) = (&outcome, before)
         && let Some(after) = with_new_leader(&before, target).await
         && ["", &after.leader_name, &after.leader_id.to_string()].contains(&member.as_str())
     {
         return print::line(format_args!("{} is now the leader", after.leader_name));
     }
     outcome
+}
+
+/// Does not wait for the other endpoints, so that a silent one cannot delay the transfer.
+async fn first_ready_status(target: &Target) -> Option<StatusResponse> {
+    let ask = async |address: &String| {
+        calls::status(target, address).await.ok().filter(|status| status.ready).ok_or(())
+    };
+    Some(select_ok(target.endpoints.iter().map(|address| Box::pin(ask(address)))).await.ok()?.0)
 }
 
 /// The cluster's status, if its leader has changed since `before`. Also asks the members that `target` omits.

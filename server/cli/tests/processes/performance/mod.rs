@@ -17,3 +17,4 @@ mod quiet_log;
 mod restore;
 mod shared_cluster;
 mod storm;
+mod transfer;
