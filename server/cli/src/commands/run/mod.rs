@@ -132,7 +132,8 @@ pub struct CommandArgs {
     kill_after: Duration,
     /// Forward signals to CMD alone, instead of its whole process group. Use this for a service that manages its own workers. After
     /// `revoke` or --max-hold, the workers get SIGTERM only when CMD has exited. SIGKILL still reaches every process, so slow work also
-    /// needs a longer --kill-after and --ttl. If the lease cannot be renewed, every process gets SIGTERM.
+    /// needs a longer --kill-after and --ttl. A wrapper script must exec the service or forward SIGTERM. If CMD is terminated because
+    /// the lease cannot be renewed, every process gets SIGTERM.
     #[arg(long)]
     signal_command_only: bool,
     /// Only `run` has this flag.
