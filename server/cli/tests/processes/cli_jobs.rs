@@ -153,6 +153,21 @@ fn run_says_why_it_lost_its_lock() {
 }
 
 #[test]
+fn a_pause_just_as_the_command_starts_is_not_blamed_on_the_servers() {
+    let server = Server::start();
+    // The command stops its grandparent. With this many, some have not yet learned that their command has started.
+    let script = format!("read -r _ _ _ run _ < /proc/$PPID/stat; kill -STOP $run; {RUN_FOREVER}");
+    let start = |number| Held::start(shell(&server, &format!("run k{number} --ttl 10s"), &script));
+    for held in Vec::from_iter((0..24).map(start)) {
+        let child = held.process("child");
+        until("the watchdog kills the command", || is_dead(child));
+        held.run.signal(libc::SIGCONT);
+        let output = held.run.rest();
+        assert!(output.contains("this process was paused"), "{output}");
+    }
+}
+
+#[test]
 fn waiters_report_an_outage_but_not_a_restart() {
     let mut server = Server::start();
     run(&server, "lock k --ttl 1h").exits(0);

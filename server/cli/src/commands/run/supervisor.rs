@@ -66,10 +66,12 @@ pub async fn hold(
     if !matches!(watchdog.processes(), Remaining::StillRunning) {
         return Err(watchdog_failed(io::Error::other("exited before it could start the command")));
     }
+    let checked = watchdog.now();
     watchdog.start(guard.token().get());
     let started = tokio::select! {
         started = reports.next() => started,
-        _ = guard.lost() => None,
+        // After a pause, the report that the command has started may still be unread.
+        _ = guard.lost() => tokio::time::timeout(KILLED_LIMIT, reports.next()).await.ok().flatten(),
     };
     let group = match started {
         Some(Message::Started(group)) => group,
@@ -81,7 +83,6 @@ pub async fn hold(
         _ => return Err(lost_before()),
     };
     let tree = Tree { watchdog: watchdog.id, group };
-    let checked = watchdog.now();
     let job = JobControl::new(tree, &may_run);
     Supervisor {
         guard,
@@ -195,7 +196,10 @@ impl Supervisor<'_> {
     async fn wait_for_exit(&mut self) -> Option<i32> {
         loop {
             let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else { return None };
-            self.checked = self.watchdog.now();
+            // A renewal can succeed just after a pause in which the watchdog has killed the command. The pause is still the cause.
+            if !self.watchdog.has_killed() {
+                self.checked = self.watchdog.now();
+            }
             let at_most = at_most.min(self.hold_time_left()?);
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             tokio::select! {
