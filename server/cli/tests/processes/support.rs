@@ -143,6 +143,11 @@ impl Processes {
             self.spawn(at);
         }
         self.ready().await;
+        // The first leader reports ready just before it commits the cluster's settings. Until then, a server has no cluster data.
+        for at in 0..self.servers.len() {
+            let has_settings = async || self.status(at).await.filter(|status| !status.limits.is_empty());
+            eventually("the server has applied the cluster's settings", has_settings).await;
+        }
     }
 
     /// Creates certificates for all servers and one client. They and their CA go into the directory `self.tls(ca)`.
