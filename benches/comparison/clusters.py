@@ -10,13 +10,11 @@ import signal
 import socket
 import subprocess
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
 
 from . import builds
 from .processes import HOST, WORK, Failure, free_ports, kill, output, wait_for
-from .relay import relay
 
 PROBE_SECS_MAX = 3
 
@@ -27,10 +25,7 @@ class Cluster:
     #: The name of its protocol in drivers/peers.
     protocol = ""
 
-    def __init__(self, wrapper: Sequence[str] = (), round_trip: float = 0) -> None:
-        """`wrapper` is a command that runs each server. `round_trip` is in seconds, and applies to the ports that `route` returns."""
-        self.wrapper, self.round_trip = wrapper, round_trip
-        self.relays = contextlib.ExitStack()
+    def __init__(self) -> None:
         self.processes: list[subprocess.Popen[str]] = []
         self.ports: list[int] = []
 
@@ -51,7 +46,6 @@ class Cluster:
     def __exit__(self, *_: object) -> None:
         for process in self.processes:
             kill(process)
-        self.relays.close()
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def start(self) -> None:
@@ -68,10 +62,6 @@ class Cluster:
     def connections(self, workload: str, callers: int) -> int:
         return len(self.targets())
 
-    def route(self, port: int) -> int:
-        """The port through which clients and other servers reach `port`."""
-        return self.relays.enter_context(relay(port, self.round_trip)) if self.round_trip else port
-
     def is_serving(self) -> bool:
         return all(process.poll() is None for process in self.processes)
 
@@ -82,7 +72,7 @@ class Cluster:
 
     def spawn(self, *command: object, **options: Any) -> None:
         with (self.directory / "log").open("a") as log:
-            words = [*self.wrapper, *map(str, command)]
+            words = list(map(str, command))
             process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.directory, text=True, **options)
         self.processes.append(process)
 
@@ -97,22 +87,19 @@ class Cluster:
 class RaftLock(Cluster):
     protocol = "raftlock-stream"
 
-    def __init__(
-        self, program: Path, wrapper: Sequence[str] = (), round_trip: float = 0, protocol: str = "", threads: int | None = None
-    ) -> None:
-        super().__init__(wrapper, round_trip)
+    def __init__(self, program: Path, protocol: str = "", threads: int | None = None) -> None:
+        super().__init__()
         self.program, self.protocol = program, protocol or self.protocol
         # A release without `--threads` would reject the flag, but only warns about the variable.
         self.environment = os.environ | ({"RAFTLOCK_THREADS": str(threads)} if threads else {})
 
     def start(self) -> None:
         self.ports, peer_ports = free_ports(3), free_ports(3)
-        peers = [f"{HOST}:{self.route(port)}" for port in peer_ports]
-        timeouts = ["--election-min=600ms", "--election-max=1200ms"] if self.round_trip else []
+        peers = [f"{HOST}:{port}" for port in peer_ports]
         for number, (port, peer_port, peer) in enumerate(zip(self.ports, peer_ports, peers, strict=True)):
             flags = [f"--node-name=n{number}", f"--data-dir=n{number}", f"--listen={HOST}:{port}", f"--http-listen={HOST}:0"]
             flags += [f"--peer-listen={HOST}:{peer_port}", f"--peer-advertise={peer}", f"--seeds={','.join(peers)}"]
-            self.spawn(self.program, "serve", *flags, *timeouts, "--bootstrap-expect=3", "--ballast=0", env=self.environment)
+            self.spawn(self.program, "serve", *flags, "--bootstrap-expect=3", "--ballast=0", env=self.environment)
         wait_for("RaftLock to be ready", lambda: all(self.status(port).get("ready") for port in self.ports))
 
     def status(self, port: int) -> Any:
@@ -151,12 +138,6 @@ class Gateway(RaftLock):
         return callers
 
 
-class SharedGateway(Gateway):
-    def connections(self, workload: str, callers: int) -> int:
-        """Like a library that pipelines all commands of a process, such as ioredis."""
-        return 1
-
-
 class Floor(Cluster):
     protocol = "floor"
 
@@ -174,9 +155,7 @@ class Etcd(Cluster):
 
     def start(self) -> None:
         self.ports, self.http_ports, peer_ports = free_ports(3), free_ports(3), free_ports(3)
-        peers = [f"http://{HOST}:{self.route(port)}" for port in peer_ports]
-        # etcd commits its database every 100 round trips of 1 ms. On a slower network and disk, the interval grows in proportion.
-        intervals = [f"--backend-batch-interval={100 * self.round_trip:g}s"] if self.round_trip else []
+        peers = [f"http://{HOST}:{port}" for port in peer_ports]
         members = ",".join(f"n{number}={peer}" for number, peer in enumerate(peers))
         # With a separate port for HTTP, gRPC needs no multiplexer in front of it. Older versions can only move their metrics.
         is_recent = [int(part) for part in self.version().split(".")] >= [3, 5, 8]
@@ -185,7 +164,7 @@ class Etcd(Cluster):
             url = f"http://{HOST}:{self.ports[number]}"
             flags = [f"--name=n{number}", f"--data-dir=n{number}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
             flags += [f"--listen-peer-urls=http://{HOST}:{peer_ports[number]}", f"--initial-advertise-peer-urls={peer}"]
-            flags += [f"--initial-cluster={members}", *intervals]
+            flags += [f"--initial-cluster={members}"]
             self.spawn("etcd", *flags, f"{http_flag}=http://{HOST}:{self.http_ports[number]}", "--logger=zap", "--log-level=error")
         self.targets()
 
@@ -257,46 +236,21 @@ class ZooKeeper(Cluster):
         return callers if workload == "hot" else 1
 
 
-class Redis(Cluster):
-    """One server, without replication."""
+class Redlock(Cluster):
+    """Three independent Redis servers."""
 
-    protocol = "redis"
-
-    def start(self) -> None:
-        self.add_server()
-
-    def add_server(self, *flags: object) -> None:
-        (port,) = free_ports(1)
-        (self.directory / str(port)).mkdir()
-        durability = ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
-        self.spawn("redis-server", "--bind", HOST, "--port", port, "--dir", port, *durability, "--repl-diskless-sync-delay", 0, *flags)
-        self.ports.append(port)
-        wait_for("Redis", lambda: ask(port, b"PING\r\n") == b"+PONG\r\n")
-
-    def version(self) -> str:
-        return version_in(output("redis-server", "--version"))
-
-
-class Redlock(Redis):
     protocol = "redlock"
 
     def start(self) -> None:
-        for _ in range(3):
-            self.add_server()
+        self.ports = free_ports(3)
+        for port in self.ports:
+            (self.directory / str(port)).mkdir()
+            durability = ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
+            self.spawn("redis-server", "--bind", HOST, "--port", port, "--dir", port, *durability)
+        wait_for("Redis", lambda: all(ask(port, b"PING\r\n") == b"+PONG\r\n" for port in self.ports))
 
-
-class WaitAof(Redis):
-    protocol = "waitaof"
-
-    def start(self) -> None:
-        self.add_server()
-        for _ in range(2):
-            self.add_server("--replicaof", HOST, self.ports[0])
-        synced = b"*2\r\n:1\r\n:2\r\n"
-        wait_for("both Redis replicas", lambda: ask(self.ports[0], b"SET a b\r\nWAITAOF 1 2 200\r\n", until=b"*2").endswith(synced))
-
-    def targets(self) -> list[int]:
-        return self.ports[:1]
+    def version(self) -> str:
+        return version_in(output("redis-server", "--version"))
 
 
 class PostgreSQL(Cluster):

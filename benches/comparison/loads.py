@@ -58,7 +58,7 @@ class Driver:
         meters = {"server_cpu_s": CpuMeter(cluster.pids()), "client_cpu_s": CpuMeter([self.process.pid])}
         if leader:
             meters |= {"leader_cpu_s": CpuMeter([leader]), "main_thread_cpu_s": MainThreadMeter([leader])}
-        printed = dict(zip(("count", "secs", "acquire_s"), map(float, self.read_line(seconds + SLACK_SECS).split()), strict=False))
+        printed = dict(zip(("count", "secs"), map(float, self.read_line(seconds + SLACK_SECS).split()), strict=True))
         return printed | {name: meter.seconds() for name, meter in meters.items()}
 
     def finish(self) -> None:
@@ -94,7 +94,7 @@ def on_own_connections(cluster: Cluster, workload: str, callers: int, seconds: f
     """Each caller has its own connection to each server that gets the load."""
     ports = cluster.targets()
     leader = cluster.pids()[cluster.ports.index(ports[0])] if isinstance(cluster, RaftLock) else None
-    run = generate(cluster, workload, callers, seconds, callers * len(ports), [cluster.route(port) for port in ports], leader)
+    run = generate(cluster, workload, callers, seconds, callers * len(ports), ports, leader)
     if cluster.targets() != ports:
         raise Failure("the leader changed during the run")
     return run

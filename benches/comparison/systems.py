@@ -222,7 +222,6 @@ def catalog(current: Version, released: Version | None, renewers: Sequence[str])
     systems: list[System] = [
         Generated("floor", PAIRS, clusters.Floor),
         Generated("redlock", [*PAIRS, *CONNECTIONS], clusters.Redlock),
-        Generated("waitaof", [*PAIRS, *CONNECTIONS], clusters.WaitAof),
         *([RustClient("ordinary-rust", ordinary)] if ordinary else []),
         RustClient("rust", current),
         *([RustClient("released-rust", released)] if released else []),
@@ -248,7 +247,6 @@ def catalog(current: Version, released: Version | None, renewers: Sequence[str])
         Generated("postgresql", [*THROUGHPUT, FEW], clusters.PostgreSQL),
         *([Generated(RELEASED_GATEWAY, THROUGHPUT, partial(clusters.Gateway, released.program))] if released else []),
         Generated(GATEWAY, THROUGHPUT, partial(clusters.Gateway, current.program)),
-        Generated(SHARED_GATEWAY, PAIRS, partial(clusters.SharedGateway, current.program)),
         Generated("etcd", [*THROUGHPUT, *CONNECTIONS], clusters.Etcd),
     ]
 

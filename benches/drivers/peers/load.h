@@ -15,7 +15,6 @@ typedef struct {
     int id;
     uint64_t pair;  // counts the pairs that it has begun
     char name[32];  // of its lock
-    double began;   // its current pair, if latency is measured
     // The protocol's state.
     int step, votes;
     uint64_t lease, token;
@@ -50,7 +49,7 @@ typedef struct {
     void (*close)(Connection *);
 } Protocol;
 
-extern const Protocol floor_protocol, redis_protocol, gateway_protocol, waitaof_protocol, redlock_protocol;
+extern const Protocol floor_protocol, gateway_protocol, redlock_protocol;
 extern const Protocol etcd_protocol, zookeeper_protocol, postgresql_protocol, raftlock_stream_protocol, raftlock_json_protocol;
 
 // main.c

@@ -1,7 +1,7 @@
 // A load generator that costs as little CPU as possible: one thread, the raw wire protocols, and one write for all waiting requests of
 // a connection.
 //
-//     load PROTOCOL pairs|hot|latency[:RATE] CALLERS SECONDS CONNECTIONS PORT...
+//     load PROTOCOL pairs|hot CALLERS SECONDS CONNECTIONS PORT...
 //
 // It prints what ../README.md describes. It then keeps its connections until stdin closes, because PostgreSQL's CPU time is in
 // processes that exit with them.
@@ -15,7 +15,7 @@
 #include <unistd.h>
 
 // Connections that are set up concurrently: fewer than any server's listen backlog.
-enum { CONNECTING_MAX = 48, EVENTS_MAX = 1024, LATENCIES_MAX = 1 << 20 };
+enum { CONNECTING_MAX = 48, EVENTS_MAX = 1024 };
 
 Caller callers[CALLERS_MAX];
 Connection connections[CONNECTIONS_MAX];
@@ -26,14 +26,8 @@ static const Protocol *protocol;
 static int epoll;
 static long pairs_done;
 static double deadline;
-// The callers that are not in a pair.
-static Caller *idle[CALLERS_MAX];
-static int idle_count;
-// Pairs per second of an open loop, or 0 for a closed loop.
-static double rate;
-static bool is_timed;
-static double latencies[LATENCIES_MAX];
-static int latency_count;
+// The number of callers that are in a pair.
+static int busy_count;
 
 static double now(void) {
     struct timespec time;
@@ -43,21 +37,17 @@ static double now(void) {
 
 static void begin_pair(Caller *caller) {
     caller->pair++;
-    if (is_timed) caller->began = now();
     protocol->acquire(caller);
 }
 
 Connection *connection_of(const Caller *caller) { return &connections[caller->id % connection_count]; }
 
-void acquired(Caller *caller) {
-    if (is_timed && latency_count < LATENCIES_MAX) latencies[latency_count++] = now() - caller->began;
-    protocol->release(caller);
-}
+void acquired(Caller *caller) { protocol->release(caller); }
 
 void released(Caller *caller) {
     pairs_done++;
-    if (!rate && now() < deadline) begin_pair(caller);
-    else idle[idle_count++] = caller;
+    if (now() < deadline) begin_pair(caller);
+    else busy_count--;
 }
 
 static void send_all(void) {
@@ -78,38 +68,18 @@ static void receive(Connection *from) {
     memmove(from->in, from->in + parsed, from->in_length);
 }
 
-static void exchange(int timeout_ms) {
+static void exchange(void) {
     static struct epoll_event events[EVENTS_MAX];
     send_all();
-    for (int i = 0, count = epoll_wait(epoll, events, EVENTS_MAX, timeout_ms); i < count; i++) receive(events[i].data.ptr);
-}
-
-// Starts pairs until the deadline, as a Poisson process: in each microsecond, one starts with the same probability.
-static void run_open_loop(void) {
-    for (double due = now();;) {
-        do due += 1e-6;
-        while (due < deadline && drand48() >= rate * 1e-6);
-        if (due >= deadline) return;
-        for (double wait; (wait = due - now()) > 0;) exchange(wait * 1e3 + 1);
-        if (!idle_count) fail("the server cannot sustain %g pairs per second with %d callers", rate, caller_count);
-        begin_pair(idle[--idle_count]);
-    }
+    for (int i = 0, count = epoll_wait(epoll, events, EVENTS_MAX, -1); i < count; i++) receive(events[i].data.ptr);
 }
 
 static long run(double seconds) {
     deadline = now() + seconds;
-    pairs_done = latency_count = 0;
-    if (rate) run_open_loop();
-    while (!rate && idle_count) begin_pair(idle[--idle_count]);
-    while (idle_count < caller_count) exchange(-1);
+    pairs_done = 0;
+    for (; busy_count < caller_count; busy_count++) begin_pair(&callers[busy_count]);
+    while (busy_count) exchange();
     return pairs_done;
-}
-
-static int ascending(const void *a, const void *b) { return (*(double *)a > *(double *)b) - (*(double *)a < *(double *)b); }
-
-static double median_latency(void) {
-    qsort(latencies, latency_count, sizeof *latencies, ascending);
-    return latencies[latency_count / 2];
 }
 
 static void connect_to(Connection *to, const char *port) {
@@ -131,9 +101,8 @@ static void close_sessions(void) {
 }
 
 static const Protocol *protocol_named(const char *name) {
-    const Protocol *all[] = {&floor_protocol,           &redis_protocol,        &gateway_protocol,   &waitaof_protocol,
-                             &redlock_protocol,         &etcd_protocol,         &zookeeper_protocol, &postgresql_protocol,
-                             &raftlock_stream_protocol, &raftlock_json_protocol};
+    const Protocol *all[] = {&floor_protocol,     &gateway_protocol,    &redlock_protocol,         &etcd_protocol,
+                             &zookeeper_protocol, &postgresql_protocol, &raftlock_stream_protocol, &raftlock_json_protocol};
     for (size_t i = 0; i < sizeof all / sizeof *all; i++) {
         if (!strcmp(name, all[i]->name)) return all[i];
     }
@@ -147,37 +116,32 @@ static int count_of(const char *what, const char *text, int most) {
 }
 
 int main(int argc, char **argv) {
-    if (argc < 7) fail("usage: load PROTOCOL pairs|hot|latency[:RATE] CALLERS SECONDS CONNECTIONS PORT...");
+    if (argc < 7) fail("usage: load PROTOCOL pairs|hot CALLERS SECONDS CONNECTIONS PORT...");
     protocol = protocol_named(argv[1]);
     is_hot = !strcmp(argv[2], "hot");
-    is_timed = !strcmp(argv[2], "latency") || sscanf(argv[2], "latency:%lf", &rate) == 1;
-    if (!is_hot && !is_timed && strcmp(argv[2], "pairs")) fail("unknown workload: %s", argv[2]);
+    if (!is_hot && strcmp(argv[2], "pairs")) fail("unknown workload: %s", argv[2]);
     caller_count = count_of("callers", argv[3], CALLERS_MAX);
     double seconds = atof(argv[4]);
     connection_count = count_of("connections", argv[5], CONNECTIONS_MAX);
 
-    srand48(getpid());
     epoll = epoll_create1(0);
     allocate_buffers();
-    for (int i = caller_count - 1; i >= 0; i--) {
+    for (int i = 0; i < caller_count; i++) {
         callers[i].id = i;
         sprintf(callers[i].name, "lock%04d", is_hot ? 0 : i);
-        idle[idle_count++] = &callers[i];
     }
     for (int i = 0; i < connection_count; i++) {
         connect_to(&connections[i], argv[6 + i % (argc - 6)]);
-        while (setups_pending >= CONNECTING_MAX) exchange(-1);
+        while (setups_pending >= CONNECTING_MAX) exchange();
     }
-    while (setups_pending) exchange(-1);
+    while (setups_pending) exchange();
 
     run(seconds / 10);
     puts("start");
     fflush(stdout);
     double began = now();
     long pairs = run(seconds);
-    printf("%ld %f", pairs, now() - began);
-    if (is_timed) printf(" %f", median_latency());
-    puts("");
+    printf("%ld %f\n", pairs, now() - began);
     fflush(stdout);
 
     getchar();

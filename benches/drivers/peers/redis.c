@@ -1,12 +1,12 @@
-// Redis locks in four forms: on one server, through RaftLock's gateway, on a primary with WAITAOF, and Redlock. None has a queue. Only
-// the gateway supports `hot`, in which callers poll without a pause.
+// Redis locks through RaftLock's gateway, and as Redlock. Neither has a queue. Only the gateway supports `hot`, in which callers poll
+// without a pause.
 #include "load.h"
 
 #include <inttypes.h>
 #include <unistd.h>
 
 // The tag of a caller's request has its step in the low bits, and its pair above them.
-enum { ACQUIRE, RELEASE, WAIT, WAITAOF, PING, STEP_BITS = 3 };
+enum { ACQUIRE, RELEASE, PING, STEP_BITS = 2 };
 enum { REDLOCK_SERVERS = 3, REDLOCK_QUORUM = 2 };
 
 static void command(Connection *to, int count, const char **words) {
@@ -23,7 +23,7 @@ static void ping(Connection *to) {
 
 static uint64_t tag_of(const Caller *caller) { return caller->pair << STEP_BITS | caller->step; }
 
-static void request(Caller *caller, int step, int servers) {
+static void request(Caller *caller, int step) {
     // Redlock's slowest server may still have the previous run's keys, so each run has its own.
     static int pid;
     if (!pid) pid = getpid();
@@ -32,8 +32,8 @@ static void request(Caller *caller, int step, int servers) {
     sprintf(owner, "%" PRIu64, caller->pair);
     caller->step = step;
     caller->votes = 0;
-    Connection *first = connections + caller->id % (connection_count / servers) * servers;
-    for (Connection *to = first; to < first + servers; to++) {
+    Connection *first = connections + caller->id % (connection_count / REDLOCK_SERVERS) * REDLOCK_SERVERS;
+    for (Connection *to = first; to < first + REDLOCK_SERVERS; to++) {
         // DELEX, new in Redis 8.4, compares and deletes without a script.
         if (step == ACQUIRE) command(to, 6, (const char *[]){"SET", caller->key, owner, "NX", "EX", "30"});
         else command(to, 4, (const char *[]){"DELEX", caller->key, "IFEQ", owner});
@@ -54,19 +54,11 @@ static int success_length(char *data, int length) {
     return end + 1 - data;
 }
 
-// One server.
-
-static void acquire(Caller *caller) { request(caller, ACQUIRE, 1); }
-
-static void release(Caller *caller) { request(caller, RELEASE, 1); }
-
 static int parse(Connection *from, char *data, int length) {
     int used = success_length(data, length);
     if (used) step_done(answered(from).caller);
     return used;
 }
-
-const Protocol redis_protocol = {.name = "redis", .acquire = acquire, .release = release, .parse = parse};
 
 // RaftLock's gateway, with the commands of the common lock libraries: a release is a script, which the gateway must run.
 
@@ -96,33 +88,6 @@ static int gateway_parse(Connection *from, char *data, int length) {
 
 const Protocol gateway_protocol = {.name = "gateway", .acquire = gateway_acquire, .release = gateway_release, .parse = gateway_parse};
 
-// WAITAOF: one for all commands of a write. They count when the primary and one replica have fsynced them.
-
-static void waitaof_before_send(Connection *to) {
-    // A replica reports an fsync only when it is asked again, or once a second. WAIT returns when it has the data, and WAITAOF asks again.
-    command(to, 3, (const char *[]){"WAIT", "1", "0"});
-    expect(to, NULL, WAIT);
-    command(to, 4, (const char *[]){"WAITAOF", "1", "1", "0"});
-    expect(to, NULL, WAITAOF);
-}
-
-static int waitaof_parse(Connection *from, char *data, int length) {
-    // The commands stay pending until the response to their WAITAOF.
-    if (data[0] != '*') return success_length(data, length);
-    // The numbers of primaries and of replicas that have fsynced.
-    const int used = sizeof "*2\r\n:1\r\n:1\r\n" - 1;
-    if (length < used) return 0;
-    if (data[5] == '0' || data[9] == '0') fail("WAITAOF responded with %.*s", used, data);
-    for (Pending pending; (pending = answered(from)).tag != WAITAOF;) {
-        if (pending.caller) step_done(pending.caller);
-        else if (pending.tag == PING) setups_pending--;
-    }
-    return used;
-}
-
-const Protocol waitaof_protocol = {
-    .name = "waitaof", .open = ping, .acquire = acquire, .release = release, .parse = waitaof_parse, .before_send = waitaof_before_send};
-
 // Redlock: asks all servers concurrently, and continues when a majority has responded.
 
 static void redlock_open(Connection *to) {
@@ -130,9 +95,9 @@ static void redlock_open(Connection *to) {
     ping(to);
 }
 
-static void redlock_acquire(Caller *caller) { request(caller, ACQUIRE, REDLOCK_SERVERS); }
+static void redlock_acquire(Caller *caller) { request(caller, ACQUIRE); }
 
-static void redlock_release(Caller *caller) { request(caller, RELEASE, REDLOCK_SERVERS); }
+static void redlock_release(Caller *caller) { request(caller, RELEASE); }
 
 static int redlock_parse(Connection *from, char *data, int length) {
     int used = success_length(data, length);
