@@ -48,6 +48,11 @@ async fn supervise() -> Result<()> {
 
 async fn restart_after_a_crash(endpoints: &str, staged: &Path, stdout: &PipeWriter) -> Result<()> {
     let mut command = Command::new(env::current_exe()?);
+    // Like the other demos, this one ignores the settings of whichever cluster the user normally works with.
+    command
+        .env_remove("RAFTLOCK_TLS")
+        .env_remove("RAFTLOCK_AUTH_TOKEN")
+        .env_remove("RAFTLOCK_AUTH_TOKEN_FILE");
     command.env("RAFTLOCK_ENDPOINTS", endpoints).env(STAGED, staged);
     command.stdin(Stdio::piped()).stdout(stdout.try_clone()?).kill_on_drop(true);
     loop {

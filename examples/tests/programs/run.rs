@@ -18,10 +18,12 @@ impl Ended {
     }
 }
 
-/// Runs the example until it exits.
+/// Runs the example until it exits, with stray settings that it must ignore.
 pub fn example(name: &str, arguments: &[&str]) -> Ended {
     raftlock_harness::cpu::reserve();
-    let output = Command::new(built(name)).args(arguments).output().expect("the example starts");
+    let stray =
+        ["RAFTLOCK_ENDPOINTS", "RAFTLOCK_TLS", "RAFTLOCK_AUTH_TOKEN_FILE"].map(|name| (name, "/missing"));
+    let output = Command::new(built(name)).envs(stray).args(arguments).output().expect("the example starts");
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     Ended { code: output.status.code(), output: text(&output.stderr) + &text(&output.stdout) }
 }
