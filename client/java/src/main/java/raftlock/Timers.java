@@ -39,7 +39,8 @@ final class Timers {
     }
 
     Future<?> at(long time, Runnable action) {
-        if (time >= Background.NEVER) return new CompletableFuture<Void>();
+        // Canceling an incomplete CompletableFuture would create an exception, with its stack trace, for every endless wait.
+        if (time >= Background.NEVER) return CompletableFuture.completedFuture(null);
         var key = new Key(time, numbers.incrementAndGet());
         var task = new FutureTask<Void>(action, null) {
             @Override
