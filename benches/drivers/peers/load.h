@@ -45,7 +45,6 @@ typedef struct {
     void (*release)(Caller *);
     // Handles one message and returns its length, or 0 if it is incomplete.
     int (*parse)(Connection *, char *data, int length);
-    void (*before_send)(Connection *);
     void (*close)(Connection *);
 } Protocol;
 

@@ -52,7 +52,6 @@ void released(Caller *caller) {
 
 static void send_all(void) {
     for (Connection *to; (to = next_unsent());) {
-        if (protocol->before_send) protocol->before_send(to);
         if (write(to->fd, to->out, to->out_length) != to->out_length) fail("cannot write to the server");
         to->out_length = 0;
     }
