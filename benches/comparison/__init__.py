@@ -1,17 +1,19 @@
 """The parts of `benches/compare`. Each module imports only those above it.
 
 processes   child processes, their CPU time, and ports
+tools       the versions of the peers and compilers, and how to install them
 builds      compiles RaftLock and the load generators in ../drivers
 relay       adds latency to a TCP connection
 clusters    starts RaftLock and each peer
-loads       runs a load generator against a cluster
+loads       runs a load generator against a cluster, and checks that a library holds its locks
 training    the load for profile-guided optimization, which `benches/pgo` runs
-systems     the rows and columns of the comparison
-fleet       the rows and columns for many connections, and for a cloud network
+systems     the kinds of row, and the columns
+workloads   the row for latency, failover and memory
+catalog     all rows
 record      the raw results, and their medians
 rounds      measures the systems in turn
-workloads   latency, failover and scale, without peers
-page        RESULTS.md
+page        RESULTS.md, and the README's figures
 targets     the performance targets
 checks      slow renewers must lose no lock
+regressions failover time and recovery memory against a release
 """

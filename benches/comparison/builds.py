@@ -9,6 +9,7 @@ from functools import cache
 from pathlib import Path
 
 from .processes import ROOT, WORK, Failure, output
+from .tools import GOPATH, JARS, ZOOKEEPER_CLASSPATH
 
 DRIVERS = ROOT / "benches/drivers"
 CFLAGS = ["-O2", "-Wall", "-Wextra"]
@@ -24,8 +25,6 @@ class Version:
     program: Path
     checkout: Path
     python_library: Path | None = None
-    #: The same code without profile-guided optimization, if `program` has it. It serves as the Rust client.
-    ordinary: Path | None = None
 
     def directory(self, name: str) -> Path:
         """An empty directory for build products."""
@@ -72,9 +71,36 @@ def go(version: Version) -> Command:
 
 
 @cache
+def concurrency() -> Command:
+    environment = os.environ | {"CGO_ENABLED": "0", "GO111MODULE": "off", "GOPATH": str(GOPATH)}
+    output("go", "build", "-buildvcs=false", "-tags=etcd", "-o", WORK / "concurrency", cwd=DRIVERS / "go", env=environment)
+    return [WORK / "concurrency"]
+
+
+@cache
+def rust(version: Version) -> Command:
+    crate = version.directory("rust")
+    shutil.copy2(DRIVERS / "rust/main.rs", crate)
+    shutil.copy(ROOT / "Cargo.lock", crate)
+    (crate / "Cargo.toml").write_text((DRIVERS / "rust/Cargo.toml").read_text().replace("../../..", str(version.checkout)))
+    if subprocess.run(["cargo", "build", "--quiet", "--release", "--target-dir", WORK / "cargo"], cwd=crate).returncode != 0:
+        raise Failure("cannot build benches/drivers/rust")
+    return [shutil.copy(WORK / "cargo/release/load", crate)]
+
+
+@cache
+def curator() -> Command:
+    jars = [f"{JARS}/{name}.jar" for name in ("curator-recipes", "curator-framework", "curator-client", "guava")]
+    classpath = ":".join([f"{JARS}/slf4j-nop.jar", ZOOKEEPER_CLASSPATH, *jars, f"{WORK}/curator"])
+    output("javac", "-cp", classpath, "-d", WORK / "curator", DRIVERS / "java/Loop.java", DRIVERS / "java/Curator.java")
+    return ["java", "-cp", classpath, "Curator"]
+
+
+@cache
 def java(version: Version) -> Command:
     classes = version.directory("java")
-    output("javac", "-d", classes, DRIVERS / "Load.java", *version.checkout.glob("client/java/src/main/java/raftlock/*.java"))
+    client = version.checkout.glob("client/java/src/main/java/raftlock/*.java")
+    output("javac", "-d", classes, DRIVERS / "java/Loop.java", DRIVERS / "java/Load.java", *client)
     return ["java", "-cp", classes, "Load"]
 
 
@@ -90,3 +116,7 @@ def python(version: Version) -> Command:
     shutil.copy(library, directory / "raftlock/_raftlock.abi3.so")
     # Python imports from the script's directory first.
     return [sys.executable, shutil.copy(DRIVERS / "load.py", directory)]
+
+
+def python_peer(library: str) -> Command:
+    return [sys.executable, DRIVERS / "load.py", library]

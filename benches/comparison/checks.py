@@ -53,7 +53,7 @@ def sequential_loop(cluster: RaftLock) -> int:
 def distant_client(cluster: RaftLock, command: builds.Command) -> int:
     """Holds locks for long enough that the lease from each lock's first renewal expires too."""
     with relay(cluster.leader(), ROUND_TRIP_SECS) as port:
-        held = loads.hold(command, cluster, port, 1.5 * TTL_SECS)["count"]
+        held = loads.hold(command, port, 1.5 * TTL_SECS)
     # The client was killed, so the server still has its locks.
     lost = loads.RENEWED_LOCKS - int(min(held, int(cluster.status(cluster.leader()).get("locks", 0))))
     print(f"released Java client, {ROUND_TRIP_SECS * 1000:.0f} ms round trip: lost {lost:,} of {loads.RENEWED_LOCKS:,} locks", flush=True)

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Self
 
-from . import builds
+from . import builds, tools
 from .processes import HOST, WORK, Failure, free_ports, kill, output, wait_for
 
 PROBE_SECS_MAX = 3
@@ -24,6 +24,8 @@ class Cluster:
 
     #: The name of its protocol in drivers/peers.
     protocol = ""
+    #: Whether a load has failed, and so may have left locks behind.
+    has_failed = False
 
     def __init__(self) -> None:
         self.processes: list[subprocess.Popen[str]] = []
@@ -52,15 +54,19 @@ class Cluster:
         """Returns when the cluster accepts writes."""
         raise NotImplementedError
 
-    def version(self) -> str:
-        return ""
-
     def targets(self) -> list[int]:
         """The ports that get the load."""
         return self.ports
 
     def connections(self, workload: str, callers: int) -> int:
         return len(self.targets())
+
+    def follower(self) -> int:
+        return min(set(self.ports) - set(self.targets()))
+
+    def writes(self) -> int:
+        """The servers' own count of changes."""
+        raise NotImplementedError
 
     def is_serving(self) -> bool:
         return all(process.poll() is None for process in self.processes)
@@ -115,8 +121,8 @@ class RaftLock(Cluster):
     def targets(self) -> list[int]:
         return [self.leader()]
 
-    def follower(self) -> int:
-        return min(set(self.ports) - {self.leader()})
+    def writes(self) -> int:
+        return int(self.status(self.leader())["counters"]["commands"])
 
 
 class Gateway(RaftLock):
@@ -158,7 +164,7 @@ class Etcd(Cluster):
         peers = [f"http://{HOST}:{port}" for port in peer_ports]
         members = ",".join(f"n{number}={peer}" for number, peer in enumerate(peers))
         # With a separate port for HTTP, gRPC needs no multiplexer in front of it. Older versions can only move their metrics.
-        is_recent = [int(part) for part in self.version().split(".")] >= [3, 5, 8]
+        is_recent = tools.numbers(tools.version("etcd")) >= (3, 5, 8)
         http_flag = "--listen-client-http-urls" if is_recent else "--listen-metrics-urls"
         for number, peer in enumerate(peers):
             url = f"http://{HOST}:{self.ports[number]}"
@@ -168,15 +174,15 @@ class Etcd(Cluster):
             self.spawn("etcd", *flags, f"{http_flag}=http://{HOST}:{self.http_ports[number]}", "--logger=zap", "--log-level=error")
         self.targets()
 
-    def version(self) -> str:
-        return version_in(output("etcd", "--version"))
+    def metric(self, port: int, name: bytes) -> int:
+        page = ask(self.http_ports[self.ports.index(port)], b"GET /metrics HTTP/1.0\r\n\r\n", until=b"\ngo_threads ")
+        return number_after(name + b" ", page)
 
     def targets(self) -> list[int]:
-        def leads(http_port: int) -> bool:
-            return b"\netcd_server_is_leader 1" in ask(http_port, b"GET /metrics HTTP/1.0\r\n\r\n", until=b"\netcd_server_is_learner ")
+        return wait_for("an etcd leader", lambda: [port for port in self.ports if self.metric(port, b"etcd_server_is_leader")])
 
-        servers = list(zip(self.ports, self.http_ports, strict=True))
-        return wait_for("an etcd leader", lambda: [port for port, http_port in servers if leads(http_port)])
+    def writes(self) -> int:
+        return self.metric(self.targets()[0], b"etcd_debugging_mvcc_current_revision")
 
 
 class ZooKeeper(Cluster):
@@ -194,9 +200,6 @@ class ZooKeeper(Cluster):
         members = {f"server.{number}": "{}:{}:{}".format(HOST, *free_ports(2)) for number in (1, 2, 3)}
         java = ["java", "-Xms1g", "-Xmx3g", "-XX:+UseParallelGC", "-XX:+ExitOnOutOfMemoryError"]
         java += ["-Dorg.slf4j.simpleLogger.defaultLogLevel=error", *(f"-Dzookeeper.{setting}" for setting in self.TUNING)]
-        classpath = os.environ.get("ZOOKEEPER_CLASSPATH", "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-simple.jar")
-        if not classpath.endswith("*") and not Path(classpath.split(":")[0]).exists():
-            raise Failure(f"ZooKeeper is not in {classpath}")
         for number, port in enumerate(self.ports, 1):
             data = self.directory / f"n{number}"
             data.mkdir()
@@ -215,7 +218,7 @@ class ZooKeeper(Cluster):
                 "metricsProvider.className": "org.apache.zookeeper.metrics.impl.NullMetricsProvider",
             }
             (data / "zoo.cfg").write_text("".join(f"{key}={value}\n" for key, value in (settings | members).items()))
-            self.spawn(*java, "-cp", classpath, "org.apache.zookeeper.server.quorum.QuorumPeerMain", data / "zoo.cfg")
+            self.spawn(*java, "-cp", tools.ZOOKEEPER_CLASSPATH, "org.apache.zookeeper.server.quorum.QuorumPeerMain", data / "zoo.cfg")
         wait_for("all ZooKeeper servers", self.is_serving)
 
     def is_serving(self) -> bool:
@@ -226,14 +229,14 @@ class ZooKeeper(Cluster):
     def status(self, port: int) -> str:
         return ask(port, b"srvr", until=b"Node count").decode()
 
-    def version(self) -> str:
-        return version_in(self.status(self.ports[0]))
-
     def targets(self) -> list[int]:
         return wait_for("a ZooKeeper leader", lambda: [port for port in self.ports if "Mode: leader" in self.status(port)])
 
     def connections(self, workload: str, callers: int) -> int:
         return callers if workload == "hot" else 1
+
+    def writes(self) -> int:
+        return number_after(b"Zxid: ", self.status(self.targets()[0]).encode())
 
 
 class Redlock(Cluster):
@@ -249,8 +252,10 @@ class Redlock(Cluster):
             self.spawn("redis-server", "--bind", HOST, "--port", port, "--dir", port, *durability)
         wait_for("Redis", lambda: all(ask(port, b"PING\r\n") == b"+PONG\r\n" for port in self.ports))
 
-    def version(self) -> str:
-        return version_in(output("redis-server", "--version"))
+    def writes(self) -> int:
+        """A change needs only two of the servers."""
+        pages = (ask(port, b"INFO persistence\r\n", until=b"aof_enabled") for port in self.ports)
+        return sum(number_after(b"rdb_changes_since_last_save:", page) for page in pages) // 2
 
 
 class PostgreSQL(Cluster):
@@ -266,15 +271,22 @@ class PostgreSQL(Cluster):
         primary, standby = free_ports(2)
         self.ports = [primary]
         output(
-            self.program("initdb"), "--no-sync", "--auth=trust", "--username=postgres", "--locale=C", "n0", cwd=self.directory, user=user
+            tools.postgresql("initdb"),
+            "--no-sync",
+            "--auth=trust",
+            "--username=postgres",
+            "--locale=C",
+            "n0",
+            cwd=self.directory,
+            user=user,
         )
         with (self.directory / "n0/postgresql.conf").open("a") as settings:
             settings.write(f"listen_addresses='{HOST}'\nunix_socket_directories=''\nshared_buffers=256MB\nmax_connections=300\n")
-        self.spawn(self.program("postgres"), "-D", "n0", "-p", primary, "-c", "synchronous_standby_names=*", user=user)
+        self.spawn(tools.postgresql("postgres"), "-D", "n0", "-p", primary, "-c", "synchronous_standby_names=*", user=user)
         wait_for("PostgreSQL", lambda: self.answers("SELECT 1", "1"))
         backup = ["--pgdata=n1", "--write-recovery-conf", "--no-sync", "--checkpoint=fast"]
-        output(self.program("pg_basebackup"), *self.address(), *backup, cwd=self.directory, user=user)
-        self.spawn(self.program("postgres"), "-D", "n1", "-p", standby, user=user)
+        output(tools.postgresql("pg_basebackup"), *self.address(), *backup, cwd=self.directory, user=user)
+        self.spawn(tools.postgresql("postgres"), "-D", "n1", "-p", standby, user=user)
         wait_for("the standby", lambda: self.answers("SELECT sync_state FROM pg_stat_replication", "sync"))
         # Sparse pages keep updates on the same page, and callers off each other's pages.
         self.sql(
@@ -290,24 +302,14 @@ class PostgreSQL(Cluster):
                 process.wait(PROBE_SECS_MAX)
         super().__exit__()
 
-    def version(self) -> str:
-        return version_in(output(self.program("postgres"), "--version"))
-
     def connections(self, workload: str, callers: int) -> int:
         return min(callers, self.CONNECTIONS_MAX)
-
-    def program(self, name: str) -> Path:
-        """Debian does not put the server's programs in PATH."""
-        initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
-        if not initdb:
-            raise Failure("PostgreSQL's initdb is not in PATH")
-        return Path(initdb).resolve().with_name(name)
 
     def address(self) -> list[str]:
         return [f"--host={HOST}", f"--port={self.ports[0]}", "--username=postgres"]
 
     def sql(self, statements: str) -> str:
-        return output(self.program("psql"), *self.address(), "-XqAtc", statements, timeout=60).strip()
+        return output(tools.postgresql("psql"), *self.address(), "-XqAtc", statements, timeout=60).strip()
 
     def answers(self, query: str, expected: str) -> bool:
         with contextlib.suppress(Failure):
@@ -331,6 +333,7 @@ def ask(port: int, request: bytes, until: bytes = b"") -> bytes:
         return response
 
 
-def version_in(text: str) -> str:
-    found = re.search(r"\d+(\.\d+)+", text)
-    return found[0] if found else ""
+def number_after(label: bytes, text: bytes) -> int:
+    """Reads a counter from a status page. Prometheus may print an exponent, and ZooKeeper prints hexadecimal."""
+    (number,) = re.findall(rb"\n" + label + rb"(\S+)", text)
+    return int(number, 16) if number.startswith(b"0x") else int(float(number))

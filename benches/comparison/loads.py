@@ -1,22 +1,17 @@
 """Runs a load generator against a cluster, and measures the servers' CPU time meanwhile. drivers/README.md describes the generators."""
 
 import contextlib
-import json
-import math
 import subprocess
 import tempfile
 import threading
-from pathlib import Path
+import time
 from typing import Self
 
 from . import builds
 from .clusters import Cluster, RaftLock
-from .processes import HOST, WORK, CpuMeter, Failure, MainThreadMeter, kill, output
+from .processes import HOST, CpuMeter, Failure, MainThreadMeter, kill
 
 RENEWED_LOCKS = 10_000
-#: Each lock is renewed after a third of its 30 s TTL.
-RENEWALS_PER_SEC = RENEWED_LOCKS / 10
-MANY_LOCKS = 1_000_000
 #: Beyond a run's duration, for acquiring locks before it and for draining queues after it.
 SLACK_SECS = 90
 
@@ -45,9 +40,9 @@ class Driver:
     def has_exited(self) -> bool:
         return self.process.poll() is not None
 
-    def send(self, workload: str, count: int, seconds: float, port: int) -> None:
+    def send(self, workload: str, count: int, seconds: float, ports: list[int]) -> None:
         assert self.process.stdin
-        print(workload, count, seconds, f"{HOST}:{port}", file=self.process.stdin, flush=True)
+        print(workload, count, seconds, ",".join(f"{HOST}:{port}" for port in ports), file=self.process.stdin, flush=True)
 
     def await_start(self, seconds: float) -> None:
         if (line := self.read_line(seconds + SLACK_SECS)) != "start":
@@ -55,11 +50,14 @@ class Driver:
 
     def observe(self, cluster: Cluster, seconds: float, leader: int | None = None) -> Figures:
         """Waits for the end of the run that has just started. `leader` is the process ID of a server to measure separately."""
-        meters = {"server_cpu_s": CpuMeter(cluster.pids()), "client_cpu_s": CpuMeter([self.process.pid])}
+        meters = {"server": CpuMeter(cluster.pids()), "client": CpuMeter([self.process.pid])}
         if leader:
-            meters |= {"leader_cpu_s": CpuMeter([leader]), "main_thread_cpu_s": MainThreadMeter([leader])}
-        printed = dict(zip(("count", "secs"), map(float, self.read_line(seconds + SLACK_SECS).split()), strict=True))
-        return printed | {name: meter.seconds() for name, meter in meters.items()}
+            meters["main_thread"] = MainThreadMeter([leader])
+        count, secs = map(float, self.read_line(seconds + SLACK_SECS).split())
+        if not count:
+            raise Failure("no pair was completed")
+        cpu_per_pair = {f"{name}_us": meter.seconds() / count * 1e6 for name, meter in meters.items()}
+        return {"value": count / secs, "count": count} | cpu_per_pair
 
     def finish(self) -> None:
         """Lets the generator close its sessions."""
@@ -80,12 +78,6 @@ class Driver:
         return line.strip()
 
 
-def rate(run: Figures) -> Figures:
-    if not run["count"]:
-        raise Failure("no pair was completed")
-    return run | {"value": run["count"] / run["secs"], "server_us_per_pair": run["server_cpu_s"] / run["count"] * 1e6}
-
-
 def on_peer(cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
     return generate(cluster, workload, callers, seconds, cluster.connections(workload, callers), cluster.targets())
 
@@ -94,10 +86,7 @@ def on_own_connections(cluster: Cluster, workload: str, callers: int, seconds: f
     """Each caller has its own connection to each server that gets the load."""
     ports = cluster.targets()
     leader = cluster.pids()[cluster.ports.index(ports[0])] if isinstance(cluster, RaftLock) else None
-    run = generate(cluster, workload, callers, seconds, callers * len(ports), ports, leader)
-    if cluster.targets() != ports:
-        raise Failure("the leader changed during the run")
-    return run
+    return generate(cluster, workload, callers, seconds, callers * len(ports), ports, leader)
 
 
 def generate(
@@ -108,39 +97,46 @@ def generate(
         driver.await_start(seconds)
         run = driver.observe(cluster, seconds, leader)
         driver.finish()
-    return rate(run)
+    return run
 
 
-def through_client(driver: Driver, cluster: RaftLock, port: int, workload: str, callers: int, seconds: float) -> Figures:
-    driver.send(workload, callers, seconds, port)
+def through_library(driver: Driver, cluster: Cluster, ports: list[int], workload: str, callers: int, seconds: float) -> Figures:
+    """Fails if the library has counted pairs that did not reach the servers, as it would with a cached or reentrant lock."""
+    before = cluster.writes()
+    driver.send(workload, callers, seconds, ports)
     driver.await_start(seconds)
-    return rate(driver.observe(cluster, seconds))
+    run = driver.observe(cluster, seconds)
+    if (writes := cluster.writes() - before) < 2 * run["count"]:
+        raise Failure(f"the library reported {run['count']:.0f} pairs, but its servers made only {writes} changes")
+    return run
 
 
-def through_rust(client: Path, cluster: RaftLock, workload: str, callers: int, seconds: float) -> Figures:
-    flags = [f"--endpoints={HOST}:{cluster.leader()}", f"--clients={callers}", f"--secs={math.ceil(seconds)}", "--json"]
-    servers = CpuMeter(cluster.pids())
-    row = json.loads(output(client, "bench", workload, *flags, timeout=seconds + SLACK_SECS))
-    return rate({"count": row["ops"], "secs": row["secs"], "server_cpu_s": servers.seconds(), "client_cpu_s": row["cpu_s_client"]})
+def check_exclusion(command: builds.Command, ports: list[int]) -> None:
+    """Fails unless a second process has to wait while the first one holds the lock."""
 
-
-def hold(command: builds.Command, cluster: RaftLock, port: int, seconds: float) -> Figures:
-    """Holds RENEWED_LOCKS locks. `value` is the servers' CPU usage in cores, and `count` the number of locks that are still held."""
-    with Driver(command) as driver:
-        driver.send("hold", RENEWED_LOCKS, seconds, port)
-        leader = cluster.leader()
+    def acquire(driver: Driver, seconds: float) -> float:
+        began = time.monotonic()
+        driver.send("block", 1, seconds, ports)
         driver.await_start(seconds)
-        before = cluster.status(leader)["counters"]
-        run = driver.observe(cluster, seconds)
-        after = cluster.status(leader)["counters"]
-    work = {name: (int(after[name]) - int(before[name])) / run["secs"] for name in ("commands", "renewals", "batches")}
-    rates = {"renewals_per_s": work["commands"] + work["renewals"], "commits_per_s": work["batches"]}
-    return run | rates | {"value": run["server_cpu_s"] / run["secs"]}
+        return time.monotonic() - began
+
+    with Driver(command) as holder, Driver(command) as waiter:
+        # The first acquire of each process includes its startup. The last one shows how long a free lock takes.
+        for driver in (holder, waiter, waiter):
+            uncontended = acquire(driver, 0)
+            driver.read_line(SLACK_SECS)
+        held, began = 0.5 + 4 * uncontended, time.monotonic()
+        acquire(holder, held)
+        acquire(waiter, 0)
+        if time.monotonic() - began < held:
+            raise Failure("two processes held the same lock")
+        for driver in (holder, waiter):
+            driver.read_line(SLACK_SECS)
 
 
-def local_bench(program: Path, workload: str, figure: str, count: int = MANY_LOCKS) -> float:
-    """One figure of a `raftlock bench` that starts its own servers."""
-    WORK.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="data-", dir=WORK) as directory:
-        row = output(program, "bench", workload, "--local=3", f"--clients={count}", "--secs=1", "--json", cwd=directory)
-    return float(json.loads(row)[figure])
+def hold(command: builds.Command, port: int, seconds: float) -> int:
+    """Holds RENEWED_LOCKS locks, and returns how many are still held at the end."""
+    with Driver(command) as driver:
+        driver.send("hold", RENEWED_LOCKS, seconds, [port])
+        driver.await_start(seconds)
+        return int(driver.read_line(seconds + SLACK_SECS).split()[0])

@@ -1,26 +1,34 @@
-"""Writes RESULTS.md, and the table in the project's README."""
+"""Writes RESULTS.md, and the figures in the project's README."""
 
 import re
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
 
-from .processes import ROOT
-from .record import KEY, PACKAGED, Comparison, Medians
-from .systems import CONNECTIONS, FEW, GATEWAY, HOT, MANY
-from .workloads import SUMMARY
+from .catalog import JAVA_WARM_SECS, NODE_WARM_SECS, RIVALS, STATIONARY, ZOOKEEPER_WARM_SECS
+from .processes import ROOT, Failure
+from .record import Medians
+from .systems import BUSY, FEW, HOT, MANY, ONE
 
-COLUMNS = {"pairs:1": "1 caller", "pairs:256": "256 callers", HOT: "Handovers", FEW: "256 connections", MANY: "4,096 connections"}
+COLUMNS = {ONE: "1 caller", BUSY: "256 callers", HOT: "Handovers", FEW: "256 connections", MANY: "4,096 connections"}
+SHARED = [ONE, BUSY, HOT]
 CLIENTS = {
     "rust": "Rust",
-    "python-asyncio": "Python with asyncio",
-    "python-threads": "Python with threads",
     "go": "Go",
     "java": "Java",
+    "python-threads": "Python",
+    "python-asyncio": "Python with asyncio",
     "javascript": "JavaScript",
-    GATEWAY: "Redis gateway",
 }
-APIS = {"stream": "Session streams (Rust, Python)", "json": "JSON (Go, Java, JavaScript)"}
+#: Each library's name, and how it is used.
+LIBRARIES = {
+    "zookeeper-client": ("`zookeeper-client`", "`Client::lock` on one tokio thread, with an explicit delete to confirm the release"),
+    "etcd-client": ("`etcd-client`", "etcd's lock service, with one lease per caller"),
+    "concurrency": ("etcd's `concurrency`", "`Mutex`, with one session for all callers, or one each for handovers"),
+    "curator": ("Curator", "`InterProcessMutex` on ZooKeeper, with persistent parent znodes"),
+    "kazoo": ("kazoo", "`Lock` on ZooKeeper, with threads"),
+    "pottery": ("pottery", "`Redlock`, with threads and hiredis"),
+}
+APIS = {"stream": "session streams", "json": "JSON"}
 #: Each peer's name, its setup, and what it guarantees.
 PEERS = {
     "etcd": (
@@ -44,41 +52,90 @@ PEERS = {
         "On disk on a majority. No consensus, fencing token or queue. A jump of a server's wall clock can expire a lock early",
     ),
 }
-#: The systems and cells that are measured by default.
-PUBLISHED = [*CLIENTS, *APIS, *PEERS], list(COLUMNS)
-#: The rows that compare the packaged server with the ordinary build.
-BUILDS = {
-    prefix + name: f"{title}, {build}"
-    for name, title in (("rust", "Rust"), ("stream", "Session streams"), ("json", "JSON"))
-    for prefix, build in (("", "packaged"), ("ordinary-", "`cargo install`"))
-}
-LATENCIES = {"floor": "a bare fsync with three writers", "sequential": "a pair with 1 caller", "loaded": "a pair with 256 callers"}
-SHARED = [cell for cell in COLUMNS if cell not in CONNECTIONS]
+LATENCIES = {"fsync:3": "a bare fsync with three writers", "latency:1": "a pair with 1 caller", "latency:256": "a pair with 256 callers"}
 
 
-def render(steps: dict[str, Any]) -> None:
-    results, summary = Medians(steps[KEY]), steps[SUMMARY]
-    comparison = steps[KEY]
-    peers = {name: f"{texts[0]} {comparison['versions'][name]}" for name, texts in PEERS.items()}
+def render(results: Medians) -> None:
+    write_results(results)
+    readme = ROOT / "README.md"
+    text, count = re.subn(r"(?<=\n## Performance\n\n).*?(?=\n## )", lambda _: overview(results), readme.read_text(), flags=re.DOTALL)
+    if count != 1:
+        raise Failure("README.md must have one section named Performance")
+    readme.write_text(text)
 
-    def ours(titles: Mapping[str, str]) -> dict[str, str]:
-        return {name: f"**RaftLock:** {title}" for name, title in titles.items()}
 
-    def own(workload: str, figure: str, unit: str, scale: float = 1) -> str:
-        return spread([each[workload][figure] * scale for each in summary["rounds"]], f" {unit}")
+def overview(results: Medians) -> str:
+    """The README's section."""
 
-    operations = [
-        *(
-            [f"Latency of {title}, {percentile}", own(name, f"{percentile}_us", "ms", 1e-3)]
-            for name, title in LATENCIES.items()
-            for percentile in ("p50", "p99")
-        ),
-        ["Longest time without a grant when the leader is killed, p50", own("failover", "p50_us", "ms", 1e-3)],
-        ["The same for a planned leadership transfer", own("transfer", "p50_us", "ms", 1e-3)],
-        ["First grant after killing all servers, with 1,000,000 locks", own("restart", "p50_us", "s", 1e-6)],
-        ["Memory per held lock, with 1,000,000 held", own("held", "rss_bytes_per_lock", "B")],
-        ["Memory per connection, with its stream and session", own("connections", "rss_bytes_per_connection", "KiB", 2**-10)],
+    def against(client: str, rival: str, cell: str) -> str:
+        ours = results.get(client, cell)
+        if not results.values(rival, cell):
+            return rounded(ours)
+        theirs = results.get(rival, cell)
+        return f"{rounded(ours)} vs. {rounded(theirs)} (**{rounded(ours / theirs)}×**)"
+
+    rows = [
+        [CLIENTS[client], LIBRARIES[rival][0] if rival else "-", *(against(client, rival, cell) for cell in SHARED)]
+        for client, rivals in (RIVALS | {"javascript": [""]}).items()
+        for rival in rivals
     ]
+    latency, failover = (rounded(results.get("workloads", cell) / 1000) for cell in ("latency:1", "failover:5"))
+    return f"""\
+Acquire/release pairs per second, RaftLock vs. the other library. Curator and kazoo use ZooKeeper, and pottery is Redlock on Redis.
+Each system runs on three servers and fsyncs each change. Servers and callers share {results.comparison["machine"].split(", ")[0]}.
+
+{table(["Language", "Other library", *(COLUMNS[cell] for cell in SHARED)], rows)}
+
+A handover passes one lock among 64 waiters; Redlock has no queue. In `raftlock bench`, a pair takes {latency} ms, and failover after a leader crash takes {failover} ms.
+All figures are medians from one run of `benches/compare`, with clients connected to the leader. The [full results](benches/RESULTS.md) have the
+ranges, the method, and a comparison of the servers alone, where RaftLock does not always lead. To benchmark RaftLock on your machine, run `cargo bench`.
+"""
+
+
+def library_table(results: Medians) -> str:
+    titles: dict[str, str] = {}
+    for client, language in CLIENTS.items():
+        titles |= {client: f"**RaftLock: {language}**"} | {rival: LIBRARIES[rival][0] for rival in RIVALS.get(client, [])}
+    rows = [
+        [title, *(result(results, name, cell) for cell in SHARED), spread(results.values(name, ONE, "client_us"), " µs")]
+        for name, title in titles.items()
+    ]
+    return table(["Library", *(COLUMNS[cell] for cell in SHARED), "Client CPU time per pair, 1 caller"], rows)
+
+
+def follower_table(results: Medians) -> str:
+    def share(client: str, cell: str) -> str:
+        through = cell.replace("pairs", "follower")
+        return f"{result(results, client, through)}, **{rounded(results.get(client, through) / results.get(client, cell))}×**"
+
+    return table(["Client", COLUMNS[ONE], COLUMNS[BUSY]], [[CLIENTS[name], share(name, ONE), share(name, BUSY)] for name in STATIONARY])
+
+
+def operations_table(results: Medians) -> str:
+    def own(cell: str, unit: str, scale: float = 1, figure: str = "value") -> str:
+        return spread([value * scale for value in results.values("workloads", cell, figure)], f" {unit}")
+
+    rows = [
+        *(
+            [f"Latency of {title}, {percentile}", own(cell, "ms", 1e-3, figure)]
+            for cell, title in LATENCIES.items()
+            for percentile, figure in (("p50", "value"), ("p99", "p99_us"))
+        ),
+        ["Longest gap between grants when the leader is killed, p50", own("failover:5", "ms", 1e-3)],
+        ["Longest gap between grants during a leadership transfer, p50", own("transfer:3", "ms", 1e-3)],
+        ["First grant after killing all servers, with 1,000,000 locks", own("restart:1000000", "s", 1e-6)],
+        ["Memory per held lock, with 1,000,000 held", own("lock-memory:1000000", "B")],
+        ["Memory per connection, with its stream and session", own("connection-memory:4000", "KiB", 2**-10)],
+    ]
+    return table(["Measurement", "Result"], rows)
+
+
+def write_results(results: Medians) -> None:
+    comparison = results.comparison
+    versions = comparison["versions"]
+    peers = {name: f"{texts[0]} {versions[name.replace('redlock', 'redis')]}" for name, texts in PEERS.items()}
+    ours = {name: f"**RaftLock: {title}**" for name, title in (APIS | {"rust": "Rust client", "gateway": "Redis gateway"}).items()}
+    ceilings = {api: rounded(1e6 / results.get(f"{api}-2-threads", FEW, "main_thread_us")) for api in APIS}
     (ROOT / "benches/RESULTS.md").write_text(f"""\
 # Benchmark results
 
@@ -96,111 +153,97 @@ def render(steps: dict[str, Any]) -> None:
 ```sh
 cargo bench --bench lock_throughput         # run one of them
 raftlock bench pairs --endpoints s1:50051   # measure your own cluster; --help lists more workloads
-benches/compare                             # repeat the comparison below; --help says how to install the other systems
-benches/compare workloads                   # repeat the latency, failover and memory results
+benches/compare                             # reproduce all tables below; --help says how to install the other systems
 ```
 
-A **pair** is one acquire followed by one confirmed release. Each result below is a median, followed by the range of all runs.
+A **pair** is one acquire followed by one confirmed release. Each result below is a median, followed by the range of all rounds.
 
-## One client process
+## Lock libraries
 
-Pairs per second. Each caller has its own lock, except for handovers, where 64 callers wait for one lock.
+Pairs per second from one process. Each caller has its own lock, except for handovers, where 64 callers wait for one lock.
 
-{matrix(results, ours(CLIENTS) | peers, SHARED)}
+{library_table(results)}
 
-Callers share one connection, with these exceptions. Each caller has its own connection to the Redis gateway, and to ZooKeeper for handovers.
-PostgreSQL has a pool of 64. Redlock has no queue, and neither has the gateway, whose callers poll.
+### Through a follower
 
-{standing(results, "rust", "the Rust client", SHARED)}
+The Go, Java and JavaScript clients do not look for the leader, so their requests are usually forwarded by a follower. The table shows pairs per second,
+and the ratio to the same client on the leader.
 
-## Many client processes
+{follower_table(results)}
 
-Pairs per second. Each caller has its own lock, and its own connection without TLS. JSON is one `Lock` call and one `Unlock` call over HTTP/1.1.
-See also [Sizing for many clients](../docs/operations/deploying.md#sizing-for-many-clients).
+## Servers
 
-{matrix(results, ours(APIS) | peers, CONNECTIONS)}
+Pairs per second from a minimal load generator in C, which leaves almost all CPU time to the servers. In the last two columns, each caller has its own
+connection. The generator cannot share a RaftLock connection among callers, so the table repeats the Rust client's row.
 
-{standing(results, "json", "JSON", CONNECTIONS)}
+{matrix(results, ours | peers | {"floor": "Floor"}, list(COLUMNS))}
 
-{packaged_section(steps[PACKAGED]) if PACKAGED in steps else ""}## Latency, failover and memory
+{standing(results)}
 
-Measured with the Rust SDK. For frozen leaders and slow networks, see [Networking](../docs/operations/networking.md#failover).
-A pair waits for two consecutive fsyncs, so the first two rows show the floor that the disk sets. `raftlock bench floor` measures your own disk.
+The **floor** is a minimal leader-based replicated log: three processes in C that commit each batch to SQLite, and keep no locks.
+Rust and Python use session streams, and the other clients use JSON. In the first three columns, callers share one connection per server, except on the
+Redis gateway, on ZooKeeper for handovers, and on PostgreSQL, which has a pool of 64. The gateway has no queue, so its callers poll.
 
-{table(["Measurement", "Result"], operations)}
+### Throughput ceiling
 
-These results are a separate run of {len(summary["rounds"])} rounds on commit {summary["commit"]}: {summary["machine"]}.
+One thread runs Raft, however many cores a server has. From that thread's CPU time per pair with 256 connections and `--threads 2`, we estimate a ceiling of
+{ceilings["stream"]} pairs per second on session streams, and {ceilings["json"]} over JSON.
+
+## Latency, failover and memory
+
+Measured with `raftlock bench`, which uses the Rust client. For frozen leaders and slow networks, see [Networking](../docs/operations/networking.md#failover).
+A pair waits for two consecutive fsyncs. `raftlock bench floor` measures your own disk.
+
+{operations_table(results)}
 
 ## Method
 
-All servers and the load generator share one machine. For the first two tables, it has {comparison["machine"]}.
-Clients connect to the leader, and every system fsyncs each change. RaftLock runs three servers with default settings, built as by `cargo install`.
+All tables come from one run, on commit {comparison["commit"]} ({comparison["date"]}). Servers and clients share one machine: {comparison["machine"]}.
+Clients connect to the leader without TLS, and every system fsyncs each change. RaftLock runs three servers with default settings, built as by `cargo install`.
+The [x86-64 packages](../docs/operations/deploying.md#packages) add profile-guided optimization, for about 1.2 times the throughput
+(measured separately with `benches/compare --packaged`, on commit 0e58288e).
 
 {table(["System", "Setup", "Guarantee for a granted lock"], [[peers[name], *texts[1:]] for name, texts in PEERS.items()])}
 
-The comparison is one run, on commit {comparison["commit"]} ({comparison["date"]}). The systems take turns in {len(comparison["rounds"])} rounds.
-Each cell lasts at least {comparison["secs"]:g} s, and long enough for ten pairs per caller. JIT compilers warm up for about a minute at most, so the results
-for ZooKeeper and Java are lower bounds. With one client process, RaftLock is measured through its real clients. The Redis gateway, the other systems
-and many connections get a minimal load generator in C, which leaves more CPU time to the servers.
+{table(["Library", "Lock"], [[f"{title} {versions[name]}", usage] for name, (title, usage) in LIBRARIES.items()])}
+
+The systems take turns in {len(comparison["rounds"])} rounds. Each cell lasts at least {comparison["secs"]:g} s, and long enough for ten pairs per caller.
+The runtimes are Go {versions["go"]}, Java {versions["java"]} and Node.js {versions["node"]}. ZooKeeper warms up for {ZOOKEEPER_WARM_SECS} s, each Java library for {JAVA_WARM_SECS} s and
+Node.js for {NODE_WARM_SECS} s. A longer warm-up may improve their results. ZooKeeper also has the fastest settings that we found for two cores.
+
+Two checks show that each library really holds its locks. A second process must wait while the first holds a lock, and in every library measurement,
+the servers must record at least two writes per pair.
 
 The [profile](profile.md) shows where CPU time and memory go.
 """)
-    readme = ROOT / "README.md"
-    readme.write_text(
-        re.sub(r"^\| System \| 1 caller .*?\n(?=\n)", overview(results, peers) + "\n", readme.read_text(), flags=re.MULTILINE | re.DOTALL)
-    )
 
 
-def packaged_section(run: Comparison) -> str:
-    return f"""\
-## Packaged server
-
-The other tables measure the server that `cargo install` builds. The [x86-64 packages](../docs/operations/deploying.md#packages) add profile-guided
-optimization. This table compares the two servers in pairs per second, with the same ordinarily built clients.
-
-{matrix(Medians(run), BUILDS | {"zookeeper": f"ZooKeeper {run['versions']['zookeeper']}"}, list(COLUMNS))}
-
-Compare these rows only with each other. They are a separate run of {len(run["rounds"])} rounds on commit {run["commit"]}: {run["machine"]}.
-
-"""
-
-
-def overview(results: Medians, peers: Mapping[str, str]) -> str:
-    """The README's table. A row with several systems shows the range of their medians."""
-    rows = {
-        "RaftLock, Rust": ["rust", "stream"],
-        "RaftLock, Python": ["python-asyncio", "python-threads", "stream"],
-        "RaftLock, Go, Java and JavaScript": ["go", "java", "javascript", "json"],
-    } | {title: [name] for name, title in peers.items()}
-    cells = [*SHARED, FEW]
-
-    def medians(systems: Sequence[str], cell: str) -> str:
-        values = sorted(median for system in systems if (median := results.get(system, cell)))
-        return " to ".join(dict.fromkeys(map(rounded, values[:1] + values[-1:]))) or "no queue"
-
-    return table(
-        ["System", *(COLUMNS[cell] for cell in cells)], [[title, *(medians(of, cell) for cell in cells)] for title, of in rows.items()]
-    )
+def listing(results: Medians) -> str:
+    """Everything that a run has measured."""
+    cells = dict.fromkeys((row["system"], row["cell"]) for row in results.rows)
+    return table(["system", "cell", "result"], [[system, cell, result(results, system, cell)] for system, cell in cells])
 
 
 def matrix(results: Medians, titles: Mapping[str, str], cells: Sequence[str]) -> str:
-    def result(system: str, cell: str) -> str:
-        values, failed = results.values(system, cell), results.failed(system, cell)
-        return "; ".join(filter(None, [spread(values) if values else "", failed])) or "-"
-
-    rows = [[title, *(result(system, cell) for cell in cells)] for system, title in titles.items()]
-    return table(["System", *(COLUMNS.get(cell, cell) for cell in cells)], rows)
+    rows = [[title, *(result(results, system, cell) for cell in cells)] for system, title in titles.items()]
+    return table(["System", *(COLUMNS[cell] for cell in cells)], rows)
 
 
-def standing(results: Medians, system: str, title: str, cells: Sequence[str]) -> str:
-    """A sentence on the peers whose whole range is above that of `system`."""
+def result(results: Medians, system: str, cell: str) -> str:
+    values = results.values(system, cell)
+    return "; ".join(filter(None, [spread(values) if values else "", results.failed(system, cell)])) or "-"
+
+
+def standing(results: Medians) -> str:
+    """Names the peers whose median is above that of every RaftLock row."""
     leads = []
-    for cell in cells:
-        best = max(results.values(system, cell))
-        if ahead := [texts[0].split()[0] for name, texts in PEERS.items() if min(results.values(name, cell), default=0) > best]:
+    for cell, column in COLUMNS.items():
+        medians = {name: results.get(name, cell) for name in (*APIS, "rust", *PEERS) if results.values(name, cell)}
+        best = max(median for name, median in medians.items() if name not in PEERS)
+        if ahead := [PEERS[name][0].split()[0] for name, median in medians.items() if median > best]:
             names = f"{', '.join(ahead[:-1])} and {ahead[-1]} are" if ahead[1:] else f"{ahead[0]} is"
-            leads.append(f"With {COLUMNS[cell].lower()}, {names} faster than {title} in every run.")
-    return " ".join(leads) or f"No other system is faster than {title} in every run."
+            leads.append(f"With {column.lower()}, {names} faster than RaftLock's best result.")
+    return " ".join(leads) or "No other system is faster than RaftLock."
 
 
 def spread(values: Sequence[float], unit: str = "") -> str:

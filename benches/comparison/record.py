@@ -1,4 +1,4 @@
-"""The raw results, and their medians. results.json has three steps: the comparison, the packaged server, and `workloads.SUMMARY`."""
+"""The raw results, and their medians."""
 
 import json
 import os
@@ -6,12 +6,11 @@ import platform
 import statistics
 import time
 from pathlib import Path
-from typing import Any, NotRequired, TypedDict
+from typing import NotRequired, TypedDict
 
 from .processes import ROOT, output
 
 RESULTS = ROOT / "benches/results.json"
-KEY, PACKAGED = "comparison", "packaged"
 
 
 class Row(TypedDict):
@@ -36,21 +35,20 @@ class Comparison(Occasion):
 
 
 class Medians:
-    def __init__(self, comparison: Comparison | None) -> None:
+    def __init__(self, comparison: Comparison) -> None:
         self.comparison = comparison
-        self.rows = [row for rows in comparison["rounds"] for row in rows] if comparison else []
+        self.rows = [row for rows in comparison["rounds"] for row in rows]
 
     def runs(self, system: str, cell: str) -> list[Row]:
         return [row for row in self.rows if (row["system"], row["cell"]) == (system, cell)]
 
-    def values(self, system: str, cell: str) -> list[float]:
+    def values(self, system: str, cell: str, figure: str = "value") -> list[float]:
         """The results of the runs that succeeded."""
-        return [row["figures"]["value"] for row in self.runs(system, cell) if "figures" in row]
+        return [row["figures"][figure] for row in self.runs(system, cell) if "figures" in row]
 
-    def get(self, system: str, cell: str) -> float | None:
+    def get(self, system: str, cell: str, figure: str = "value") -> float:
         """Their median."""
-        values = self.values(system, cell)
-        return statistics.median(values) if values else None
+        return statistics.median(self.values(system, cell, figure))
 
     def failures(self) -> list[str]:
         """One line for each cell with a failed run."""
@@ -75,9 +73,10 @@ def occasion() -> Occasion:
     return {"date": time.strftime("%Y-%m-%d"), "commit": commit, "machine": machine}
 
 
-def save(file: Path, step: Occasion, name: str = KEY) -> None:
-    """Replaces one step in the file, which has a line for each."""
-    steps: dict[str, Any] = json.loads(file.read_text()) if file.exists() else {}
-    lines = ",\n".join(f"{json.dumps(key)}: {json.dumps(value)}" for key, value in (steps | {name: step}).items())
+def save(file: Path, comparison: Comparison) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(f"{{\n{lines}\n}}\n")
+    file.write_text(json.dumps(comparison, separators=(",", ":")) + "\n")
+
+
+def load(file: Path) -> Medians:
+    return Medians(json.loads(file.read_text()))

@@ -2,9 +2,10 @@
 
 from collections.abc import Iterator
 
+from .catalog import RIVALS
 from .page import rounded, table
 from .record import Medians
-from .systems import CONNECTIONS, GATEWAY, THROUGHPUT
+from .systems import BUSY, CONNECTIONS, ONE, THROUGHPUT
 
 #: The lowest acceptable throughput, relative to the baseline.
 LEVEL = 0.9
@@ -12,26 +13,29 @@ LEVEL = 0.9
 
 def all_targets(results: Medians) -> Iterator[tuple[str, str, str, float]]:
     """A system, a cell, another system, and the lowest ratio of their medians that meets the target."""
+    for client, rivals in RIVALS.items():
+        for rival in rivals:
+            yield client, ONE, rival, 1
+            yield client, BUSY, rival, 2
     for peer in ("etcd", "zookeeper"):
         for cell in CONNECTIONS:
             yield "stream", cell, peer, 2
             yield "json", cell, peer, 1.5
-        yield "rust", "pairs:1", peer, 1
-        yield "rust", "pairs:256", peer, 2
-    yield GATEWAY, "pairs:64", "etcd", 1
     for system in sorted({row["system"] for row in results.rows}):
-        for build in ("released", "ordinary"):
-            yield from ((system, cell, f"{build}-{system}", LEVEL) for cell in (*THROUGHPUT, *CONNECTIONS))
+        yield from ((system, cell, f"released-{system}", LEVEL) for cell in (*THROUGHPUT, *CONNECTIONS))
 
 
 def report(results: Medians) -> tuple[str, bool]:
     """A table of the targets that were measured, and whether those against the baseline are met."""
     rows, has_regression = [], False
     for system, cell, against, target in all_targets(results):
-        ours, theirs = results.get(system, cell), results.get(against, cell)
-        if ours is not None and theirs:
-            is_met = ours / theirs >= target
+        if results.values(system, cell) and results.values(against, cell):
+            is_met = results.get(system, cell) >= target * results.get(against, cell)
             has_regression |= against.startswith("released-") and not is_met
-            measured = f"{rounded(ours)} : {rounded(theirs)} = {ours / theirs:.2f}×"
-            rows.append([system, cell, against, measured, f"{target:g}×: {'met' if is_met else '**missed**'}"])
-    return table(["system", "cell", "against", "measured", "target"], rows), not has_regression
+            rate, cpu = (ratio(results.get(system, cell, name), results.get(against, cell, name)) for name in ("value", "client_us"))
+            rows.append([system, cell, against, rate, f"{target:g}×: {'met' if is_met else '**missed**'}", cpu])
+    return table(["system", "cell", "against", "pairs per second", "target", "client CPU time per pair, µs"], rows), not has_regression
+
+
+def ratio(ours: float, theirs: float) -> str:
+    return f"{rounded(ours)} : {rounded(theirs)} = {ours / theirs:.2f}×"

@@ -1,46 +1,43 @@
-"""`benches/compare workloads`: measures RaftLock's latency, failover and memory."""
+"""The row for RaftLock's latency, failover and memory, which `raftlock bench` measures on servers of its own."""
 
+import contextlib
 import json
 from pathlib import Path
 from typing import Any
 
-from . import record
-from .processes import WORK, log, output
+from .loads import Figures
+from .processes import WORK, output
+from .systems import Load, System
 
-#: The key of these results in results.json.
-SUMMARY = "summary"
-ROUNDS = 3
+#: For each cell, the field that is its value, and the arguments of `raftlock bench`.
+CELLS = {
+    "fsync:3": ("p50_us", "floor", "--secs=1"),
+    "latency:1": ("p50_us", "pairs", "--clients=1", "--secs=2"),
+    "latency:256": ("p50_us", "pairs", "--clients=256", "--secs=2"),
+    "failover:5": ("p50_us", "failover", "--kills=5"),
+    "transfer:3": ("p50_us", "transfer", "--kills=3"),
+    "restart:1000000": ("p50_us", "restart", "--clients=1000000"),
+    "lock-memory:1000000": ("rss_bytes_per_lock", "held", "--clients=1000000", "--secs=1"),
+    "connection-memory:4000": ("rss_bytes_per_connection", "connections", "--clients=4000", "--secs=1"),
+}
 
 
-class Summary(record.Occasion):
-    rounds: list[dict[str, Any]]
+class Workloads(System):
+    def __init__(self, program: Path) -> None:
+        super().__init__("workloads", list(CELLS), [])
+        self.program = program
+
+    def turn(self) -> contextlib.AbstractContextManager[Load]:
+        return contextlib.nullcontext(self.load)
+
+    def load(self, workload: str, count: int, seconds: float) -> Figures:
+        field, *arguments = CELLS[f"{workload}:{count}"]
+        # The first row of `floor` has only one writer.
+        row = bench(self.program, *arguments)[-1 if workload == "fsync" else 0]
+        return {"value": row[field], "p99_us": row["p99_us"]}
 
 
 def bench(program: Path, *arguments: object) -> list[Any]:
     """The rows of one `raftlock bench`. Its servers keep their data in WORK, which is on a disk."""
     WORK.mkdir(parents=True, exist_ok=True)
     return [json.loads(line) for line in output(program, "bench", *arguments, "--json", cwd=WORK).splitlines()]
-
-
-def one_round(program: Path) -> dict[str, Any]:
-    sequential, loaded = bench(program, "pairs", "--clients=1,256", "--secs=2")
-    return {
-        "sequential": sequential,
-        "loaded": loaded,
-        "floor": bench(program, "floor", "--secs=2")[-1],
-        "failover": bench(program, "failover", "--kills=7")[0],
-        "transfer": bench(program, "transfer", "--kills=3")[0],
-        "restart": bench(program, "restart", "--clients=1000000")[0],
-        "held": bench(program, "held", "--clients=1000000", "--secs=1")[0],
-        "connections": bench(program, "connections", "--clients=4000", "--secs=1")[0],
-    }
-
-
-def measure(program: Path, rounds: int, file: Path) -> None:
-    """Replaces these results in `file`."""
-    summary: Summary = {**record.occasion(), "rounds": []}
-    for number in range(rounds):
-        log(f"round {number + 1} of {rounds}")
-        summary["rounds"].append(one_round(program))
-        print(json.dumps(summary["rounds"][-1]), flush=True)
-    record.save(file, summary, SUMMARY)

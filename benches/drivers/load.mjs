@@ -3,7 +3,6 @@ import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
 const { Client } = await import(`${process.argv[2]}/client/javascript/src/index.js`);
-const TTL_MS = 30_000;
 
 const concurrently = (count, work) => Promise.all(Array.from({ length: count }, (_, number) => work(number)));
 
@@ -21,27 +20,24 @@ async function pairs(client, workload, callers, ms) {
   return done;
 }
 
-async function hold(client, count, ms) {
-  const locks = await concurrently(count, async (number) => {
-    await sleep((TTL_MS / 3) * (number / count));
-    return client.lock(`held-${number}`, { ttl: TTL_MS });
-  });
+async function run(client, workload, count, ms) {
+  if (workload === "block") {
+    const lock = await client.lock("bench-hot");
+    console.log("start");
+    await sleep(ms);
+    await lock.releaseOrThrow();
+    return `1 ${ms / 1000}`;
+  }
+  await pairs(client, workload, count, ms / 10);
   console.log("start");
-  await sleep(ms);
-  return locks.filter((lock) => !lock.signal.aborted).length;
+  const began = performance.now();
+  return `${await pairs(client, workload, count, ms)} ${(performance.now() - began) / 1000}`;
 }
 
 for await (const line of createInterface({ input: process.stdin })) {
   const [workload, count, seconds, endpoint] = line.split(" ");
   const client = new Client(endpoint);
-  if (workload === "hold") {
-    console.log(`${await hold(client, Number(count), seconds * 1000)} ${seconds}`);
-    continue;
-  }
-  await pairs(client, workload, Number(count), seconds * 100);
-  console.log("start");
-  const began = performance.now();
-  const result = `${await pairs(client, workload, Number(count), seconds * 1000)} ${(performance.now() - began) / 1000}`;
+  const result = await run(client, workload, Number(count), seconds * 1000);
   await client.close();
   console.log(result);
 }

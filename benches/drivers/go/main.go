@@ -1,18 +1,18 @@
-// Load through the Go client. ../README.md describes the commands.
+// Runs the commands of ../README.md through RaftLock's Go client, or through etcd's with the build tag `etcd`.
 package main
 
 import (
-	"context"
 	"fmt"
 	"log"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"raftlock"
 )
 
-const ttl = 30 * time.Second
+const hotName = "bench-hot"
+
+// mutex acquires one caller's lock, runs work, and waits for the release.
+type mutex func(work func())
 
 func main() {
 	var workload, endpoint string
@@ -22,69 +22,49 @@ func main() {
 		if _, err := fmt.Scan(&workload, &count, &seconds, &endpoint); err != nil {
 			return
 		}
-		client, err := raftlock.New(raftlock.Config{Endpoints: endpoint})
-		must(err)
-		duration := time.Duration(seconds * float64(time.Second))
-		if workload == "hold" {
-			hold(client, count, duration)
-			continue
-		}
-		pairs(client, workload, count, duration/10)
-		fmt.Println("start")
-		began := time.Now()
-		done := pairs(client, workload, count, duration)
-		took := time.Since(began)
-		client.Close()
-		fmt.Println(done, took.Seconds())
+		fmt.Println(run(workload, count, time.Duration(seconds*float64(time.Second)), endpoint))
 	}
 }
 
-func pairs(client *raftlock.Client, workload string, callers int, duration time.Duration) int64 {
+func run(workload string, count int, duration time.Duration, endpoint string) (done int64, seconds float64) {
+	newMutex, disconnect := connect(endpoint)
+	defer disconnect()
+	mutexes := make([]mutex, count)
+	for caller := range mutexes {
+		name := hotName
+		if workload == "pairs" {
+			name = fmt.Sprint("bench-", caller)
+		}
+		mutexes[caller] = newMutex(name)
+	}
+	if workload == "block" {
+		mutexes[0](func() {
+			fmt.Println("start")
+			time.Sleep(duration)
+		})
+		return 1, duration.Seconds()
+	}
+	pairs(mutexes, duration/10)
+	fmt.Println("start")
+	began := time.Now()
+	return pairs(mutexes, duration), time.Since(began).Seconds()
+}
+
+func pairs(mutexes []mutex, duration time.Duration) int64 {
 	deadline := time.Now().Add(duration)
 	var done atomic.Int64
 	var running sync.WaitGroup
-	for caller := range callers {
-		name := fmt.Sprint("bench-", caller)
-		if workload == "hot" {
-			name = "bench-hot"
-		}
-		running.Add(1)
-		go func() {
+	running.Add(len(mutexes))
+	for _, each := range mutexes {
+		go func(locked mutex) {
 			defer running.Done()
 			for time.Now().Before(deadline) {
-				lock, err := client.Lock(context.Background(), name)
-				must(err)
-				must(lock.Release())
-				done.Add(1)
+				locked(func() { done.Add(1) })
 			}
-		}()
+		}(each)
 	}
 	running.Wait()
 	return done.Load()
-}
-
-func hold(client *raftlock.Client, count int, duration time.Duration) {
-	locks := make([]*raftlock.Lock, count)
-	var acquiring sync.WaitGroup
-	for number := range count {
-		acquiring.Add(1)
-		time.AfterFunc(ttl/3*time.Duration(number)/time.Duration(count), func() {
-			defer acquiring.Done()
-			lock, err := client.Lock(context.Background(), fmt.Sprint("held-", number), raftlock.TTL(ttl))
-			must(err)
-			locks[number] = lock
-		})
-	}
-	acquiring.Wait()
-	fmt.Println("start")
-	time.Sleep(duration)
-	held := 0
-	for _, lock := range locks {
-		if lock.Check() == nil {
-			held++
-		}
-	}
-	fmt.Println(held, duration.Seconds())
 }
 
 func must(err error) {

@@ -1,0 +1,69 @@
+"""All rows of the comparison. Those that are compared run next to each other, because the machine's speed drifts."""
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+from . import builds, clusters
+from .builds import Command, Version
+from .systems import CONNECTIONS, FEW, FOLLOWER, MANY, ONE, PAIRS, THROUGHPUT, Generated, Library, Servers, System
+from .workloads import Workloads
+
+#: Seconds of load for each JIT compiler.
+ZOOKEEPER_WARM_SECS, JAVA_WARM_SECS, NODE_WARM_SECS = 50, 45, 8
+#: Each of our clients, and the libraries that its users would otherwise pick.
+RIVALS = {"rust": ["zookeeper-client", "etcd-client"], "go": ["concurrency"], "java": ["curator"], "python-threads": ["kazoo", "pottery"]}
+#: The clients that stay with the first server that responds, which is usually a follower.
+STATIONARY = ("go", "java", "javascript")
+
+
+def systems(current: Version, released: Version | None, zookeeper: Servers, warm_factor: float) -> list[System]:
+    versions = ({"released-": released} if released else {}) | {"": current}
+
+    def client(name: str, tools: Sequence[str], build: Callable[[Version], Command], warm_secs: float = 0) -> Iterator[System]:
+        for prefix, version in versions.items():
+            cells = [*THROUGHPUT, *(FOLLOWER if prefix + name in STATIONARY else ())]
+            servers = partial(clusters.RaftLock, version.program)
+            yield Library(prefix + name, cells, tools, servers, partial(build, version), warm_secs * warm_factor)
+
+    def api(name: str) -> Iterator[System]:
+        protocol = f"raftlock-{name}"
+        for prefix, version in versions.items():
+            yield Generated(prefix + name, [FEW, ONE, MANY], ["gcc"], partial(clusters.RaftLock, version.program, protocol))
+        # With a second thread for the connections, the main thread runs only Raft.
+        yield Generated(f"{name}-2-threads", [FEW], ["gcc"], partial(clusters.RaftLock, current.program, protocol, threads=2))
+
+    def crate(name: str, tools: Sequence[str], servers: Servers, *wrapper: str) -> System:
+        return Library(name, THROUGHPUT, [name, "protoc", *tools], servers, lambda: [*wrapper, *builds.rust(current), name])
+
+    on_zookeeper = ["zookeeper", "java", "gcc"]
+    return [
+        *client("rust", ["protoc"], lambda version: [*builds.rust(version), "raftlock"]),
+        # This crate is faster on one thread than with tokio's default.
+        crate("zookeeper-client", on_zookeeper, zookeeper, "env", "TOKIO_WORKER_THREADS=1"),
+        crate("etcd-client", ["etcd"], clusters.Etcd),
+        *client("go", ["go"], builds.go),
+        Library("concurrency", THROUGHPUT, ["concurrency", "go", "etcd"], clusters.Etcd, builds.concurrency),
+        *client("java", ["java"], builds.java, JAVA_WARM_SECS),
+        Library("curator", THROUGHPUT, ["curator", *on_zookeeper], zookeeper, builds.curator, JAVA_WARM_SECS * warm_factor),
+        *client("javascript", ["node"], builds.javascript, NODE_WARM_SECS),
+        *client("python-asyncio", [], lambda version: [*builds.python(version), "asyncio"]),
+        *client("python-threads", [], lambda version: [*builds.python(version), "threads"]),
+        Library("kazoo", THROUGHPUT, ["kazoo", *on_zookeeper], zookeeper, partial(builds.python_peer, "kazoo")),
+        Library("pottery", PAIRS, ["pottery", "hiredis", "redis"], clusters.Redlock, partial(builds.python_peer, "pottery")),
+        Generated("floor", PAIRS, ["gcc", "sqlite"], clusters.Floor),
+        Generated("redlock", [*PAIRS, *CONNECTIONS], ["gcc", "redis"], clusters.Redlock),
+        *api("stream"),
+        Generated("zookeeper", [*THROUGHPUT, *CONNECTIONS], on_zookeeper, zookeeper),
+        *api("json"),
+        Generated("etcd", [*THROUGHPUT, *CONNECTIONS], ["gcc", "etcd"], clusters.Etcd),
+        *(Generated(f"{prefix}gateway", THROUGHPUT, ["gcc"], partial(clusters.Gateway, each.program)) for prefix, each in versions.items()),
+        Generated("postgresql", [*THROUGHPUT, FEW], ["gcc", "postgresql"], clusters.PostgreSQL),
+        Workloads(current.program),
+    ]
+
+
+def select(systems: list[System], names: Sequence[str], cells: Sequence[str]) -> list[System]:
+    """An empty selection means all."""
+    for system in systems:
+        system.cells = [cell for cell in system.cells if not cells or cell in cells]
+    return [system for system in systems if system.cells and (not names or system.name in names)]

@@ -1,0 +1,22 @@
+//go:build !etcd
+
+package main
+
+import (
+	"context"
+
+	"raftlock"
+)
+
+func connect(endpoint string) (newMutex func(name string) mutex, disconnect func()) {
+	client, err := raftlock.New(raftlock.Config{Endpoints: endpoint})
+	must(err)
+	return func(name string) mutex {
+		return func(work func()) {
+			lock, err := client.Lock(context.Background(), name)
+			must(err)
+			work()
+			must(lock.Release())
+		}
+	}, func() { client.Close() }
+}

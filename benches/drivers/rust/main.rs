@@ -1,0 +1,119 @@
+//! Load through a Rust lock library: `load raftlock|etcd-client|zookeeper-client`. ../README.md describes the commands.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use tokio::task::JoinSet;
+use zookeeper_client::{Acls, CreateMode, LockOptions, LockPrefix};
+
+/// Longer than any run, so that no etcd lease needs a renewal.
+const LEASE_SECS: i64 = 600;
+
+/// One caller's handle to the shared connection.
+#[derive(Clone)]
+enum Library {
+    RaftLock(raftlock::Client),
+    Etcd { client: Box<etcd_client::Client>, lease: i64 },
+    ZooKeeper(zookeeper_client::Client),
+}
+
+impl Library {
+    async fn connect(name: &str, endpoint: &str) -> Result<Library> {
+        Ok(match name {
+            "raftlock" => Library::RaftLock(raftlock::Client::connect(endpoint).await?),
+            "etcd-client" => Library::Etcd {
+                client: etcd_client::Client::connect([endpoint], None).await?.into(),
+                lease: 0,
+            },
+            "zookeeper-client" => Library::ZooKeeper(zookeeper_client::Client::connect(endpoint).await?),
+            _ => bail!("unknown library: {name}"),
+        })
+    }
+
+    async fn for_new_caller(&self) -> Result<Library> {
+        let mut library = self.clone();
+        // Callers with the same lease would not exclude each other.
+        if let Library::Etcd { client, lease } = &mut library {
+            *lease = client.lease_grant(LEASE_SECS, None).await?.id();
+        }
+        Ok(library)
+    }
+
+    /// Acquires the lock, runs `work`, and waits for the release.
+    async fn locked(&mut self, name: &str, work: impl Future<Output = ()>) -> Result<()> {
+        match self {
+            Library::RaftLock(client) => {
+                let guard = client.lock(name).await?;
+                work.await;
+                guard.release().await?;
+            }
+            Library::Etcd { client, lease } => {
+                let lock =
+                    client.lock(name, Some(etcd_client::LockOptions::new().with_lease(*lease))).await?;
+                work.await;
+                client.unlock(lock.key()).await?;
+            }
+            Library::ZooKeeper(client) => {
+                let parents = CreateMode::Persistent.with_acls(Acls::anyone_all());
+                let options = LockOptions::new(Acls::anyone_all()).with_ancestor_options(parents)?;
+                let lock = client.lock(LockPrefix::new_curator(name, "lock-")?, b"", options).await?;
+                work.await;
+                client.delete(lock.lock_path(), None).await?;
+                // Dropping the lock would send a second delete, in the background.
+                std::mem::forget(lock);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let name = std::env::args().nth(1).context("the library's name is missing")?;
+    for line in std::io::stdin().lines() {
+        let line = line?;
+        let [workload, count, seconds, endpoint] = line.split(' ').collect::<Vec<_>>()[..] else {
+            bail!("invalid command: {line}")
+        };
+        let library = Library::connect(&name, endpoint).await?;
+        let (done, took) =
+            run(&library, workload, count.parse()?, Duration::from_secs_f64(seconds.parse()?)).await?;
+        if let Library::RaftLock(client) = library {
+            client.close().await;
+        }
+        println!("{done} {}", took.as_secs_f64());
+    }
+    Ok(())
+}
+
+async fn run(library: &Library, workload: &str, count: usize, time: Duration) -> Result<(u64, Duration)> {
+    let mut callers = Vec::new();
+    for number in 0..count {
+        let name = if workload == "pairs" { format!("/bench-{number}") } else { "/bench-hot".to_owned() };
+        callers.push((library.for_new_caller().await?, name));
+    }
+    if let ("block", [(library, name)]) = (workload, &mut callers[..]) {
+        let block = async {
+            println!("start");
+            tokio::time::sleep(time).await;
+        };
+        library.locked(name, block).await?;
+        return Ok((1, time));
+    }
+    pairs(callers.clone(), time / 10).await?;
+    println!("start");
+    let began = Instant::now();
+    Ok((pairs(callers, time).await?, began.elapsed()))
+}
+
+async fn pairs(callers: Vec<(Library, String)>, time: Duration) -> Result<u64> {
+    let deadline = Instant::now() + time;
+    let running = JoinSet::from_iter(callers.into_iter().map(|(mut library, name)| async move {
+        let mut done = 0;
+        while Instant::now() < deadline {
+            library.locked(&name, async { done += 1 }).await?;
+        }
+        Ok(done)
+    }));
+    running.join_all().await.into_iter().sum()
+}
