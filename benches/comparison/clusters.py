@@ -100,11 +100,11 @@ class RaftLock(Cluster):
         self.environment = os.environ | ({"RAFTLOCK_THREADS": str(threads)} if threads else {})
 
     def start(self) -> None:
-        self.ports, peer_ports = free_ports(3), free_ports(3)
-        peers = [f"{HOST}:{port}" for port in peer_ports]
-        for number, (port, peer_port, peer) in enumerate(zip(self.ports, peer_ports, peers, strict=True)):
+        self.ports = free_ports(3)
+        peers = [f"{HOST}:{port}" for port in free_ports(3)]
+        for number, (port, peer) in enumerate(zip(self.ports, peers, strict=True)):
             flags = [f"--node-name=n{number}", f"--data-dir=n{number}", f"--listen={HOST}:{port}", f"--http-listen={HOST}:0"]
-            flags += [f"--peer-listen={HOST}:{peer_port}", f"--peer-advertise={peer}", f"--seeds={','.join(peers)}"]
+            flags += [f"--peer-listen={peer}", f"--peer-advertise={peer}", f"--seeds={','.join(peers)}"]
             self.spawn(self.program, "serve", *flags, "--bootstrap-expect=3", "--ballast=0", env=self.environment)
         wait_for("RaftLock to be ready", lambda: all(self.status(port).get("ready") for port in self.ports))
 
@@ -160,8 +160,8 @@ class Etcd(Cluster):
     protocol = "etcd"
 
     def start(self) -> None:
-        self.ports, self.http_ports, peer_ports = free_ports(3), free_ports(3), free_ports(3)
-        peers = [f"http://{HOST}:{port}" for port in peer_ports]
+        self.ports, self.http_ports = free_ports(3), free_ports(3)
+        peers = [f"http://{HOST}:{port}" for port in free_ports(3)]
         members = ",".join(f"n{number}={peer}" for number, peer in enumerate(peers))
         # With a separate port for HTTP, gRPC needs no multiplexer in front of it. Older versions can only move their metrics.
         is_recent = tools.numbers(tools.version("etcd")) >= (3, 5, 8)
@@ -169,8 +169,7 @@ class Etcd(Cluster):
         for number, peer in enumerate(peers):
             url = f"http://{HOST}:{self.ports[number]}"
             flags = [f"--name=n{number}", f"--data-dir=n{number}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
-            flags += [f"--listen-peer-urls=http://{HOST}:{peer_ports[number]}", f"--initial-advertise-peer-urls={peer}"]
-            flags += [f"--initial-cluster={members}"]
+            flags += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", f"--initial-cluster={members}"]
             self.spawn("etcd", *flags, f"{http_flag}=http://{HOST}:{self.http_ports[number]}", "--logger=zap", "--log-level=error")
         self.targets()
 
