@@ -10,7 +10,7 @@ from . import builds, clusters, loads
 from .builds import Command
 from .clusters import Cluster
 from .loads import Driver, Figures
-from .processes import Failure, log
+from .processes import ERRORS, Failure, log
 
 #: `WORKLOAD:CALLERS`. The heaviest is first, so that a new cluster's log has its steady size before the cells that depend on latency.
 BUSY, ONE = PAIRS = ("pairs:256", "pairs:1")
@@ -63,7 +63,7 @@ class OnServers(System):
         targets = cluster.targets()
         try:
             figures = self.load(cluster, workload, callers, seconds)
-        except Failure as failure:
+        except ERRORS as failure:
             cluster.has_failed = True
             raise Failure(f"{failure}; the servers' log ends with: {cluster.log_tail()}") from None
         if cluster.targets() != targets:
