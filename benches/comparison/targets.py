@@ -21,6 +21,9 @@ def all_targets(results: Medians) -> Iterator[tuple[str, str, str, float]]:
         for cell in CONNECTIONS:
             yield "stream", cell, peer, 2
             yield "json", cell, peer, 1.5
+        yield "rust", ONE, peer, 1
+        yield "rust", BUSY, peer, 2
+    yield "gateway", BUSY, "etcd", 1
     for system in sorted({row["system"] for row in results.rows}):
         yield from ((system, cell, f"released-{system}", LEVEL) for cell in (*THROUGHPUT, *CONNECTIONS))
 
