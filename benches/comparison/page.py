@@ -88,7 +88,7 @@ Each system runs on three servers and fsyncs each change. Servers and callers sh
 
 A handover passes one lock among 64 waiters; Redlock has no queue. In `raftlock bench`, a pair takes {latency} ms, and failover after a leader crash takes {failover} ms.
 All figures are medians from one run of `benches/compare`, with clients connected to the leader. The [full results](benches/RESULTS.md) have the
-ranges, the method, and a comparison of the servers alone, where RaftLock does not always lead. To benchmark RaftLock on your machine, run `cargo bench`.
+ranges, the method, and a comparison of the servers alone, including those that are faster than RaftLock. To benchmark RaftLock on your machine, run `cargo bench`.
 """
 
 
@@ -157,6 +157,7 @@ benches/compare                             # reproduce all tables below; --help
 ```
 
 A **pair** is one acquire followed by one confirmed release. Each result below is a median, followed by the range of all rounds.
+Where two ranges overlap, the difference may be noise.
 
 ## Lock libraries
 
@@ -167,7 +168,7 @@ Pairs per second from one process. Each caller has its own lock, except for hand
 ### Through a follower
 
 The Go, Java and JavaScript clients do not look for the leader, so their requests are usually forwarded by a follower. The table shows pairs per second,
-and the ratio to the same client on the leader.
+and the ratio to the same client on the leader. These measurements run last, so a JIT compiler has had longer to warm up, which can inflate the ratio.
 
 {follower_table(results)}
 
@@ -209,7 +210,7 @@ The [x86-64 packages](../docs/operations/deploying.md#packages) add profile-guid
 
 The systems take turns in {len(comparison["rounds"])} rounds. Each cell lasts at least {comparison["secs"]:g} s, and long enough for ten pairs per caller.
 The runtimes are Go {versions["go"]}, Java {versions["java"]} and Node.js {versions["node"]}. ZooKeeper warms up for {ZOOKEEPER_WARM_SECS} s, each Java library for {JAVA_WARM_SECS} s and
-Node.js for {NODE_WARM_SECS} s. A longer warm-up may improve their results. ZooKeeper also has the fastest settings that we found for two cores.
+Node.js for {NODE_WARM_SECS} s. A longer warm-up may improve their results. ZooKeeper runs with the fastest settings that we found for two cores.
 
 Two checks show that each library really holds its locks. A second process must wait while the first holds a lock, and in every library measurement,
 the servers must record at least two writes per pair.
