@@ -1,9 +1,10 @@
 //! Load through a Rust lock library: `load raftlock|etcd-client|zookeeper-client`. ../README.md describes the commands.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use zookeeper_client::{Acls, CreateMode, LockOptions, LockPrefix};
 
 /// Longer than any run, so that no etcd lease needs a renewal.
