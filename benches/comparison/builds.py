@@ -105,7 +105,8 @@ def java(version: Version) -> Command:
 
 
 def javascript(version: Version) -> Command:
-    return ["node", DRIVERS / "load.mjs", version.checkout]
+    # Otherwise V8 discards its optimized code between turns.
+    return ["node", "--no-memory-reducer", DRIVERS / "load.mjs", version.checkout]
 
 
 @cache

@@ -23,11 +23,18 @@ FEW, MANY = CONNECTIONS = ("connections:256", "connections:4096")
 
 #: The share of a warm-up for each kind of load, so that the code for all of them is compiled.
 WARM_UP = (("pairs", 256, 0.3), ("pairs", 8, 0.15), ("hot", 64, 0.15), ("pairs", 1, 0.15), ("pairs", 64, 0.25))
+#: A JIT compiler may discard code while its process is idle, so each turn begins with another warm-up.
+TURN_WARM_SECS = 2
 
 #: Runs a workload with a number of callers for some seconds.
 Load = Callable[[str, int, float], Figures]
 #: Starts or resumes servers for one turn.
 Servers = Callable[[], contextlib.AbstractContextManager[Cluster]]
+
+
+def warm_up(load: Load, seconds: float) -> None:
+    for workload, callers, share in WARM_UP if seconds else ():
+        load(workload, callers, seconds * share)
 
 
 class System:
@@ -100,8 +107,13 @@ class Library(OnServers):
         command = self.command()
         with self.servers() as cluster:
             loads.check_exclusion(command, cluster.targets())
-            for workload, callers, share in WARM_UP if self.warm_secs else ():
-                self.load(cluster, workload, callers, self.warm_secs * share)
+            warm_up(partial(self.load, cluster), self.warm_secs)
+
+    @contextlib.contextmanager
+    def turn(self) -> Iterator[Load]:
+        with super().turn() as load:
+            warm_up(load, min(self.warm_secs, TURN_WARM_SECS))
+            yield load
 
     def load(self, cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
         if not self.driver or self.driver.has_exited():
@@ -137,6 +149,5 @@ class WarmZooKeeper(contextlib.ExitStack):
         if self.warm_secs:
             for connections in (256, 4096):
                 loads.on_own_connections(cluster, "pairs", connections, self.warm_secs * 0.1)
-            for workload, callers, share in WARM_UP:
-                loads.on_peer(cluster, workload, callers, self.warm_secs * 0.8 * share)
+            warm_up(partial(loads.on_peer, cluster), self.warm_secs * 0.8)
         return cluster
