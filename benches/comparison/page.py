@@ -168,7 +168,7 @@ Pairs per second from one process. Each caller has its own lock, except for hand
 ### Through a follower
 
 The Go, Java and JavaScript clients do not look for the leader, so their requests are usually forwarded by a follower. The table shows pairs per second,
-and the ratio to the same client on the leader. These measurements run last, so a JIT compiler has had longer to warm up, which can inflate the ratio.
+and the ratio to the same client on the leader.
 
 {follower_table(results)}
 
@@ -210,7 +210,8 @@ The [x86-64 packages](../docs/operations/deploying.md#packages) add profile-guid
 
 The systems take turns in {len(comparison["rounds"])} rounds. Each cell lasts at least {comparison["secs"]:g} s, and long enough for ten pairs per caller.
 The runtimes are Go {versions["go"]}, Java {versions["java"]} and Node.js {versions["node"]}. ZooKeeper warms up for {ZOOKEEPER_WARM_SECS} s, each Java library for {JAVA_WARM_SECS} s and
-Node.js for {NODE_WARM_SECS} s. A longer warm-up may improve their results. ZooKeeper runs with the fastest settings that we found for two cores.
+Node.js for {NODE_WARM_SECS} s. Those libraries warm up again before each turn, and Node.js runs with `--no-memory-reducer` to keep its compiled code.
+A longer warm-up may improve their results. ZooKeeper runs with the fastest settings that we found for two cores.
 
 Two checks show that each library really holds its locks. A second process must wait while the first holds a lock, and in every library measurement,
 the servers must record at least two writes per pair.
