@@ -223,10 +223,10 @@ impl AsyncWrite for FaultyConnection {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
 
-    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_reserved_port_refuses_connections_and_stays_available_to_listeners() {
         let ports = FreePorts::take(1);
