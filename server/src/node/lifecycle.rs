@@ -5,6 +5,7 @@ use std::sync::Arc;
 use lock_table::Ttl;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::disk::{REMOVED, STALE};
 use super::placement::Placement;
@@ -174,7 +175,7 @@ impl NodeTask {
         let placement = Placement::new(raft, &admin.proposer, &admin.roster, config.election_max);
         let work = async {
             tokio::join!(
-                admin.proposer.run(raft, &local.streams, &environment.clock, config),
+                self.propose(local.clone()),
                 route::run(&admin.edge, &local, &admin.roster, relays, config.election_max),
                 timing::run(&admin.timing, &admin.roster, &admin.ranks, store, config),
                 compaction::run(raft, config.snapshot_log_bytes),
@@ -224,6 +225,16 @@ impl NodeTask {
                 Err(error)
             }
             _ = work => Ok(()),
+        }
+    }
+
+    /// Runs the proposer in its own task, so that a commit does not poll the rest of the server's work.
+    async fn propose(&self, local: Arc<LocalLeader>) {
+        let (clock, config) = (self.environment.clock.clone(), self.config.clone());
+        let run = async move { local.proposer.run(&local.raft, &local.streams, &clock, &config).await };
+        let ended = AbortOnDropHandle::new(tokio::spawn(run)).await;
+        if let Err(Ok(panic)) = ended.map_err(|error| error.try_into_panic()) {
+            std::panic::resume_unwind(panic);
         }
     }
 
