@@ -8,12 +8,12 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use raftlock_proto::peer::peer_server::Peer;
 use raftlock_proto::peer::{self, Envelope};
 use raftlock_proto::reason;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -31,7 +31,7 @@ use crate::raft::codec::Malformed;
 use crate::raft::incoming::MessageRejected;
 use crate::raft::{ChangeRejected, Leadership, RaftHandle, snapshot};
 
-/// The maximum number of replies queued for one peer, which never has more unacknowledged appends than this.
+/// The maximum number of snapshot replies queued for one peer. At the limit, this server stops reading chunks.
 const REPLIES_QUEUED_MAX: usize = 64;
 
 /// A follower calls `Lead` to confirm that it can forward requests to this server. If this server was elected but has not
@@ -178,6 +178,35 @@ impl From<MessageRejected> for Status {
 
 type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
+/// Serves an append stream. An error becomes the last reply, because closing the stream silently would look like success.
+async fn append_replies(
+    context: Arc<Context>,
+    mut incoming: Streaming<peer::AppendRequest>,
+) -> Result<ReplyStream<peer::AppendReply>, Status> {
+    let Some(first) = incoming.message().await.map_err(unread)? else { return Ok(stream::empty().boxed()) };
+    let member = context.member(first.envelope.as_ref()).await?;
+    let envelope = member.envelope(first.envelope.as_ref());
+    let leader = first.envelope.as_ref().map_or(0, |envelope| envelope.sender);
+    let (raft, links) = (member.raft.clone(), member.links.links.clone());
+    let (open, closed) = oneshot::channel::<()>();
+    tokio::spawn(async move {
+        let _ = closed.await;
+        raft.on_append_stream_closed(leader, &links).await;
+    });
+    let rest = stream::try_unfold(Box::new((incoming, context.clone())), |mut state| async move {
+        let (incoming, context) = &mut *state;
+        let Some(request) = incoming.message().await.map_err(unread)? else { return Ok(None) };
+        context.member(request.envelope.as_ref()).await?;
+        Ok::<_, Status>(Some((request, state)))
+    });
+    let results = member.raft.handle_appends(stream::iter([Ok(first)]).chain(rest));
+    Ok(Box::pin(results.map(move |result| {
+        // Dropping the replies drops `open`. hyper does that as soon as the connection breaks.
+        let _open = &open;
+        Ok(context.membership()?.append_reply(envelope.clone(), result?))
+    })))
+}
+
 #[tonic::async_trait]
 impl Peer for PeerService {
     type AppendStream = ReplyStream<peer::AppendReply>;
@@ -186,56 +215,8 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<peer::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        let context = self.0.clone();
-        let mut incoming = request.into_inner();
-        let (replies, outgoing) = mpsc::channel(REPLIES_QUEUED_MAX);
-        tokio::spawn(async move {
-            let (good, checked) = mpsc::channel(1);
-            // Report errors explicitly: closing the stream silently would look as if every request had received its reply.
-            let first = match incoming.next().await {
-                Some(Ok(first)) => first,
-                Some(Err(status)) => return drop(replies.send(Err(unread(status))).await),
-                None => return,
-            };
-            let member = match context.member(first.envelope.as_ref()).await {
-                Ok(member) => member,
-                Err(status) => return drop(replies.send(Err(status)).await),
-            };
-            let sender = first.envelope.clone();
-            let envelope = member.envelope(sender.as_ref());
-            let mut results = member.raft.handle_appends(ReceiverStream::new(checked));
-            let check = async {
-                let mut next = Some(Ok(first));
-                while let Some(request) = next {
-                    let request = request.map_err(unread)?;
-                    context.member(request.envelope.as_ref()).await?;
-                    if good.send(request).await.is_err() {
-                        break;
-                    }
-                    next = incoming.next().await;
-                }
-                drop(good);
-                // The peer has sent its last request. Do not complete the `select!` below while replies are still outstanding.
-                std::future::pending::<Result<std::convert::Infallible, Status>>().await
-            };
-            let send_replies = async {
-                while let Some(result) = results.next().await {
-                    let reply = result.map(|result| member.append_reply(envelope.clone(), result));
-                    if replies.send(reply.map_err(Status::from)).await.is_err() {
-                        break;
-                    }
-                }
-            };
-            tokio::select! {
-                Err(status) = check => drop(replies.send(Err(status)).await),
-                () = send_replies => {}
-            }
-            drop(replies);
-            if let Some(envelope) = sender {
-                member.raft.on_append_stream_closed(envelope.sender, &member.links.links).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
+        let replies = stream::once(append_replies(self.0.clone(), request.into_inner()));
+        Ok(Response::new(replies.try_flatten().boxed()))
     }
 
     async fn append_once(
