@@ -77,7 +77,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use writer::Writer as FileWriter;
 
 /// The completion callback of an append. The writer calls it once, with `Ok` after COMMIT or with the error that stopped the
@@ -180,6 +180,7 @@ struct StoreShared {
     snapshots: FileWriter<SnapshotFile>,
     /// Permits for appends that wait for the disk, in bytes.
     room: Arc<Semaphore>,
+    appended: Notify,
     poison: Arc<Poison>,
     damage: Arc<Damage>,
     location: FileLocation,
@@ -239,6 +240,7 @@ impl Store {
             log: FileWriter::start(log_db, log, &poison, &damage, options.writer.clone())?,
             snapshots: FileWriter::start(snapshot_db, snapshots, &poison, &damage, options.writer)?,
             room: Arc::new(Semaphore::new(log::WAITING_BYTES_MAX)),
+            appended: Notify::new(),
             poison,
             damage,
             location,
