@@ -452,6 +452,10 @@ impl RaftStateMachine<Types> for Machine {
             }
             self.0.applied.send_replace(Some(id));
             if let Some(responder) = responder {
+                // No other batch is in flight, so let the responses be written before openraft and the proposer run.
+                if self.store().log_state().last == Some(id.index) {
+                    tokio::task::yield_now().await;
+                }
                 responder.send(());
             }
         }
