@@ -12,7 +12,7 @@ use crate::store::Store;
 /// How long a new commit index waits to be piggybacked on new entries. The delay is harmless: no client waits for a follower to
 /// apply entries, and openraft's heartbeats carry the commit index too. Sending it immediately would cost an extra request and
 /// response per batch, before the leader responds to its clients.
-const COMMIT_LINGER: Duration = Duration::from_millis(10);
+pub const COMMIT_LINGER: Duration = Duration::from_millis(10);
 
 /// Drops a request without entries if another request follows within [`COMMIT_LINGER`], because the later one supersedes it.
 ///

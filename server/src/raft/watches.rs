@@ -160,6 +160,10 @@ impl Watcher {
 }
 
 impl Watches {
+    pub fn is_empty(&self) -> bool {
+        lock(&self.index).watchers == 0
+    }
+
     /// Adds a watcher, which receives all later changes. Returns `None` if there are already [`WATCHERS_MAX`] watchers.
     pub fn add(&self, locks: &WatchedLocks) -> Option<Watcher> {
         let mut index = lock(&self.index);

@@ -249,6 +249,11 @@ impl Machine {
         self.0.applied.subscribe()
     }
 
+    /// Whether a watch or a read is waiting for this server to apply entries.
+    pub(super) fn is_observed(&self) -> bool {
+        self.0.applied.receiver_count() > 0 || !self.0.watches.is_empty()
+    }
+
     /// Whether the applied, hence committed, membership lists a server.
     pub fn lists(&self, id: u64) -> bool {
         self.lock().membership.membership().get_node(&id).is_some()
