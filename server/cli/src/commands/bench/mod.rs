@@ -83,7 +83,8 @@ pub struct Args {
     #[arg(long, value_name = "MINUTES", default_value = "10", value_parser = clap::value_parser!(u64).range(1..=1_440))]
     mins: u64,
     /// Start this many temporary servers on this machine, at most 7. Their data is stored in the current directory and deleted
-    /// afterwards. 0 uses an existing cluster. Default: 0 with --endpoints, --host or --port, otherwise 3.
+    /// afterwards. Throughput workloads first warm them up, for at most 10s. 0 uses an existing cluster.
+    /// Default: 0 with --endpoints, --host or --port, otherwise 3.
     #[arg(long, value_name = "SERVERS", value_parser = clap::value_parser!(u32).range(0..=7))]
     local: Option<u32>,
     /// Configuration file for the temporary servers, in the format of `serve --config`. Use it to measure the effect of a setting.
@@ -149,6 +150,10 @@ enum Api {
 }
 
 impl Workload {
+    fn measures_throughput(self) -> bool {
+        matches!(self, Self::Pairs | Self::Hot | Self::Shared | Self::Mixed | Self::Steady)
+    }
+
     fn clients_by_default(self) -> &'static [u32] {
         match self {
             Workload::Floor => &[1, 3],
@@ -256,6 +261,10 @@ async fn measure(
             Bench::of(local.target.clone(), Some(local))
         }
     };
+    if bench.local.is_some() && args.workload.measures_throughput() {
+        let _bar = Progress::endless("warming up");
+        pairs::warm_up(&bench).await?;
+    }
     let mut rows = Vec::new();
     for &clients in counts {
         rows.push(bench.run(args, clients as usize).await?);
@@ -324,7 +333,7 @@ impl Bench {
                 let _bar = Progress::endless(&title);
                 failover::run(self, args, clients).await?
             }
-            Workload::Pairs | Workload::Hot | Workload::Shared | Workload::Mixed | Workload::Steady => {
+            workload if workload.measures_throughput() => {
                 let _bar = Progress::begin(&title, time);
                 pairs::run(self, args, clients, time).await?
             }

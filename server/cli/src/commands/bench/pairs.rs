@@ -24,6 +24,23 @@ const TTL: Duration = Duration::from_secs(30);
 /// for a lock.
 const LOCKS: usize = load::IN_FLIGHT_MAX;
 
+/// A new server is slower until its write-ahead log has reached its full size, which takes about 1,000 consecutive pairs.
+const WARM_UP_PAIRS: usize = 1_100;
+
+/// Limits the warm-up on a slow disk.
+const WARM_UP_LIMIT: Duration = Duration::from_secs(10);
+
+/// Brings new servers to their steady state.
+pub async fn warm_up(bench: &Bench) -> Result<(), Failure> {
+    let client = connect(&bench.target).await?;
+    let deadline = bench.clock.monotonic() + WARM_UP_LIMIT;
+    for _ in (0..WARM_UP_PAIRS).take_while(|_| bench.clock.monotonic() < deadline) {
+        private(client.clone(), 0).await?;
+    }
+    client.close().await;
+    Ok(())
+}
+
 /// Runs the workload for `time`.
 pub async fn run(bench: &Bench, args: &Args, clients: usize, time: Duration) -> Result<Measured, Failure> {
     match (args.workload, args.api) {
