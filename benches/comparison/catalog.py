@@ -5,7 +5,8 @@ from functools import partial
 
 from . import builds, clusters
 from .builds import Command, Version
-from .systems import CONNECTIONS, FEW, FOLLOWER, MANY, ONE, PAIRS, THROUGHPUT, Generated, Library, Servers, System
+from .loads import WARM_PAIRS
+from .systems import CONNECTIONS, FEW, FOLLOWER, MANY, ONE, PAIRS, THROUGHPUT, Generated, Library, OnServers, Servers, System
 from .workloads import Workloads
 
 #: Seconds of load for each JIT compiler.
@@ -14,6 +15,8 @@ ZOOKEEPER_WARM_SECS, JAVA_WARM_SECS, NODE_WARM_SECS = 50, 45, 8
 RIVALS = {"rust": ["zookeeper-client", "etcd-client"], "go": ["concurrency"], "java": ["curator"], "python-threads": ["kazoo", "pottery"]}
 #: The clients that stay with the first server that responds, which is usually a follower.
 STATIONARY = ("go", "java", "javascript")
+#: The only row whose servers are not warmed up.
+COLD = "stream-cold"
 
 
 def systems(current: Version, released: Version | None, zookeeper: Servers, warm_factor: float) -> list[System]:
@@ -28,15 +31,15 @@ def systems(current: Version, released: Version | None, zookeeper: Servers, warm
     def api(name: str) -> Iterator[System]:
         protocol = f"raftlock-{name}"
         for prefix, version in versions.items():
-            yield Generated(prefix + name, [FEW, ONE, MANY], ["gcc"], partial(clusters.RaftLock, version.program, protocol))
+            yield Generated(prefix + name, [FEW, ONE, MANY], [], partial(clusters.RaftLock, version.program, protocol))
         # With a second thread for the connections, the main thread runs only Raft.
-        yield Generated(f"{name}-2-threads", [FEW], ["gcc"], partial(clusters.RaftLock, current.program, protocol, threads=2))
+        yield Generated(f"{name}-2-threads", [FEW], [], partial(clusters.RaftLock, current.program, protocol, threads=2))
 
     def crate(name: str, tools: Sequence[str], servers: Servers, *wrapper: str) -> System:
         return Library(name, THROUGHPUT, [name, "protoc", *tools], servers, lambda: [*wrapper, *builds.rust(current), name])
 
-    on_zookeeper = ["zookeeper", "java", "gcc"]
-    return [
+    on_zookeeper = ["zookeeper", "java"]
+    rows = [
         *client("rust", ["protoc"], lambda version: [*builds.rust(version), "raftlock"]),
         # This crate is faster on one thread than with tokio's default.
         crate("zookeeper-client", on_zookeeper, zookeeper, "env", "TOKIO_WORKER_THREADS=1"),
@@ -50,16 +53,21 @@ def systems(current: Version, released: Version | None, zookeeper: Servers, warm
         *client("python-threads", [], lambda version: [*builds.python(version), "threads"]),
         Library("kazoo", THROUGHPUT, ["kazoo", *on_zookeeper], zookeeper, partial(builds.python_peer, "kazoo")),
         Library("pottery", PAIRS, ["pottery", "hiredis", "redis"], clusters.Redlock, partial(builds.python_peer, "pottery")),
-        Generated("floor", PAIRS, ["gcc", "sqlite"], clusters.Floor),
-        Generated("redlock", [*PAIRS, *CONNECTIONS], ["gcc", "redis"], clusters.Redlock),
+        Generated("floor", PAIRS, ["sqlite"], clusters.Floor),
+        Generated("redlock", [*PAIRS, *CONNECTIONS], ["redis"], clusters.Redlock),
+        Generated(COLD, [ONE], [], partial(clusters.RaftLock, current.program)),
         *api("stream"),
         Generated("zookeeper", [*THROUGHPUT, *CONNECTIONS], on_zookeeper, zookeeper),
         *api("json"),
-        Generated("etcd", [*THROUGHPUT, *CONNECTIONS], ["gcc", "etcd"], clusters.Etcd),
-        *(Generated(f"{prefix}gateway", THROUGHPUT, ["gcc"], partial(clusters.Gateway, each.program)) for prefix, each in versions.items()),
-        Generated("postgresql", [*THROUGHPUT, FEW], ["gcc", "postgresql"], clusters.PostgreSQL),
+        Generated("etcd", [*THROUGHPUT, *CONNECTIONS], ["etcd"], clusters.Etcd),
+        *(Generated(f"{prefix}gateway", THROUGHPUT, [], partial(clusters.Gateway, each.program)) for prefix, each in versions.items()),
+        Generated("postgresql", [*THROUGHPUT, FEW], ["postgresql"], clusters.PostgreSQL),
         Workloads(current.program),
     ]
+    for row in rows:
+        if isinstance(row, OnServers) and row.name != COLD:
+            row.warm_pairs = WARM_PAIRS * warm_factor
+    return rows
 
 
 def select(systems: list[System], names: Sequence[str], cells: Sequence[str]) -> list[System]:

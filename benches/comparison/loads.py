@@ -14,6 +14,8 @@ from .processes import HOST, CpuMeter, Failure, MainThreadMeter, kill
 RENEWED_LOCKS = 10_000
 #: Beyond a run's duration, for acquiring locks before it and for draining queues after it.
 SLACK_SECS = 90
+#: A new RaftLock server is slower until its WAL has reached its full size, which takes about 1,000 consecutive pairs.
+WARM_PAIRS, WARM_SECS_MAX = 1_100, 10
 
 #: The results of one run. `value` is the one that its cell is about.
 Figures = dict[str, float]
@@ -80,6 +82,12 @@ class Driver:
 
 def on_peer(cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
     return generate(cluster, workload, callers, seconds, cluster.connections(workload, callers), cluster.targets())
+
+
+def warm_servers(cluster: Cluster, pairs: float = WARM_PAIRS) -> None:
+    deadline = time.monotonic() + WARM_SECS_MAX
+    while pairs > 0 and time.monotonic() < deadline:
+        pairs -= on_peer(cluster, "pairs", 1, 0.25)["count"]
 
 
 def on_own_connections(cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:

@@ -12,7 +12,7 @@ from .clusters import Cluster
 from .loads import Driver, Figures
 from .processes import ERRORS, Failure, log
 
-#: `WORKLOAD:CALLERS`. The heaviest is first, so that a new cluster's log has its steady size before the cells that depend on latency.
+#: `WORKLOAD:CALLERS`.
 BUSY, ONE = PAIRS = ("pairs:256", "pairs:1")
 HOT = "hot:64"
 THROUGHPUT = (*PAIRS, HOT)
@@ -37,6 +37,15 @@ def warm_up(load: Load, seconds: float) -> None:
         load(workload, callers, seconds * share)
 
 
+@contextlib.contextmanager
+def noting_failure(cluster: Cluster) -> Iterator[None]:
+    try:
+        yield
+    except ERRORS as failure:
+        cluster.has_failed = True
+        raise Failure(f"{failure}; the servers' log ends with: {cluster.log_tail()}") from None
+
+
 class System:
     """One row. Nothing of it uses CPU time outside its turns."""
 
@@ -56,23 +65,24 @@ class System:
 
 class OnServers(System):
     def __init__(self, name: str, cells: Sequence[str], tools: Sequence[str], servers: Servers) -> None:
-        super().__init__(name, cells, tools)
+        super().__init__(name, cells, ["gcc", *tools])
         self.servers = servers
+        #: Each turn begins with this many pairs from the generator in C.
+        self.warm_pairs: float = 0
 
     @contextlib.contextmanager
     def turn(self) -> Iterator[Load]:
         with self.servers() as cluster:
+            with noting_failure(cluster):
+                loads.warm_servers(cluster, self.warm_pairs)
             # Otherwise the first fsyncs would wait for the files that the setup wrote.
             os.sync()
             yield partial(self.checked_load, cluster)
 
     def checked_load(self, cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
         targets = cluster.targets()
-        try:
+        with noting_failure(cluster):
             figures = self.load(cluster, workload, callers, seconds)
-        except ERRORS as failure:
-            cluster.has_failed = True
-            raise Failure(f"{failure}; the servers' log ends with: {cluster.log_tail()}") from None
         if cluster.targets() != targets:
             raise Failure("the leader changed during the run")
         return figures
