@@ -1,12 +1,13 @@
 """`benches/compare` rejects a library that does not lock, names missing peers, and has written the published figures."""
 
+import random
 import subprocess
 import sys
 import unittest
 from pathlib import Path
 from unittest import mock
 
-from comparison import clusters, loads, page, record
+from comparison import clusters, loads, page, paired, record
 from comparison.processes import ROOT, Failure
 
 LOCKS_NOTHING = """
@@ -29,6 +30,24 @@ class Compare(unittest.TestCase):
         cluster.writes = mock.Mock(side_effect=[1000, 1199])
         with loads.Driver(COMMAND) as driver, self.assertRaisesRegex(Failure, "100 pairs, but its servers made only 199 changes"):
             loads.through_library(driver, cluster, [], "pairs", 1, 0)
+
+    def test_paired_turns_resolve_a_small_gain_while_the_machine_drifts_twofold(self):
+        noise = random.Random(1)
+        ours, theirs, control = (
+            [paired.Turn(speed * gain * noise.uniform(0.9, 1.1), 1) for speed in range(150, 300)] for gain in (1.05, 1, 1)
+        )
+        for side, gain in ((ours, 1.05), (control, 1)):
+            _, low, high = paired.ratio(paired.rate, side, theirs)
+            self.assertTrue(gain - 0.03 < low < gain < high < gain + 0.03, (low, gain, high))
+
+    def test_the_warm_up_ends_after_enough_pairs_or_at_its_time_limit(self):
+        for pairs_per_run, runs in ((400, 3), (1, loads.WARM_SECS_MAX - 1)):
+            with (
+                mock.patch.object(loads, "on_peer", return_value={"count": pairs_per_run}) as run,
+                mock.patch("time.monotonic", side_effect=range(100)),
+            ):
+                loads.warm_servers(clusters.Cluster())
+            self.assertEqual(run.call_count, runs)
 
     def test_missing_peers_are_listed_before_anything_is_built(self):
         # Without PATH and site-packages, no peer is installed.

@@ -15,5 +15,6 @@ rounds      measures the systems in turn
 page        RESULTS.md, and the README's figures
 targets     the performance targets
 checks      slow renewers must lose no lock
+paired      two server binaries, in many short turns
 regressions failover time and recovery memory against a release
 """

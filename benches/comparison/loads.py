@@ -61,9 +61,9 @@ class Driver:
         cpu_per_pair = {f"{name}_us": meter.seconds() / count * 1e6 for name, meter in meters.items()}
         return {"value": count / secs, "count": count} | cpu_per_pair
 
-    def finish(self) -> None:
-        """Lets the generator close its sessions."""
-        self.process.communicate(timeout=SLACK_SECS)
+    def finish(self) -> str:
+        """Lets the generator close its sessions, and returns what it prints then."""
+        return self.process.communicate(timeout=SLACK_SECS)[0]
 
     def read_line(self, timeout: float) -> str:
         assert self.process.stdout
@@ -81,7 +81,7 @@ class Driver:
 
 
 def on_peer(cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
-    return generate(cluster, workload, callers, seconds, cluster.connections(workload, callers), cluster.targets())
+    return generate(cluster, workload, callers, seconds, cluster.connections(workload, callers), cluster.targets())[0]
 
 
 def warm_servers(cluster: Cluster, pairs: float = WARM_PAIRS) -> None:
@@ -94,18 +94,17 @@ def on_own_connections(cluster: Cluster, workload: str, callers: int, seconds: f
     """Each caller has its own connection to each server that gets the load."""
     ports = cluster.targets()
     leader = cluster.pids()[cluster.ports.index(ports[0])] if isinstance(cluster, RaftLock) else None
-    return generate(cluster, workload, callers, seconds, callers * len(ports), ports, leader)
+    return generate(cluster, workload, callers, seconds, callers * len(ports), ports, leader)[0]
 
 
 def generate(
     cluster: Cluster, workload: str, callers: int, seconds: float, connections: int, ports: list[int], leader: int | None = None
-) -> Figures:
-    """Runs the load generator in C."""
+) -> tuple[Figures, list[int]]:
+    """Runs the load generator in C. With one caller, also returns the latency of each pair in microseconds."""
     with Driver([builds.peer_load(), *map(str, [cluster.protocol, workload, callers, seconds, connections, *ports])]) as driver:
         driver.await_start(seconds)
         run = driver.observe(cluster, seconds, leader)
-        driver.finish()
-    return run
+        return run, list(map(int, driver.finish().split()))
 
 
 def through_library(driver: Driver, cluster: Cluster, ports: list[int], workload: str, callers: int, seconds: float) -> Figures:

@@ -1,4 +1,4 @@
-"""`benches/compare regressions`: compares the server's throughput, failover time and recovery memory with a release's."""
+"""`benches/compare regressions`: compares the server's failover time and recovery memory with a release's."""
 
 import re
 import signal
@@ -13,11 +13,10 @@ from .page import rounded, spread, table
 from .processes import HOST, kill, log, wait_for
 from .workloads import bench
 
-SEQUENTIAL, LOADED = "Pairs/s, 1 caller", "Pairs/s, 256 callers"
 KILLED, FROZEN = "Failover after a crash, ms", "Failover after a freeze, ms"
 CATCH_UP, REPLAY = "Peak memory while catching up, MiB", "Peak memory while replaying, MiB"
-#: The worst acceptable ratio to the release: a minimum if it is below 1, and otherwise a maximum.
-LIMITS = {SEQUENTIAL: 0.9, LOADED: 0.9, KILLED: 1.1, FROZEN: 1.1, CATCH_UP: 1.5, REPLAY: 1.5}
+#: The highest acceptable ratio to the release.
+LIMITS = {KILLED: 1.1, FROZEN: 1.1, CATCH_UP: 1.5, REPLAY: 1.5}
 
 #: The default `--snapshot-log-bytes`, and so about the most that a server has to apply at once.
 LOG_BYTES = 64 << 20
@@ -25,11 +24,6 @@ LOG_BYTES = 64 << 20
 FAILOVERS = 7
 
 Figures = Iterator[tuple[str, float]]
-
-
-def throughput(program: Path) -> Figures:
-    for name, row in zip((SEQUENTIAL, LOADED), bench(program, "pairs", "--clients=1,256", "--secs=3"), strict=True):
-        yield name, row["per_s"]
 
 
 def failover(program: Path) -> Figures:
@@ -82,7 +76,7 @@ def run(current: Path, released: Path, rounds: int) -> bool:
     """Prints the medians and ranges of interleaved rounds. Returns whether every ratio is within its limit."""
     values: dict[tuple[str, Path], list[float]] = defaultdict(list)
     for number in range(rounds):
-        for measure in (throughput, failover, recovery_memory):
+        for measure in (failover, recovery_memory):
             for program in (current, released) if number % 2 else (released, current):
                 for name, value in measure(program):
                     log(f"round {number + 1}, {program}: {name}: {rounded(value)}")
@@ -91,7 +85,7 @@ def run(current: Path, released: Path, rounds: int) -> bool:
     for name, limit in LIMITS.items():
         sides = [values[name, current], values[name, released]]
         ratio = statistics.median(sides[0]) / statistics.median(sides[1])
-        is_met = ratio >= limit if limit < 1 else ratio <= limit
+        is_met = ratio <= limit
         missed |= not is_met
         rows.append([name, *map(spread, sides), f"{ratio:.2f}×", f"{limit}×: {'met' if is_met else '**missed**'}"])
     print(table(["", "current", "released", "ratio", "limit"], rows))

@@ -28,6 +28,9 @@ static long pairs_done;
 static double deadline;
 // The number of callers that are in a pair.
 static int busy_count;
+// When each pair ended. There is room for several minutes of one caller.
+enum { ENDS_MAX = 1 << 20 };
+static double ends[ENDS_MAX];
 
 static double now(void) {
     struct timespec time;
@@ -45,6 +48,7 @@ Connection *connection_of(const Caller *caller) { return &connections[caller->id
 void acquired(Caller *caller) { protocol->release(caller); }
 
 void released(Caller *caller) {
+    if (caller_count == 1 && pairs_done < ENDS_MAX) ends[pairs_done] = now();
     pairs_done++;
     if (now() < deadline) begin_pair(caller);
     else busy_count--;
@@ -144,5 +148,6 @@ int main(int argc, char **argv) {
     fflush(stdout);
 
     getchar();
+    for (long i = 0; caller_count == 1 && i < pairs && i < ENDS_MAX; i++) printf("%.0f\n", (ends[i] - (i ? ends[i - 1] : began)) * 1e6);
     if (protocol->close) close_sessions();
 }
