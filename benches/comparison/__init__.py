@@ -16,5 +16,6 @@ page        RESULTS.md, and the README's figures
 targets     the performance targets
 checks      slow renewers must lose no lock
 paired      two server binaries, in many short turns
-regressions failover time and recovery memory against a release
+watches     the delay of a watch on a follower
+regressions failover time, watch delay and recovery memory against a release
 """

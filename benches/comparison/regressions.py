@@ -1,4 +1,4 @@
-"""`benches/compare regressions`: compares the server's failover time and recovery memory with a release's."""
+"""`benches/compare regressions`: compares the server's failover time, watch delay and recovery memory with a release's."""
 
 import re
 import signal
@@ -8,15 +8,17 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
+from . import loads, watches
 from .clusters import RaftLock
 from .page import rounded, spread, table
 from .processes import HOST, kill, log, wait_for
 from .workloads import bench
 
 KILLED, FROZEN = "Failover after a crash, ms", "Failover after a freeze, ms"
+IDLE_WATCH, BUSY_WATCH = "Watch delay on an idle follower, ms", "Watch delay on a busy follower, ms"
 CATCH_UP, REPLAY = "Peak memory while catching up, MiB", "Peak memory while replaying, MiB"
 #: The highest acceptable ratio to the release.
-LIMITS = {KILLED: 1.1, FROZEN: 1.1, CATCH_UP: 1.5, REPLAY: 1.5}
+LIMITS = {KILLED: 1.1, FROZEN: 1.1, IDLE_WATCH: 1.1, BUSY_WATCH: 1.1, CATCH_UP: 1.5, REPLAY: 1.5}
 
 #: The default `--snapshot-log-bytes`, and so about the most that a server has to apply at once.
 LOG_BYTES = 64 << 20
@@ -50,6 +52,13 @@ def freeze_leader(cluster: RaftLock) -> float:
     return seconds
 
 
+def watch_delay(program: Path) -> Figures:
+    with RaftLock(program) as cluster:
+        loads.warm_servers(cluster)
+        yield IDLE_WATCH, watches.median_delay(cluster, "idle/") * 1000
+        yield BUSY_WATCH, watches.median_delay_under_load(cluster, "busy/") * 1000
+
+
 def recovery_memory(program: Path) -> Figures:
     """Restarts a follower twice. It first has to get the whole log from the leader, and then replays that log from its own disk."""
     cluster = RaftLock(program)
@@ -76,7 +85,7 @@ def run(current: Path, released: Path, rounds: int) -> bool:
     """Prints the medians and ranges of interleaved rounds. Returns whether every ratio is within its limit."""
     values: dict[tuple[str, Path], list[float]] = defaultdict(list)
     for number in range(rounds):
-        for measure in (failover, recovery_memory):
+        for measure in (failover, watch_delay, recovery_memory):
             for program in (current, released) if number % 2 else (released, current):
                 for name, value in measure(program):
                     log(f"round {number + 1}, {program}: {name}: {rounded(value)}")
