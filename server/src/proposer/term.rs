@@ -203,8 +203,8 @@ impl<'a> Term<'a> {
         Some(head.seal(&taken.content).into())
     }
 
-    fn propose(&self, bytes: Bytes) -> impl Future<Output = Proposed> + use<> {
-        let (raft, serving, stamp, began) = (self.raft.clone(), self.serving, self.stamp, Instant::now());
+    fn propose(&self, bytes: Bytes) -> impl Future<Output = Proposed> + use<'a> {
+        let (raft, serving, stamp, began) = (self.raft, self.serving, self.stamp, Instant::now());
         async move {
             // Disable tokio's cooperative yielding. If a proposal yielded before it reached openraft, the next one could overtake
             // it.
