@@ -212,6 +212,7 @@ The systems take turns in {len(comparison["rounds"])} rounds. Each cell lasts at
 The runtimes are Go {versions["go"]}, Java {versions["java"]} and Node.js {versions["node"]}. ZooKeeper warms up for {ZOOKEEPER_WARM_SECS} s, each Java library for {JAVA_WARM_SECS} s and
 Node.js for {NODE_WARM_SECS} s. Those libraries warm up again before each turn, and Node.js runs with `--no-memory-reducer` to keep its compiled code.
 A longer warm-up may improve their results. ZooKeeper runs with the fastest settings that we found for two cores.
+In this run, the other servers were not warmed up. A new RaftLock server has about 0.77 times its steady rate for its first 1,000 pairs, while its WAL grows.
 
 Two checks show that each library really holds its locks. A second process must wait while the first holds a lock, and in every library measurement,
 the servers must record at least two writes per pair.
