@@ -103,7 +103,7 @@ impl AdminService {
         status.term = leadership.term;
         status.last_log_index = positions.last_log;
         status.commit_index = positions.committed;
-        // A client can have its response before openraft counts the entry as applied.
+        // A client can receive its response before openraft counts the entry as applied.
         status.applied_index = raft.machine().applied().borrow().map_or(0, |id| id.index);
         status.snapshot_index = positions.snapshot;
         status.purged_index = positions.purged;

@@ -201,7 +201,7 @@ async fn append_replies(
     });
     let results = member.raft.handle_appends(stream::iter([Ok(first)]).chain(rest));
     Ok(Box::pin(results.map(move |result| {
-        // Dropping the replies drops `open`. hyper does that as soon as the connection breaks.
+        // Capture `open`, so that it is dropped with the reply stream as soon as the connection breaks.
         let _open = &open;
         Ok(context.membership()?.append_reply(envelope.clone(), result?))
     })))

@@ -457,7 +457,7 @@ impl RaftStateMachine<Types> for Machine {
             }
             self.0.applied.send_replace(Some(id));
             if let Some(responder) = responder {
-                // No other batch is in flight, so let the responses be written before openraft and the proposer run.
+                // If no other batch is in flight, yield so that the responses are written before openraft and the proposer run.
                 if self.store().log_state().last == Some(id.index) {
                     tokio::task::yield_now().await;
                 }
