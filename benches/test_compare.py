@@ -20,6 +20,12 @@ for line in sys.stdin:
 COMMAND = [sys.executable, "-c", LOCKS_NOTHING]
 
 
+def compare_without_tools(*arguments):
+    # Without PATH and site-packages, no peer or compiler is installed.
+    command = [sys.executable, "-S", ROOT / "benches/compare", *arguments]
+    return subprocess.run(command, env={"PATH": "/nonexistent"}, capture_output=True, text=True)
+
+
 class Compare(unittest.TestCase):
     def test_a_lock_that_excludes_no_other_process_is_rejected(self):
         with self.assertRaisesRegex(Failure, "two processes held the same lock"):
@@ -50,12 +56,14 @@ class Compare(unittest.TestCase):
             self.assertEqual(run.call_count, runs)
 
     def test_missing_peers_are_listed_before_anything_is_built(self):
-        # Without PATH and site-packages, no peer is installed.
-        command = [sys.executable, "-S", ROOT / "benches/compare", "--systems=etcd,kazoo"]
-        done = subprocess.run(command, env={"PATH": "/nonexistent"}, capture_output=True, text=True)
+        done = compare_without_tools("--systems=etcd,kazoo")
         self.assertEqual(done.returncode, 1)
         self.assertIn("etcd is missing: apt-get install etcd-server", done.stderr)
         self.assertIn("kazoo is missing: pip install kazoo", done.stderr)
+
+    def test_packaged_accepts_its_released_options(self):
+        done = compare_without_tools("fleet", "--packaged", sys.executable, "--systems=json,released-json", "--file=out.json", "--warm=0")
+        self.assertIn("gcc is missing", done.stderr)
 
     def test_the_published_figures_are_those_of_the_recorded_run(self):
         with mock.patch.object(Path, "write_text", autospec=True) as write:
