@@ -65,6 +65,10 @@ class Compare(unittest.TestCase):
         done = compare_without_tools("fleet", "--packaged", sys.executable, "--systems=json,released-json", "--file=out.json", "--warm=0")
         self.assertIn("gcc is missing", done.stderr)
 
+    def test_an_unsupported_paired_cell_is_rejected_before_anything_is_built(self):
+        done = compare_without_tools("--against", sys.executable, "--cells=hot:64")
+        self.assertRegex(done.stderr, "--cells must be among pairs:1, .* got hot:64")
+
     def test_the_published_figures_are_those_of_the_recorded_run(self):
         with mock.patch.object(Path, "write_text", autospec=True) as write:
             page.render(record.load(record.RESULTS))

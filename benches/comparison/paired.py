@@ -17,7 +17,7 @@ from pathlib import Path
 from . import loads
 from .clusters import RaftLock
 from .page import rounded, table
-from .processes import HOST, CpuMeter, Failure, log
+from .processes import HOST, CpuMeter, log
 from .systems import BUSY, FEW, MANY, ONE
 from .targets import LEVEL
 from .workloads import bench
@@ -111,8 +111,6 @@ def measure(programs: Sequence[Path], cell: str, rounds: int, seconds: float) ->
 
 def run(candidate: Path, baseline: Path, cells: Sequence[str], rounds: int = ROUNDS, seconds: float = ROUND_SECS) -> bool:
     """Prints the ratios to the baseline. Returns whether the candidate's throughput is acceptable in every cell."""
-    if unknown := [cell for cell in cells if cell not in TURN_SECS]:
-        raise Failure(f"to compare two binaries, --cells must be among {', '.join(TURN_SECS)}, got {', '.join(unknown)}")
     rows, is_level = [], True
     for cell in cells:
         ours, theirs, control = measure([candidate, baseline, baseline], cell, rounds, seconds)
