@@ -7,7 +7,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from comparison import clusters, loads, page, paired, record
+from comparison import clusters, loads, page, paired, record, regressions
 from comparison.processes import ROOT, Failure
 
 LOCKS_NOTHING = """
@@ -68,6 +68,17 @@ class Compare(unittest.TestCase):
     def test_an_unsupported_paired_cell_is_rejected_before_anything_is_built(self):
         done = compare_without_tools("--against", sys.executable, "--cells=hot:64")
         self.assertRegex(done.stderr, "--cells must be among pairs:1, .* got hot:64")
+
+    def test_lower_throughput_is_a_regression(self):
+        unchanged = mock.Mock(return_value=[(name, 1) for name in regressions.LIMITS])
+        for rate, passes in ((100, True), (80, False)):
+            turns = [[paired.Turn(each, 1, [1])] * 2 for each in (rate, 100, 100)]
+            with (
+                mock.patch.multiple(regressions, failover=unchanged, watch_delay=unchanged, recovery_memory=unchanged),
+                mock.patch.object(paired, "measure", return_value=turns),
+                mock.patch("builtins.print"),
+            ):
+                self.assertEqual(regressions.run(Path("new"), Path("old"), 1), passes)
 
     def test_the_published_figures_are_those_of_the_recorded_run(self):
         with mock.patch.object(Path, "write_text", autospec=True) as write:

@@ -1,4 +1,4 @@
-"""`benches/compare regressions`: compares the server's failover time, watch delay and recovery memory with a release's."""
+"""`benches/compare regressions`: compares the server's throughput, failover time, watch delay and recovery memory with a release's."""
 
 import re
 import signal
@@ -8,10 +8,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-from . import loads, watches
+from . import loads, paired, watches
 from .clusters import RaftLock
 from .page import rounded, spread, table
 from .processes import HOST, kill, log, wait_for
+from .systems import PAIRS
 from .workloads import bench
 
 KILLED, FROZEN = "Failover after a crash, ms", "Failover after a freeze, ms"
@@ -97,5 +98,5 @@ def run(current: Path, released: Path, rounds: int) -> bool:
         is_met = ratio <= limit
         missed |= not is_met
         rows.append([name, *map(spread, sides), f"{ratio:.2f}×", f"{limit}×: {'met' if is_met else '**missed**'}"])
-    print(table(["", "current", "released", "ratio", "limit"], rows))
-    return not missed
+    print(table(["", "current", "released", "ratio", "limit"], rows), end="\n\n")
+    return paired.run(current, released, PAIRS, rounds) and not missed
