@@ -97,11 +97,15 @@ def on_own_connections(cluster: Cluster, workload: str, callers: int, seconds: f
     return generate(cluster, workload, callers, seconds, callers * len(ports), ports, leader)[0]
 
 
+def generator(cluster: Cluster, workload: str, callers: int, seconds: float, connections: int, ports: list[int]) -> Driver:
+    return Driver([builds.peer_load(), *map(str, [cluster.protocol, workload, callers, seconds, connections, *ports])])
+
+
 def generate(
     cluster: Cluster, workload: str, callers: int, seconds: float, connections: int, ports: list[int], leader: int | None = None
 ) -> tuple[Figures, list[int]]:
     """Runs the load generator in C. With one caller, also returns the latency of each pair in microseconds."""
-    with Driver([builds.peer_load(), *map(str, [cluster.protocol, workload, callers, seconds, connections, *ports])]) as driver:
+    with generator(cluster, workload, callers, seconds, connections, ports) as driver:
         driver.await_start(seconds)
         run = driver.observe(cluster, seconds, leader)
         return run, list(map(int, driver.finish().split()))

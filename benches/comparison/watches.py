@@ -6,9 +6,8 @@ import json
 import statistics
 import time
 
-from . import builds
 from .clusters import PROBE_SECS_MAX, RaftLock, call
-from .loads import SLACK_SECS, Driver
+from .loads import SLACK_SECS, generator
 from .processes import HOST
 
 GRANTS = 200
@@ -35,6 +34,6 @@ def median_delay(cluster: RaftLock, prefix: str) -> float:
 def median_delay_under_load(cluster: RaftLock, prefix: str) -> float:
     """Like `median_delay`, while another caller acquires and releases a lock."""
     seconds = 10
-    with Driver([builds.peer_load(), *map(str, [cluster.protocol, "pairs", 1, seconds, 1, cluster.leader()])]) as driver:
+    with generator(cluster, "pairs", 1, seconds, 1, cluster.targets()) as driver:
         driver.await_start(seconds)
         return median_delay(cluster, prefix)
