@@ -4,7 +4,8 @@ import re
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 
-from .catalog import JAVA_WARM_SECS, NODE_WARM_SECS, RIVALS, STATIONARY, ZOOKEEPER_WARM_SECS
+from .catalog import COLD, JAVA_WARM_SECS, NODE_WARM_SECS, RIVALS, STATIONARY, ZOOKEEPER_WARM_SECS
+from .loads import WARM_PAIRS, WARM_SECS_MAX
 from .processes import ROOT, Failure
 from .record import Medians
 from .systems import BUSY, FEW, HOT, MANY, ONE
@@ -136,6 +137,7 @@ def write_results(results: Medians) -> None:
     peers = {name: f"{texts[0]} {versions[name.replace('redlock', 'redis')]}" for name, texts in PEERS.items()}
     ours = {name: f"**RaftLock: {title}**" for name, title in (APIS | {"rust": "Rust client", "gateway": "Redis gateway"}).items()}
     ceilings = {api: rounded(1e6 / results.get(f"{api}-2-threads", FEW, "main_thread_us")) for api in APIS}
+    cold = rounded(results.get(COLD, ONE) / results.get("stream", ONE))
     (ROOT / "benches/RESULTS.md").write_text(f"""\
 # Benchmark results
 
@@ -212,7 +214,9 @@ The systems take turns in {len(comparison["rounds"])} rounds. Each cell lasts at
 The runtimes are Go {versions["go"]}, Java {versions["java"]} and Node.js {versions["node"]}. ZooKeeper warms up for {ZOOKEEPER_WARM_SECS} s, each Java library for {JAVA_WARM_SECS} s and
 Node.js for {NODE_WARM_SECS} s. Those libraries warm up again before each turn, and Node.js runs with `--no-memory-reducer` to keep its compiled code.
 A longer warm-up may improve their results. ZooKeeper runs with the fastest settings that we found for two cores.
-In this run, the other servers were not warmed up. A new RaftLock server has about 0.77 times its steady rate for its first 1,000 pairs, while its WAL grows.
+
+Before each turn, every system's servers warm up with {WARM_PAIRS:,} pairs from one caller, for at most {WARM_SECS_MAX} s. Without that warm-up, one caller on a
+session stream gets {cold} times the steady-state rate, because a new RaftLock server's WAL grows for about its first 1,000 pairs.
 
 Two checks show that each library really holds its locks. A second process must wait while the first holds a lock, and in every library measurement,
 the servers must record at least two writes per pair.
