@@ -62,12 +62,15 @@ class Compare(unittest.TestCase):
         self.assertIn("kazoo is missing: pip install kazoo", done.stderr)
 
     def test_packaged_accepts_its_released_options(self):
-        done = compare_without_tools("fleet", "--packaged", sys.executable, "--systems=json,released-json", "--file=out.json", "--warm=0")
+        done = compare_without_tools("--packaged", sys.executable, "--systems=json,released-json", "--file=out.json", "--warm=0")
         self.assertIn("gcc is missing", done.stderr)
 
     def test_an_unsupported_paired_cell_is_rejected_before_anything_is_built(self):
         done = compare_without_tools("--against", sys.executable, "--cells=hot:64")
         self.assertRegex(done.stderr, "--cells must be among pairs:1, .* got hot:64")
+
+    def test_regressions_reports_a_missing_compiler_before_anything_is_built(self):
+        self.assertIn("gcc is missing", compare_without_tools("regressions", "--baseline", sys.executable, ".").stderr)
 
     def test_lower_throughput_is_a_regression(self):
         unchanged = mock.Mock(return_value=[(name, 1) for name in regressions.LIMITS])
