@@ -137,7 +137,7 @@ def write_results(results: Medians) -> None:
     peers = {name: f"{texts[0]} {versions[name.replace('redlock', 'redis')]}" for name, texts in PEERS.items()}
     ours = {name: f"**RaftLock: {title}**" for name, title in (APIS | {"rust": "Rust client", "gateway": "Redis gateway"}).items()}
     ceilings = {api: rounded(1e6 / results.get(f"{api}-2-threads", FEW, "main_thread_us")) for api in APIS}
-    cold = rounded(results.get(COLD, ONE) / results.get("stream", ONE))
+    cold_loss = 1 - results.get(COLD, ONE) / results.get("stream", ONE)
     (ROOT / "benches/RESULTS.md").write_text(f"""\
 # Benchmark results
 
@@ -159,7 +159,7 @@ benches/compare                             # reproduce all tables below; --help
 ```
 
 A **pair** is one acquire followed by one confirmed release. Each result below is a median, followed by the range of all rounds.
-Where two ranges overlap, the difference may be noise.
+Where two ranges overlap, the difference may be noise. The machine's speed drifts, so compare results only within one run.
 
 ## Lock libraries
 
@@ -215,8 +215,8 @@ The runtimes are Go {versions["go"]}, Java {versions["java"]} and Node.js {versi
 Node.js for {NODE_WARM_SECS} s. Those libraries warm up again before each turn, and Node.js runs with `--no-memory-reducer` to keep its compiled code.
 A longer warm-up may improve their results. ZooKeeper runs with the fastest settings that we found for two cores.
 
-Before each turn, every system's servers warm up with {WARM_PAIRS:,} pairs from one caller, for at most {WARM_SECS_MAX} s. Without that warm-up, one caller on a
-session stream gets {cold} times the steady-state rate, because a new RaftLock server's WAL grows for about its first 1,000 pairs.
+Before each turn, every system's servers warm up with {WARM_PAIRS:,} pairs from one caller, for at most {WARM_SECS_MAX} s. Without the warm-up, single-caller throughput
+on a session stream is {cold_loss:.0%} lower, because a new RaftLock server's WAL is still growing for roughly the first 1,000 pairs.
 
 Two checks show that each library really holds its locks. A second process must wait while the first holds a lock, and in every library measurement,
 the servers must record at least two writes per pair.
