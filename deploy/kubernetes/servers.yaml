@@ -60,7 +60,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: raftlock
-          image: "raftlock:0.1.6"
+          image: "raftlock:0.1.7"
           args:
             - serve
             - --seeds=raftlock-peers
