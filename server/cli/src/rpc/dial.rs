@@ -142,7 +142,7 @@ async fn until_due(at: Instant) {
 }
 
 /// An endpoint's display name: `NAME (ADDRESS)`, or only the name if both are the same.
-fn endpoint(ConnectTarget { name, address }: &ConnectTarget) -> String {
+pub fn endpoint(ConnectTarget { name, address }: &ConnectTarget) -> String {
     if name == address { name.clone() } else { format!("{name} ({address})") }
 }
 

@@ -1,4 +1,4 @@
 //! Unary calls to the cluster, with dialing, retries and failover.
 
 pub mod calls;
-mod dial;
+pub mod dial;

@@ -57,6 +57,7 @@ mod quotas;
 mod readiness;
 mod redis_faults;
 mod released;
+mod rolling_restart;
 mod silent_failures;
 mod slow_disks;
 mod slow_servers;

@@ -42,7 +42,7 @@ pub struct Args {
     /// Check that the servers can restart one at a time without losing the quorum.
     ///
     /// Exits with 69 unless the cluster has at least three voters, and every voter is listed in --endpoints, is ready, has a healthy disk and
-    /// can reach every other voter. Endpoints that are not voters may be down.
+    /// can reach every other voter, in two checks 2s apart. Endpoints that are not voters may be down.
     #[arg(long)]
     before_restart: bool,
     /// With --before-restart: the name of the server that restarts first, which may be down or have a disk problem.
@@ -58,9 +58,13 @@ pub struct Args {
     json: bool,
 }
 
-/// Requests the status of each server once, and prints whether it is healthy.
+/// Requests the status of each server, and prints whether it is healthy.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let statuses = status::ask_all(target).await;
+    let (mut statuses, first) = (status::ask_all(target).await, args.restart_first.as_deref());
+    let may_recheck = args.before_restart && status::not_allowed(&statuses).is_none();
+    if may_recheck && restart_check::objections(&statuses, first).is_empty() {
+        statuses = restart_check::ask_again(target.clone(), &statuses).await;
+    }
     if args.json {
         print::json(&Value::Array(statuses.iter().map(as_json).collect()))?;
     }
@@ -103,7 +107,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         ));
     }
     let mut problems = if args.before_restart {
-        restart_check::objections(&statuses, args.restart_first.as_deref())
+        restart_check::objections(&statuses, first)
     } else {
         let unhealthy = statuses.iter().filter(|server| !is_healthy(server)).map(in_words);
         unhealthy.chain(status::split_brain(&statuses)).collect()

@@ -3,15 +3,35 @@
 //! Plain `health` requires every endpoint to be ready. This check requires every voter to be ready, and allows other endpoints to
 //! be down. It runs before upgrades, so it must work with the status of every release.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use raftlock_proto::v1::{MemberStatus, StatusResponse};
 use raftlock_server::LAG_MAX;
 
 use super::disks;
 use super::readiness::{in_words, is_healthy};
 use super::status::{self, ServerStatus};
+use crate::args::target::Target;
+use crate::rpc::dial::endpoint;
 
 /// With fewer voters, a quorum requires all of them.
 const VOTERS_MIN: usize = 3;
+
+/// Requests the statuses again, once a voter that has just restarted no longer counts as alive because of its old process. In
+/// every release, a server reports a peer as dead at most 1.75 s after that peer's last response.
+pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<ServerStatus> {
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    // An endpoint that was allowed to be down would only time out again, so repeat its error.
+    let error = |(name, response): &ServerStatus| Some((name.clone(), response.as_ref().err()?.to_string()));
+    let (down, dial) = (Vec::from_iter(earlier.iter().filter_map(error)), target.environment.dial);
+    target.environment.dial =
+        Arc::new(move |to| match down.iter().find(|(name, _)| *name == endpoint(&to)) {
+            Some((_, why)) => Box::pin(std::future::ready(Err(std::io::Error::other(why.clone())))),
+            None => dial(to),
+        });
+    status::ask_all(&target).await
+}
 
 /// Returns the reasons against a rolling restart: none if it is safe.
 ///
