@@ -94,8 +94,7 @@ impl ClusterView {
     fn wiped(&self) -> Option<Change> {
         let mut gone = self.members.iter().filter(|member| member.dead_for.is_some() && member.id != self.me);
         gone.find_map(|old| {
-            let is_back = |new: &&KnownMember| new.name == old.name && new.peer_address == old.peer_address;
-            let new = self.candidates().find(is_back)?;
+            let new = self.twins(old).find(is_fit_learner)?;
             Some(self.replaced(old.id, new.id, "rejoined with an empty data directory"))
         })
     }
@@ -146,13 +145,23 @@ impl ClusterView {
         voters.into_iter().map(|member| member.id)
     }
 
-    /// Learners that can be promoted, sorted by name.
+    /// The other members with the same name and address: one server, before and after its disk was wiped.
+    fn twins(&self, of: &KnownMember) -> impl Iterator<Item = &KnownMember> {
+        let others = self.members.iter().filter(|other| other.id != of.id);
+        others.filter(|other| other.name == of.name && other.peer_address == of.peer_address)
+    }
+
+    /// Learners that can be promoted, sorted by name. A wiped server can only replace its old id, which may not count as dead yet.
     fn candidates(&self) -> impl Iterator<Item = &KnownMember> {
-        let fit = |member: &&KnownMember| !member.voter && member.caught_up && member.dead_for.is_none();
+        let fit = |member: &&KnownMember| is_fit_learner(member) && self.twins(member).next().is_none();
         let mut fit: Vec<&KnownMember> = self.members.iter().filter(fit).collect();
         fit.sort_by_key(|member| (member.name.clone(), member.id));
         fit.into_iter()
     }
+}
+
+fn is_fit_learner(member: &&KnownMember) -> bool {
+    !member.voter && member.caught_up && member.dead_for.is_none()
 }
 
 /// The largest odd number up to `count`, and at least 1.
@@ -255,6 +264,22 @@ mod tests {
             "a voter that moved to the address of a member with the same name"
         );
         assert_eq!((voters(wiped("v1 l3! l13+")), out(wiped("v1 l3! l13+"))), (Some(vec![1]), vec![3]));
+    }
+
+    #[test]
+    fn a_wiped_server_is_never_promoted_while_its_former_member_is_listed() {
+        let with_twins = |voters_wanted, text: &str| {
+            let mut view = view(voters_wanted, text);
+            let new = view.members.last_mut().expect("a member");
+            (new.name, new.peer_address) = ("n3".to_owned(), "n3:50052".to_owned());
+            view
+        };
+        assert_eq!(with_twins(5, "v1 v2 v3 v4 l13+").due(), None);
+        assert_eq!(with_twins(3, "v1 l3+ l13+").due(), None);
+        assert_eq!(voters(Some(with_twins(3, "v1 v2 v3 l13+").without(2))), Some(vec![1, 3]));
+        assert_eq!(voters(Some(with_twins(3, "v1 v2 v3 l13+").without(3))), Some(vec![1, 2, 13]));
+        let remove_dead_after = Some(Duration::from_secs(30));
+        assert_eq!(ClusterView { remove_dead_after, ..with_twins(3, "v1 v2! v3 l13+") }.due(), None);
     }
 
     #[test]

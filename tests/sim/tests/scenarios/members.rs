@@ -77,6 +77,24 @@ fn a_wiped_server_replaces_its_old_member_as_a_voter() {
     });
 }
 
+/// The new member catches up before the old one counts as dead, and promoting it would reach the target of five voters.
+#[test]
+fn a_wiped_server_is_not_promoted_beside_its_old_member() {
+    scenario(async |cluster| {
+        cluster.configure_all(|settings| settings.config.voters = 5);
+        let [leader, wiped, one, other, removed] = cluster.bootstrap().await;
+        cluster.leave(removed).await;
+        until_members(cluster, &[leader, wiped, one, other], &[]).await;
+        cluster.kill(wiped).await;
+        cluster.wipe(wiped);
+        cluster.start(wiped).await;
+        let has_joined =
+            || cluster.status(leader).members.iter().any(|member| member.id == cluster.id(wiped));
+        cluster.until("the new member is listed", has_joined).await;
+        until_members(cluster, &[leader, wiped, one, other], &[]).await;
+    });
+}
+
 #[test]
 fn the_membership_survives_a_restart_after_its_log_entry_is_purged() {
     scenario(async |cluster| {
