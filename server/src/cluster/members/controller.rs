@@ -20,6 +20,7 @@ use super::Liveness;
 use super::checks::{
     check_disks, check_limit, check_member, check_only_voter, describe_voters, find, find_pair, names,
 };
+use super::contacts::{Contacted, PING_EVERY};
 use super::obstacles::{ChangeObstacle, RecentVoters, check_replacement, voters_delay};
 use super::plan::{Change, ClusterView, KnownMember};
 use super::roster::Roster;
@@ -265,6 +266,7 @@ impl Controller {
     async fn remove(&self, who: &str, force: bool) -> Result<String, ChangeRejected> {
         let (serving, membership) = self.settled().await?;
         let (id, name) = find(&membership, who)?;
+        self.refresh_liveness(&membership, id).await;
         let change = self.view(&membership).without(id);
         if let Change::Voters { voters, .. } = &change {
             check_disks(membership.voters.len(), voters.len(), force)?;
@@ -319,6 +321,7 @@ impl Controller {
         let ((old, old_name), (new, new_name)) =
             find_pair(&membership, old, new, |id| self.liveness(id) == Liveness::Alive)?;
         check_only_voter(&membership, old, force)?;
+        self.refresh_liveness(&membership, old).await;
         let view = self.view(&membership);
         let known =
             |id| view.members.iter().find(|member| member.id == id).expect("the view has all members");
@@ -477,6 +480,18 @@ impl Controller {
             "too few of the remaining voters are alive to form a quorum: remove or replace {} first",
             names(membership, dead)
         )))
+    }
+
+    /// Waits until every member that stays has either responded again or counts as dead, which takes at most 2 s. Otherwise a
+    /// change could rely on a server that has just stopped. `silent_for` lags by one ping interval, or more on a busy server.
+    async fn refresh_liveness(&self, membership: &MembershipState, leaving: u64) {
+        let (began, staying) = (Instant::now(), membership.members.keys().filter(|id| **id != leaving));
+        let is_stale = |last: Contacted| {
+            last.liveness != Liveness::Dead && last.silent_for + 2 * PING_EVERY > began.elapsed()
+        };
+        while staying.clone().filter_map(|id| self.0.roster.contact(*id)).any(is_stale) {
+            tokio::time::sleep(PING_EVERY).await;
+        }
     }
 
     /// Waits until the previous change is committed and has left joint consensus. Returns the term and the resulting membership.

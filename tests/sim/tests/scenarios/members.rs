@@ -251,6 +251,38 @@ fn a_live_voter_is_not_removed_if_that_would_lose_the_quorum() {
 }
 
 #[test]
+fn a_voter_that_has_just_stopped_does_not_count_toward_the_quorum_of_a_change() {
+    scenario(async |cluster| {
+        let [leader, alive, stopped] = cluster.bootstrap().await;
+        cluster.stop(stopped).await;
+        assert_rejected(cluster.change(leader, remove(alive)).await, stopped);
+        drop(cluster.client("a").lock("k").await.expect("the cluster has kept its quorum"));
+    });
+}
+
+#[test]
+fn a_learner_that_has_just_stopped_does_not_replace_a_voter() {
+    scenario(async |cluster| {
+        let [leader, follower, _] = with_learner(cluster).await;
+        tokio::time::sleep(Duration::from_secs(2)).await; // until the learner counts as caught up
+        cluster.stop("n4").await;
+        assert_rejected(cluster.change(leader, replace(follower, "n4")).await, "n4 is dead");
+    });
+}
+
+#[test]
+fn leadership_is_not_transferred_to_a_voter_that_has_just_stopped() {
+    scenario(async |cluster| {
+        let [leader, _, stopped] = cluster.bootstrap().await;
+        let term = cluster.status(leader).term;
+        cluster.stop(stopped).await;
+        cluster.change(leader, transfer_to(stopped)).await.expect_err("the target is down");
+        drop(cluster.client("a").lock("k").await.expect("granted"));
+        assert_eq!(cluster.status(leader).term, term);
+    });
+}
+
+#[test]
 fn a_learner_takes_over_when_the_only_voter_leaves_and_the_last_member_keeps_its_data() {
     scenario(async |cluster| {
         cluster.bootstrap::<1>().await;
