@@ -254,7 +254,8 @@ pub const LAG_MAX: u64 = 100;
 pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
     let voters: Vec<&MemberStatus> = status.members.iter().filter(|member| member.role == "voter").collect();
     if voters.is_empty() {
-        let advice = "start as many servers as --bootstrap-expect requires, and check --seeds";
+        let advice =
+            "start as many servers as --bootstrap-expect requires, and check --seeds and --peer-advertise";
         return Some(format!("waiting for other servers to bootstrap or join a cluster: {advice}"));
     }
     let dead: Vec<&str> =

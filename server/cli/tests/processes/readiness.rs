@@ -4,7 +4,7 @@ use raftlock_harness::cluster::eventually;
 use raftlock_harness::http::get;
 use raftlock_harness::proxy::Proxy;
 
-use crate::cli_support::dead_endpoint;
+use crate::cli_support::{dead_endpoint, finish, raftlock};
 use crate::support::{PATIENT, Processes};
 
 pub async fn until_readyz_passes(cluster: &Processes, at: usize) {
@@ -59,4 +59,34 @@ async fn a_server_with_a_new_disk_is_unready_until_it_votes() {
     // Scaling up waits for an additional server, which stays a learner.
     let learner = cluster.add(0);
     until_readyz_passes(&cluster, learner).await;
+}
+
+/// The seeds work, as they do if they are IP addresses and the servers advertise host names that do not resolve.
+#[tokio::test]
+async fn servers_that_advertise_unreachable_addresses_name_the_flag() {
+    let advertised = dead_endpoint();
+    let mut cluster = Processes::of(3, &["--peer-advertise", &advertised]);
+    (0..3).for_each(|at| cluster.spawn(at));
+    for at in 0..3 {
+        eventually("the log names the flag", async || cluster.log(at).find("--peer-advertise")).await;
+        finish(raftlock(["health", "--endpoints", &cluster.servers[at].listen]))
+            .exits(69)
+            .complains(&["--peer-advertise"]);
+    }
+    cluster.until_logged(&format!("cannot connect to {advertised}: check --peer-advertise on n")).await;
+}
+
+/// Cloned machines have one host name, which each of them resolves to itself.
+#[tokio::test]
+async fn servers_that_advertise_the_same_address_do_not_report_lost_data() {
+    let mut cluster = Processes::of(3, &[]);
+    let shared = cluster.servers[0].peer.clone();
+    for at in 0..3 {
+        cluster.servers[at].args.push(format!("--peer-advertise={shared}"));
+        cluster.spawn(at);
+    }
+    cluster.until_logged("abandoned this server's bootstrap proposal").await;
+    let log = cluster.log(0);
+    assert!(log.contains(&format!("{shared}: check --peer-advertise on n2")), "{log}");
+    assert!(!log.contains("lost its data"), "{log}");
 }

@@ -118,9 +118,8 @@ impl Bootstrap {
                 let cluster = ClusterId::from_slice(&proposal.cluster_id).expect("this server created it");
                 return self.belong_to(cluster).await;
             }
-            Round::NotYet if Instant::now() < deadline => return Ok(()),
-            Round::NotYet => "the other servers did not agree in time".to_owned(),
-            Round::Hopeless(why) => why,
+            Round::NotYet(_) if Instant::now() < deadline => return Ok(()),
+            Round::NotYet(why) | Round::Hopeless(why) => why,
         };
         self.abandon(&proposal).await?;
         tracing::info!(why, "abandoned this server's bootstrap proposal");
@@ -160,12 +159,14 @@ impl Bootstrap {
             .iter()
             .map(|(_, server)| hello(links, &server.peer_address, Some(proposal.clone()), RESPONSE_LIMIT));
         let replies = join_all(replies).await;
-        let mut all = true;
+        let mut round = Round::All;
         for ((id, server), reply) in others.iter().zip(replies) {
-            let name = &server.name;
+            let (name, address) = (&server.name, &server.peer_address);
             match reply {
                 Ok(reply) if reply.me.as_ref().is_none_or(|me| me.id != *id) => {
-                    return Round::Hopeless(format!("{name} has lost its data directory"));
+                    return Round::Hopeless(format!(
+                        "a different server responds at {address}: check --peer-advertise on {name}"
+                    ));
                 }
                 Ok(reply) if reply.promise.as_ref() == Some(proposal) => {}
                 Ok(reply) if reply.knows_cluster || !reply.cluster_id.is_empty() => {
@@ -174,10 +175,11 @@ impl Bootstrap {
                 Ok(HelloReply { promise: Some(given), .. }) if yields_to(&given, proposal) => {
                     return Round::Hopeless(format!("{name} accepted another server's proposal"));
                 }
-                _ => all = false,
+                Ok(_) => round = Round::NotYet(format!("{name} did not agree in time")),
+                Err(error) => round = Round::NotYet(format!("{error}: check --peer-advertise on {name}")),
             }
         }
-        if all { Round::All } else { Round::NotYet }
+        round
     }
 
     /// Warns the operator while this initial member has received nothing from its new cluster. The proposer may have failed
@@ -237,7 +239,7 @@ impl Bootstrap {
             if let Some(why) = self.waits() {
                 tracing::info!("not bootstrapping yet: {why}");
             }
-            let (found, silent) = (seen.pristine.len() + 1, &seen.silent);
+            let (found, silent) = (seen.pristine.len() + seen.bound.len() + 1, &seen.silent);
             match plan.expect {
                 None => tracing::info!(
                     ?silent,
@@ -251,7 +253,8 @@ impl Bootstrap {
                 ),
                 Some(expect) => tracing::info!(
                     bound = ?seen.bound,
-                    "found {found} of {expect} servers; waiting for one of them to bootstrap the cluster"
+                    "found {found} of {expect} servers; waiting for one of them to bootstrap the cluster. If this persists, check that \
+                     they can reach each other at their --peer-advertise addresses"
                 ),
             }
         }
@@ -261,7 +264,7 @@ impl Bootstrap {
 /// The result of one round of promise requests.
 enum Round {
     All,
-    NotYet,
+    NotYet(String),
     /// The proposal can never get all of its promises, for the given reason.
     Hopeless(String),
 }
