@@ -35,8 +35,12 @@ fn listen_on(mut address: SocketAddr, new_v6: fn() -> io::Result<TcpSocket>) -> 
     // On Windows, this option would allow two listeners on one port.
     #[cfg(unix)]
     socket.set_reuseaddr(true)?;
-    // Accepted connections inherit this option, so connections from dead hosts do not stay open forever.
+    // Accepted connections inherit these options, so connections from dead hosts do not stay open forever.
     socket.set_keepalive(true)?;
+    // The default of two hours is too long for a NAT, which forgets an idle connection after a few minutes.
+    #[cfg(unix)]
+    SockRef::from(&socket)
+        .set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(std::time::Duration::from_secs(60)))?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }

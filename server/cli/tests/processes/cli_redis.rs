@@ -248,3 +248,25 @@ fn concurrent_lua_scripts_share_one_memory_limit() {
     assert!(clients.iter_mut().all(|client| reply(client).starts_with("-REFUSED")));
     assert!(peak_kib() < before + (40 << 10), "from {before} to {} KiB", peak_kib());
 }
+
+/// A NAT forgets an idle connection after a few minutes. The client's next command, such as a release, is then lost.
+#[cfg(target_os = "linux")]
+#[test]
+fn an_idle_connection_gets_a_keepalive_within_a_minute() {
+    let server = Server::start();
+    let (_gateway, address) = gateway(server.command(["redis", "--listen=127.0.0.1:0"]));
+    let mut redis = connect(&address);
+    assert_eq!(ask(&mut redis, "PING"), "+PONG");
+    let ports = [redis.peer_addr(), redis.local_addr()].map(|end| format!(":{:04X}", end.unwrap().port()));
+    // The sixth column has the kind of the pending timer, which is 2 for a keepalive, and its delay in hundredths of a second.
+    let keepalive_delay = || {
+        std::fs::read_to_string("/proc/net/tcp").unwrap().lines().find_map(|line| {
+            let columns = Vec::from_iter(line.split_whitespace());
+            let is_accepted = columns[1].ends_with(&ports[0]) && columns[2].ends_with(&ports[1]);
+            u64::from_str_radix(columns[5].strip_prefix("02:").filter(|_| is_accepted)?, 16).ok()
+        })
+    };
+    until("the keepalive is the only timer", || keepalive_delay().is_some());
+    let delay = keepalive_delay().expect("the connection is idle");
+    assert!(delay <= 6_000, "the first keepalive comes after {} s", delay / 100);
+}
