@@ -445,6 +445,7 @@ fn in_words(status: &Status) -> String {
 mod tests {
     use std::collections::HashMap;
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     use futures_util::FutureExt;
     use raftlock::environment::Connection;
@@ -522,6 +523,25 @@ mod tests {
             idempotent(&target, Duration::ZERO, call).await.expect("a response");
             assert!(recovers.elapsed() < Duration::from_millis(400), "{outage_ms}: {:?}", recovers.elapsed());
         }
+    }
+
+    /// Behind a load balancer, every dial may reach a dead server. A lookup delays each dial by a different time.
+    #[tokio::test(start_paused = true)]
+    async fn an_address_that_does_not_respond_is_redialed_in_every_round() {
+        let mut target = distant(Duration::ZERO, Duration::ZERO);
+        target.endpoints.truncate(1);
+        let (dial, dials) = (target.environment.dial.clone(), Arc::new(AtomicU64::new(0)));
+        let (counted, looked_up) = (dials.clone(), dials.clone());
+        target.environment.resolve = Some(Arc::new(move |name| {
+            let lookup = Duration::from_millis(50 - 10 * looked_up.load(Ordering::Relaxed).min(5));
+            Box::pin(sleep(lookup).map(|()| Ok(vec![name])))
+        }));
+        target.environment.dial = Arc::new(move |to| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            dial(to)
+        });
+        idempotent(&target, Duration::ZERO, async |_| Ok(Response::new(()))).await.expect_err("no server");
+        assert_eq!(dials.load(Ordering::Relaxed), 5);
     }
 
     #[tokio::test(start_paused = true)]

@@ -117,7 +117,8 @@ impl Dials {
         for address in addresses {
             let target = ConnectTarget { name: name.to_owned(), address };
             let started = self.dialed.get(&endpoint(&target)).copied().flatten();
-            if started.is_none_or(|at| at.elapsed() >= REDIAL_DELAY) && !self.waiting.contains(&target) {
+            // Rounds start `REDIAL_DELAY` apart, or much sooner after a failure, and a dial starts a little after its round.
+            if started.is_none_or(|at| at.elapsed() >= REDIAL_DELAY / 2) && !self.waiting.contains(&target) {
                 self.waiting.push_back(target);
             }
         }
