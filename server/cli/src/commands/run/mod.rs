@@ -170,6 +170,15 @@ pub fn hold_while(
     let watchdog_id = watchdog.id;
     mode::warn_of_ignored_variables(mode);
     skips::warn_of_forgotten_name(&args);
+    if let AtEnd::Finish(Keep::Every { schedule, backdated }) = at_end
+        && backdated >= schedule.gap()
+    {
+        print::aside(format_args!(
+            "raftlock: --started-at is {} ago, so the next run is already due and other hosts will run the job too; \
+             a plain number means seconds ago, not a Unix time or a date",
+            print::brief(backdated)
+        ));
+    }
     let ttl = args.lease.ttl.unwrap_or(DEFAULT_TTL);
     let runtime = crate::os::runtime::runtime()?;
     let outcome = runtime.block_on(async {

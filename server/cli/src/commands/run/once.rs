@@ -51,7 +51,8 @@ pub struct Args {
     #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "keep")]
     min_gap: Option<Duration>,
     /// Count this run as having started at an earlier time, such as 02:00 or 2026-01-31T02:00:00+01:00 (UTC unless it has an offset).
-    /// Use it to make up for a failed run without delaying the next one. A time in the future counts as now.
+    /// A duration or a plain number of seconds means that long ago. Use this flag to make up for a failed run without delaying the
+    /// next one. A time in the future counts as now.
     #[arg(long, value_name = "TIME", value_parser = timestamp::parse, conflicts_with = "keep")]
     started_at: Option<i64>,
     /// For one-off tasks, such as invoice-1234: how long to retain the done mark after CMD succeeds, from 1s to 366d.
