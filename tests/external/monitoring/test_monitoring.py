@@ -35,8 +35,10 @@ def test_every_alert_is_tested_and_documented() -> None:
 
 def test_a_server_with_the_systemd_configuration_has_valid_metrics(rig: Rig) -> None:
     run("raftlock", "cert", rig.dir / "certs", "--cluster-name", "prod", "--node", "n1")
-    options = [f"--config={DEPLOY / 'systemd/raftlock.toml'}", "--tls=certs/n1", "--seeds=", "--bootstrap-expect=1"]
-    server = rig.server(*options, tls=ssl.create_default_context(cafile=rig.dir / "certs/ca.crt"))
+    settings, count = re.subn(r".*single server, delete the next two lines.*\n.*\n.*\n", "", (DEPLOY / "systemd/raftlock.toml").read_text())
+    assert count == 1
+    (rig.dir / "raftlock.toml").write_text(settings)
+    server = rig.server("--config=raftlock.toml", "--tls=certs/n1", tls=ssl.create_default_context(cafile=rig.dir / "certs/ca.crt"))
     server.wait_until_ready()
     status, metrics = server.request(server.http_port, "/metrics")
     assert status == 200 and "raftlock_ready 1" in metrics
