@@ -273,18 +273,20 @@ class Check:
         self.nothing_lost()
 
     def rolling_restart(self):
+        may_restart = [self.cli.path, "health", "--before-restart", "--endpoints", ALL]
         loop = Loop(self.cli.path)
         loop.start()
         try:
             for container in NODES:
                 before = loop.commands
                 run("docker", "restart", "-t", "15", container)
-                until_healthy(container)
+                until("the next server may restart", lambda: attempt(*may_restart).returncode == 0)
                 until("the client goes on", lambda before=before: loop.commands >= before + 12)
         finally:
             loop.stopping.set()
             loop.join()
         check(not loop.failures, f"{len(loop.failures)} of {loop.commands} commands failed: {loop.failures[:5]}")
+        self.all_healthy()
         self.nothing_lost()
 
     def down_and_up(self):
