@@ -182,7 +182,8 @@ class Check:
     # The image alone.
 
     def single(self):
-        run("docker", "run", "-d", "--name", SINGLE, "-p", "50051:50051", "raftlock")
+        start = ["docker", "run", "-d", "--name", SINGLE, "-p", "50051:50051", "-v", f"{SINGLE}:/var/lib/raftlock", "raftlock"]
+        run(*start)
         until_healthy(SINGLE)
         here = "http://localhost:50051"
         token = self.cli.lock("job", here)
@@ -203,9 +204,10 @@ class Check:
         code = run("docker", "inspect", "--format", "{{.State.ExitCode}}", SINGLE).strip()
         check(code == "0" and took < STOP_LIMIT, f"stopped within {took:.1f} s with code {code}")
         check("server stopped" in logs_of(SINGLE), "it did not stop in order")
-        run("docker", "start", SINGLE)
+        run("docker", "rm", SINGLE)
+        run(*start)
         until_healthy(SINGLE)
-        check(self.cli.holder("job", here) == ("check", token), "the lock is gone after a restart")
+        check(self.cli.holder("job", here) == ("check", token), "the lock is gone in a new container")
         run("docker", "rm", "-f", "-v", SINGLE)
 
     # The cluster.
@@ -334,6 +336,7 @@ def prepare():
 
 def clean_up():
     attempt("docker", "rm", "-f", "-v", SINGLE)
+    attempt("docker", "volume", "rm", SINGLE)
     attempt("docker-compose", "-p", PROJECT, "down", "-v", "--rmi", "local", "-t", "2")
 
 
