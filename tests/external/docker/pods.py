@@ -7,6 +7,7 @@ set here, as Kubernetes sets them.
 """
 
 import os
+import re
 import ssl
 import urllib.request
 
@@ -38,7 +39,7 @@ def make_certificates(folder):
     container = run("docker", "create", "raftlock").strip()
     run("docker", "cp", f"{container}:/usr/local/bin/raftlock", folder)
     run("docker", "rm", "-v", container)
-    names = f"raftlock.{NAMESPACE}.svc,*.{SERVICE}.{NAMESPACE}.svc"
+    names = re.findall(r"--also '(.*?)'", (ROOT / "docs/operations/kubernetes.md").read_text())[0]
     run(f"{folder}/raftlock", "cert", f"{folder}/certs", "--node", "raftlock", "--also", names, "--client", "app")
     # The containers run as another user. Kubernetes lets the group of the pod read a secret.
     for name in ["raftlock", "app"]:
