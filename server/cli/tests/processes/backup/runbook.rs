@@ -38,13 +38,15 @@ async fn jobs_that_wait_through_the_recovery_are_not_repeated() {
         fs::File::open(file.unwrap().path()).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     }
     run(&cluster, &format!("backup marks --stopped {}", cluster.servers[survivor].name)).exits(0);
+    let listed = run(&cluster, &format!("list --stopped {}", cluster.servers[survivor].name)).exits(0).stderr;
+    let (_, floor) = listed.trim_end().rsplit_once("--token-floor ").expect("a suggested floor");
 
     let private = FreePorts::take(3);
     let mut public = Vec::new();
     for (at, address) in private.addresses.iter().enumerate() {
         fs::remove_dir_all(&cluster.servers[at].data).unwrap();
         public.push(std::mem::replace(&mut cluster.servers[at].listen, address.clone()));
-        let flags = ["--grant-after=1s", "--listen", address, "--advertise", &public[at]];
+        let flags = ["--grant-after=1s", "--token-floor", floor, "--listen", address];
         cluster.spawn_with(at, |serve| _ = serve.args(flags));
     }
     cluster.ready().await;
