@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cli_support::{Running, finish};
+use crate::cli_support::{Running, finish, raftlock};
 use crate::support::{PATIENT, Processes, tested_binary};
 use raftlock::Client;
 use raftlock_harness::cluster::{PAUSE, eventually};
@@ -100,6 +100,16 @@ async fn no_call_fails_during_rolling_restarts() {
     println!("{ROUNDS} rolling restarts: longest gap between two grants of a client {:?}", load.end().await);
 }
 
+/// The manual's wait between restarts. `tls` is the client's certificate directory, if the servers require one.
+pub async fn next_may_restart(processes: &Processes, tls: Option<&Path>) {
+    eventually("the next server may restart", async || {
+        let mut health = raftlock(["health", "--before-restart", "--endpoints", &processes.endpoints()]);
+        health.envs(tls.map(|dir| ("RAFTLOCK_TLS", dir)));
+        finish(health).code.filter(|code| *code == 0)
+    })
+    .await;
+}
+
 /// Waits until the leader has pinged a restarted server, has replicated to it, and can send it a transfer request. Until then, a
 /// leadership transfer can fail in older releases. The cluster must be appending entries, as it does while a lock is held.
 pub async fn leader_has_reconnected(processes: &Processes, at: usize) {
@@ -165,7 +175,11 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
             })
             .await;
             processes.restart_with(at, next.clone()).await;
-            leader_has_reconnected(&processes, at).await;
+            // The manual's check takes two seconds, so only the upgrade uses it.
+            match next {
+                None => next_may_restart(&processes, None).await,
+                Some(_) => leader_has_reconnected(&processes, at).await,
+            }
             for leader in [at, (at + 1) % 3] {
                 if processes.leader().await != leader {
                     succeeds(current, &format!("transfer-leader {}", processes.servers[leader].name));
