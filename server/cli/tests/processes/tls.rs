@@ -25,6 +25,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Server
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::cli_support::{Done, Server, finish, raftlock};
+use crate::lifecycle::next_may_restart;
 use crate::support::{PATIENT, Processes};
 
 /// Connects an SDK client that uses this certificate directory.
@@ -562,7 +563,7 @@ async fn a_running_cluster_migrates_to_tls() {
         cluster.terminate(at).await;
         cluster.use_tls(at, &["--tls-optional"]);
         cluster.spawn(at);
-        cluster.ready().await;
+        next_may_restart(&cluster, None).await;
     }
     let secure = client(&cluster, &cluster.tls("client")).await.expect("it has a certificate");
     assert!(guard.is_held() && !plain_load.is_finished());
@@ -574,7 +575,7 @@ async fn a_running_cluster_migrates_to_tls() {
         cluster.terminate(at).await;
         cluster.use_tls(at, &[]);
         cluster.spawn(at);
-        cluster.ready().await;
+        next_may_restart(&cluster, Some(&cluster.tls("client"))).await;
     }
     assert!(guard.is_held() && !load.is_finished());
     guard.release().await.expect("it was held all the time");
