@@ -119,9 +119,10 @@ async fn rolling(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
         let code = testbed.servers.wait_for_exit(host, PATIENCE).await?;
         ensure!(code == Some(0), "{} exited with {code:?}", host.name());
         testbed.servers.start(host)?;
-        testbed.servers.ready().await?;
+        let check = async || testbed.servers.run_cli(&["health", "--before-restart"]).await.ok();
+        within(PATIENCE, check).await.context("`health --before-restart` keeps failing")?;
         testbed.count("servers stopped gracefully");
-        testbed.pause(500..1_500).await?;
+        testbed.clients.check_alive().await?;
     }
     let failures = testbed.clients.failures();
     ensure!(failures.is_empty(), "a rolling restart failed calls: {failures:?}");
