@@ -171,10 +171,8 @@ fn an_invalid_retention_period_is_rejected_before_anything_runs() {
 fn a_daily_job_is_marked_done_for_20_hours() {
     let server = Server::start();
     let page = include_str!("../../../../docs/guides/cron-jobs.md");
-    let line = page
-        .lines()
-        .find_map(|line| line.strip_prefix("0 2 * * * /usr/bin/raftlock "))
-        .expect("it is the example");
+    let line =
+        page.lines().find_map(|line| line.strip_prefix("0 2 * * * raftlock ")).expect("it is the example");
     let line: Vec<&str> =
         line.split(' ').take_while(|word| *word != "--").chain(["--", "echo", "ran"]).collect();
     assert_eq!(server.run(&line).exits(0).stdout, "ran\n");

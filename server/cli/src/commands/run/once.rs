@@ -31,7 +31,7 @@ const EXAMPLES: &str = "Examples:
 /// the waiting hosts exit with 0, as does any host that starts during the retention period. If CMD fails, its host crashes, or `once`
 /// receives SIGTERM or Ctrl-C, the next host runs CMD.
 ///
-/// A typical crontab entry is `0 2 * * * raftlock once report --every 1d -- ./report.sh`.
+/// A typical crontab entry is `0 2 * * * raftlock once report --every 1d -- ./report.sh`. The default PATH of cron lacks /usr/local/bin.
 ///
 /// Put a job that uses `|`, `>` or `&&` inside `bash -o pipefail -c '…'`. Otherwise hosts that skip the job still run the rest of the
 /// line, which can replace a backup with an empty file. Without pipefail, a pipeline is marked done even if its first command fails.
