@@ -4,14 +4,11 @@ use raftlock_harness::cluster::eventually;
 use raftlock_harness::proxy::Proxy;
 
 use crate::cli_support::{Done, finish, raftlock};
+use crate::lifecycle::next_may_restart;
 use crate::support::{PATIENT, Processes};
 
 fn check(cluster: &Processes) -> Done {
     finish(raftlock(["health", "--before-restart", "--endpoints", &cluster.endpoints()]))
-}
-
-async fn until_the_check_passes(cluster: &Processes) {
-    eventually("the restart check passes", async || check(cluster).code.filter(|code| *code == 0)).await;
 }
 
 /// Completes a correct rollout, and then begins one with a setting that makes a server unreachable for its peers.
@@ -20,11 +17,11 @@ async fn roll_out_twice(mut cluster: Processes) {
         finish(raftlock(line.split(' ').chain(["--endpoints", &cluster.endpoints()]))).exits(0)
     };
     let token = run(&cluster, "lock held --ttl 1h --json").json()["fencing_token"].clone();
-    until_the_check_passes(&cluster).await;
+    next_may_restart(&cluster, None).await;
     for at in 0..3 {
         assert_eq!(cluster.terminate(at).await, Some(0));
         cluster.spawn(at);
-        until_the_check_passes(&cluster).await;
+        next_may_restart(&cluster, None).await;
     }
 
     let leader = cluster.leader().await;
@@ -56,7 +53,7 @@ async fn the_check_waits_only_once_for_an_endpoint_that_may_be_down() {
     let cluster = Processes::start(3, PATIENT).await;
     let silent = Proxy::to(&cluster.servers[0].listen);
     silent.cut();
-    until_the_check_passes(&cluster).await;
+    next_may_restart(&cluster, None).await;
     let endpoints = format!("{},{}", silent.address, cluster.endpoints());
     let report =
         finish(raftlock(["health", "--before-restart", "--json", "--endpoints", &endpoints])).exits(0).json();
