@@ -57,6 +57,9 @@ pub const BULK_RESPONSE_LIMIT_MIN: Duration = Duration::from_secs(5);
 /// [`STREAM_WINDOW_BYTES`] of it, so it takes 32,768 of them to block the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
+/// The start of an HTTP/2 PING frame that is not an acknowledgement: its length, type and flags.
+const PING_REQUEST: [u8; 5] = [0, 0, 8, 6, 0];
+
 /// A client of another server's peer port, over one connection.
 #[derive(Debug, Clone)]
 pub struct Peer {
@@ -114,6 +117,8 @@ pub struct PeerLinks {
     /// The newest dial of each address.
     dials: Mutex<BTreeMap<(Lane, String), SharedDial>>,
     dial_count: AtomicU64,
+    /// When each address last responded on a replication connection. The time outlasts the connection.
+    responded_at: Arc<Mutex<BTreeMap<String, Instant>>>,
     connection_threads: Vec<Handle>,
 }
 
@@ -143,6 +148,7 @@ impl PeerLinks {
             keepalive,
             dials: Mutex::default(),
             dial_count: AtomicU64::new(0),
+            responded_at: Arc::default(),
             connection_threads: Vec::new(),
         }
     }
@@ -187,6 +193,12 @@ impl PeerLinks {
         matches!(dials.get(&(lane, address.to_owned())).and_then(Shared::peek), Some(Ok(peer)) if !peer.closed.is_cancelled())
     }
 
+    /// Whether `address` has responded on a replication connection within `limit`. Keepalives wait for no disk, but they queue behind
+    /// the appends, so even a server with a stalled disk responds if the appends arrive.
+    pub fn receives_appends(&self, address: &str, limit: Duration) -> bool {
+        lock(&self.responded_at).get(address).is_some_and(|at| at.elapsed() < limit)
+    }
+
     /// Starts a dial to `address` if there is no connection, and does not wait for it.
     pub fn dial_ahead(&self, lane: Lane, address: &str) {
         drop(self.newest_dial(lane, address));
@@ -203,6 +215,8 @@ impl PeerLinks {
         };
         if dials.len() >= DIALS_MAX {
             dials.retain(|_, dial| !matches!(dial.peek(), Some(Err(_))));
+            lock(&self.responded_at)
+                .retain(|address, _| dials.contains_key(&(Lane::Replication, address.clone())));
         }
         let dial = self.dial(lane, address.to_owned(), was_down);
         dials.insert(key, dial.clone());
@@ -258,9 +272,16 @@ impl PeerLinks {
     fn dial(&self, lane: Lane, address: String, was_down: bool) -> SharedDial {
         let (net, keepalive) = (self.net.clone(), self.keepalive);
         let connection = self.dial_count.fetch_add(1, Ordering::Relaxed);
+        let (responded_at, from) = (self.responded_at.clone(), address.clone());
+        let on_read = move |bytes: &[u8]| {
+            // The peer's own ping shows nothing about what it receives.
+            if lane == Lane::Replication && !bytes.is_empty() && !bytes.starts_with(&PING_REQUEST) {
+                lock(&responded_at).insert(from.clone(), Instant::now());
+            }
+        };
         let dial = async move {
             let closed = CancellationToken::new();
-            let dialed = connect(net, lane, keepalive, &address, closed.clone()).await;
+            let dialed = connect(net, lane, keepalive, &address, closed.clone(), on_read).await;
             if lane == Lane::Control {
                 match (&dialed, was_down) {
                     (Ok(_), true) => tracing::info!(address, "peer is reachable again"),
@@ -299,15 +320,19 @@ async fn connect(
     keepalive: Duration,
     address: &str,
     closed: CancellationToken,
+    on_read: impl Fn(&[u8]) + Clone + Send + 'static,
 ) -> Result<Channel, tonic::transport::Error> {
     let keepalive_limit = if lane == Lane::Snapshot { BULK_RESPONSE_LIMIT_MIN } else { RESPONSE_LIMIT_MIN };
     let stream_window = if lane == Lane::Forward { FORWARD_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
     let to = address.to_owned();
     let connector = tower::service_fn(move |_: Uri| {
-        let (net, to, on_close) = (net.clone(), to.clone(), closed.clone().drop_guard());
-        // The wrapper only ties the guard's lifetime to the socket.
-        let guarded = |socket| InspectReader::new(socket, move |_: &[u8]| _ = &on_close);
-        async move { net.dial(&to).await.map(guarded).map(TokioIo::new) }
+        let (net, to, on_read, on_close) =
+            (net.clone(), to.clone(), on_read.clone(), closed.clone().drop_guard());
+        let inspect = move |bytes: &[u8]| {
+            let _lives_as_long_as_the_socket = &on_close;
+            on_read(bytes);
+        };
+        async move { net.dial(&to).await.map(|socket| TokioIo::new(InspectReader::new(socket, inspect))) }
     });
     Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(DIAL_LIMIT)
@@ -450,6 +475,27 @@ mod tests {
         }
         links.peer(Lane::Control, &address).await.expect("connected");
         assert_eq!(net.0.load(Ordering::Relaxed), 1);
+    }
+
+    #[tokio::test]
+    async fn a_peers_own_ping_does_not_show_that_it_receives_appends() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let ((_, links), (port, address)) = (links(), port().await);
+        links.peer(Lane::Replication, &address).await.expect("connected");
+        let (mut socket, _) = port.accept().await.expect("a connection");
+        let mut exchange = async |frame: &[u8], acknowledgement: &[u8]| {
+            socket.write_all(frame).await.expect("sent");
+            let mut received = Vec::new();
+            while !received.windows(acknowledgement.len()).any(|bytes| bytes == acknowledgement) {
+                assert_ne!(socket.read_buf(&mut received).await.expect("received"), 0);
+            }
+        };
+        let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        exchange(&settings, &[0, 0, 0, 4, 1]).await;
+        assert!(links.receives_appends(&address, Duration::MAX));
+        let since_settings = Instant::now();
+        exchange(&[&PING_REQUEST[..], &[0; 12]].concat(), &[0, 0, 8, 6, 1]).await;
+        assert!(!links.receives_appends(&address, since_settings.elapsed()));
     }
 
     #[tokio::test]

@@ -9,6 +9,9 @@
 //! another leader. A transfer would not work, because no follower can catch up. If no other server takes over, the leader tries
 //! again, for twice as long.
 //!
+//! The limit on a stall is long, to outlast slow disks. A leader that is *cut off*, whose entries do not even reach the followers,
+//! yields early instead. The followers wait out the leader's lease before they campaign, so progress in that time still cancels the yield.
+//!
 //! Safety does not depend on any of this: a write needs its commit, and a read needs its own confirmation (`read_index.rs`).
 
 use std::time::Duration;
@@ -29,6 +32,15 @@ const STALL_LIMIT_MIN: Duration = Duration::from_secs(6);
 /// How often the limit doubles. After that, a stalled leader keeps yielding about once a minute.
 const STALL_DOUBLINGS_MAX: u32 = 3;
 
+/// A leader does not yield early for this long after a late heartbeat. After an outage, the replication connection may recover later than
+/// the heartbeats, but a keepalive timeout replaces it within this time. And where heartbeats are always late, such as at a round trip
+/// of 200 ms, TCP's slow start can delay a large append for longer than [`QuorumContact::cut_off_limit`].
+const RECOVERY_TIME: Duration = Duration::from_secs(3);
+
+/// A server does not yield early for this long after any yield, even in a later term. If the links of all servers are bad, every voter
+/// leads again within this time, so each causes only one early election.
+const EARLY_YIELD_BACKOFF: Duration = Duration::from_secs(120);
+
 /// How long a leader yields, in maximum election timeouts. Even a follower of the worst rank campaigns sooner (`node/placement.rs`).
 const ELECTIONS_IN_YIELD: u32 = 6;
 
@@ -41,6 +53,15 @@ pub struct CommitProgress {
     pub entries: u64,
     /// The snapshot chunks that voters have acknowledged.
     pub chunks: u64,
+}
+
+/// How the other voters respond to a leader.
+#[derive(Clone, Copy, Debug)]
+pub struct Responses {
+    /// The time since a quorum last responded, or `None` if none has responded yet.
+    pub silence: Option<Duration>,
+    /// Enough voters to elect another leader respond to heartbeats, but have received no append for [`QuorumContact::cut_off_limit`].
+    pub is_cut_off: bool,
 }
 
 /// What a leader may do.
@@ -67,6 +88,7 @@ pub struct QuorumContact {
     leadership: Option<CurrentLeadership>,
     lost: bool,
     losses: u64,
+    may_yield_early_at: Instant,
 }
 
 #[derive(Debug)]
@@ -81,24 +103,44 @@ struct CurrentLeadership {
     /// The number of yields since the last progress.
     yields: u32,
     was_silent: bool,
+    /// When the quorum's next response is late.
+    response_due: Instant,
 }
 
 impl QuorumContact {
     /// `election_max` is the maximum election timeout.
     pub fn new(election_max: Duration) -> Self {
-        QuorumContact { election_max, leadership: None, lost: false, losses: 0 }
+        QuorumContact {
+            election_max,
+            leadership: None,
+            lost: false,
+            losses: 0,
+            may_yield_early_at: Instant::now(),
+        }
     }
 
-    /// Updates the standing of `leader`, whose log ends at `last_index`. `silence` is the time since a quorum last responded, or
-    /// `None` if none has responded yet. `progress` gets the first index of the term, and returns `None` if nothing is pending.
+    /// The age at which the last acknowledged heartbeat shows that the next one is late.
+    pub fn heartbeat_limit(&self) -> Duration {
+        self.election_max / 2
+    }
+
+    /// How long a leader that is cut off waits for progress. A keepalive, which is sent after the minimum election timeout, can be
+    /// retransmitted in that time.
+    pub fn cut_off_limit(&self) -> Duration {
+        self.election_max * 3 / 2
+    }
+
+    /// Updates the standing of `leader`, whose log ends at `last_index`. `progress` gets the first index of the term, and returns
+    /// `None` if nothing is pending.
     pub fn update(
         &mut self,
         leader: LeaderId,
         last_index: u64,
-        silence: Option<Duration>,
+        responses: Responses,
         progress: impl FnOnce(u64) -> Option<CommitProgress>,
     ) -> Standing {
         let (now, silence_max) = (Instant::now(), self.election_max * ELECTIONS_IN_SILENCE);
+        let (heartbeat_limit, cut_off_limit) = (self.heartbeat_limit(), self.cut_off_limit());
         self.leadership.take_if(|known| known.leader != leader);
         let current = self.leadership.get_or_insert(CurrentLeadership {
             leader,
@@ -108,8 +150,14 @@ impl QuorumContact {
             waits_since: now,
             yields: 0,
             was_silent: false,
+            response_due: now + heartbeat_limit,
         });
-        let silent_in = silence_max.saturating_sub(silence.unwrap_or(now - current.began));
+        let silence = responses.silence.unwrap_or(now - current.began);
+        let silent_in = silence_max.saturating_sub(silence);
+        if std::mem::replace(&mut current.response_due, now + heartbeat_limit.saturating_sub(silence)) <= now
+        {
+            self.may_yield_early_at = self.may_yield_early_at.max(now + RECOVERY_TIME);
+        }
         let progress = progress(current.first_index);
         if std::mem::replace(&mut current.progress, progress) != progress || progress.is_none() {
             (current.waits_since, current.yields) = (now, 0);
@@ -118,7 +166,10 @@ impl QuorumContact {
         if std::mem::replace(&mut current.was_silent, silent_in.is_zero()) || current.was_silent {
             current.waits_since = current.waits_since.max(now);
         }
-        let limit = silence_max.max(STALL_LIMIT_MIN) * (1 << current.yields.min(STALL_DOUBLINGS_MAX));
+        let limit = match responses.is_cut_off && now >= self.may_yield_early_at && current.yields == 0 {
+            true => cut_off_limit,
+            false => silence_max.max(STALL_LIMIT_MIN) * (1 << current.yields.min(STALL_DOUBLINGS_MAX)),
+        };
         if now >= current.waits_since + limit {
             tracing::warn!(
                 "this leader has committed nothing for {limit:?}, although a quorum is responding: letting another server take over. \
@@ -126,6 +177,7 @@ impl QuorumContact {
             );
             current.waits_since = now + self.election_max * ELECTIONS_IN_YIELD;
             current.yields = current.yields.saturating_add(1);
+            self.may_yield_early_at = now + EARLY_YIELD_BACKOFF;
         }
         let is_yielding = now < current.waits_since;
         let changes_in = match is_yielding {
@@ -162,7 +214,7 @@ mod tests {
 
     /// How much longer an idle leader may serve.
     fn left(quorum: &mut QuorumContact, term: u64, silence: Option<Duration>) -> Duration {
-        let standing = quorum.update(leader(term), 0, silence, |_| None);
+        let standing = quorum.update(leader(term), 0, Responses { silence, is_cut_off: false }, |_| None);
         assert_eq!(standing.may_serve(), standing.changes_in.is_some());
         standing.changes_in.unwrap_or_default()
     }
@@ -194,7 +246,7 @@ mod tests {
     }
 
     fn waiting(quorum: &mut QuorumContact, entries: u64, silence: Duration) -> Standing {
-        quorum.update(leader(1), 9, Some(silence), |_| {
+        quorum.update(leader(1), 9, Responses { silence: Some(silence), is_cut_off: false }, |_| {
             Some(CommitProgress { committed: Some(7), entries, chunks: 0 })
         })
     }
@@ -214,6 +266,39 @@ mod tests {
         assert_eq!(lengths[..10], [10, 6, 20, 6, 40, 6, 80, 6, 80, 6]);
         assert!(waiting(&mut quorum, 1, Duration::ZERO).may_serve());
         assert_eq!(quorum.losses(), 1);
+    }
+
+    /// How many milliseconds pass until a leader that is cut off yields. `silence_ms` maps the elapsed time to the quorum's silence.
+    async fn yields_after(quorum: &mut QuorumContact, term: u64, silence_ms: impl Fn(u64) -> u64) -> u64 {
+        for elapsed in (0..).step_by(100) {
+            let responses =
+                Responses { silence: Some(Duration::from_millis(silence_ms(elapsed))), is_cut_off: true };
+            let progress = |_| Some(CommitProgress { committed: Some(7), entries: 0, chunks: 0 });
+            if quorum.update(leader(term), 9, responses, progress).is_yielding {
+                return elapsed;
+            }
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+        unreachable!()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_is_cut_off_yields_early_unless_it_has_yielded_recently() {
+        let mut quorum = QuorumContact::new(ELECTION);
+        assert_eq!(yields_after(&mut quorum, 1, |_| 0).await, 900);
+        tokio::time::advance(EARLY_YIELD_BACKOFF / 2).await;
+        assert_eq!(yields_after(&mut quorum, 2, |_| 0).await, 6_000);
+        tokio::time::advance(EARLY_YIELD_BACKOFF).await;
+        assert_eq!(yields_after(&mut quorum, 3, |_| 0).await, 900);
+        assert_eq!(yields_after(&mut QuorumContact::new(10 * ELECTION), 1, |_| 0).await, 9_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_heartbeats_postpone_an_early_yield() {
+        let outage = |elapsed| if elapsed < 1_300 { elapsed } else { 0 };
+        assert_eq!(yields_after(&mut QuorumContact::new(ELECTION), 1, outage).await, 4_300);
+        let distant = |elapsed| 200 + elapsed % 200;
+        assert_eq!(yields_after(&mut QuorumContact::new(ELECTION), 1, distant).await, 6_000);
     }
 
     #[tokio::test(start_paused = true)]

@@ -20,8 +20,10 @@ const SMALL_BYTES_MAX: usize = 1_400;
 pub(crate) struct LinkFaults {
     /// The servers that can neither dial nor be dialed, as with an expired certificate.
     pub(crate) undialable: Mutex<BTreeSet<String>>,
-    /// The servers whose links drop large packets.
-    pub(crate) small_mtu: Mutex<BTreeSet<String>>,
+    /// The servers whose links drop the large packets that they send.
+    pub(crate) small_mtu_out: Mutex<BTreeSet<String>>,
+    /// The servers whose links drop the large packets that they receive.
+    pub(crate) small_mtu_in: Mutex<BTreeSet<String>>,
     connections: Mutex<Vec<Weak<DialedLink>>>,
 }
 
@@ -84,7 +86,10 @@ impl AsyncRead for FaultyStream {
 impl AsyncWrite for FaultyStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         // TCP delivers nothing that follows a segment which is always lost.
-        if bytes.len() > SMALL_BYTES_MAX && self.link.touches(&self.faults.small_mtu) {
+        let ([from, to], faults) = (&self.link.ends, &self.faults);
+        if bytes.len() > SMALL_BYTES_MAX
+            && (lock(&faults.small_mtu_out).contains(from) || lock(&faults.small_mtu_in).contains(to))
+        {
             self.link.silence();
         }
         match self.link.is_silent.load(Ordering::Relaxed) {

@@ -1,5 +1,6 @@
 //! Scripted tests of whole clusters in simulated time. `tests/sim/README.md` explains how to write one.
 
+mod bad_links;
 mod batching;
 mod compaction;
 mod corruption;

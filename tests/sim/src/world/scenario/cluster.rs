@@ -212,6 +212,16 @@ impl Cluster {
         turmoil::partition(one, other);
     }
 
+    /// Delays all traffic between two servers until [`Self::release`], as TCP does during a brief outage.
+    pub fn hold(&self, one: Server, other: Server) {
+        turmoil::hold(one, other);
+    }
+
+    /// Delivers what [`Self::hold`] has delayed.
+    pub fn release(&self, one: Server, other: Server) {
+        turmoil::release(one, other);
+    }
+
     /// Cuts a server's links to all other servers.
     pub fn isolate(&self, server: Server) {
         SERVERS.into_iter().filter(|other| *other != server).for_each(|other| self.cut(server, other));
@@ -229,7 +239,24 @@ impl Cluster {
 
     /// Drops large packets between a server and its peers, as a wrong MTU does.
     pub fn drop_large_packets(&self, server: Server) {
-        lock(&self.network.link_faults.small_mtu).insert(server.to_owned());
+        self.drop_large_packets_from(server);
+        self.drop_large_packets_to(server);
+    }
+
+    /// Drops only the large packets that a server sends to its peers.
+    pub fn drop_large_packets_from(&self, server: Server) {
+        lock(&self.network.link_faults.small_mtu_out).insert(server.to_owned());
+    }
+
+    /// Drops only the large packets that a server receives from its peers.
+    pub fn drop_large_packets_to(&self, server: Server) {
+        lock(&self.network.link_faults.small_mtu_in).insert(server.to_owned());
+    }
+
+    /// Stops dropping large packets. A connection that has lost one stays silent.
+    pub fn restore_mtu(&self) {
+        lock(&self.network.link_faults.small_mtu_out).clear();
+        lock(&self.network.link_faults.small_mtu_in).clear();
     }
 
     /// The open connections between a server and its peers.
