@@ -148,9 +148,10 @@ class Cluster:
 
         return await until_async("all servers are ready and have the same leader", common_leader)
 
-    async def grants(self, host: Host) -> bool:
+    async def grants(self, host: Host, metadata_bytes: int = 0) -> bool:
         # The lease outlasts the case: its expiry would only be another write.
-        response = await self.call(host, "Lock", {"resourceId": f"probe/{uuid.uuid4()}", "clientId": "probe", "ttlMs": 600_000})
+        request: Json = {"resourceId": f"probe/{uuid.uuid4()}", "clientId": "probe", "ttlMs": 600_000}
+        response = await self.call(host, "Lock", request | ({"metadata": {"note": "x" * metadata_bytes}} if metadata_bytes else {}))
         return bool(response and response.get("success"))
 
     async def reads(self, host: Host) -> bool:

@@ -102,6 +102,8 @@ def prepare(arguments: argparse.Namespace, needs: set[str], directory: Path) -> 
             prepared.old_clients[client] = programs.build_driver(client, directory)
     if "released" in needs:
         prepared.released_server = str(arguments.released.resolve()) if arguments.released else programs.build_released_server()
+    if "previous" in needs:
+        prepared.previous_server = programs.build_released_server(programs.PREVIOUS)
     return prepared
 
 

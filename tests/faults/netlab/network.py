@@ -73,6 +73,12 @@ class Network(Router):
         ip(*(f"rule add {rule}" for rule in rules))
         return rules
 
+    def drop(self, senders: Iterable[Host], receivers: Iterable[Host], match: str) -> None:
+        """Silently drops the packets from `senders` to `receivers` that an nftables expression matches."""
+        sources, targets = (", ".join(host.ip for host in hosts) for hosts in (senders, receivers))
+        rule = f"ip saddr {{ {sources} }} ip daddr {{ {targets} }} {match} drop"
+        run("nft", "-f", "-", stdin=f"table ip faults {{ chain forward {{ type filter hook forward priority 0; {rule}; }}; }}\n")
+
     @contextlib.contextmanager
     def partitioned(self, these: Iterable[Host], those: Iterable[Host]) -> Iterator[None]:
         rules = self.cut(these, those)

@@ -15,6 +15,8 @@ CACHE = ROOT / "target/network"
 
 #: The release whose servers and clients are compared with today's.
 RELEASE = "31d5096"
+#: The last release whose leader does not yield early. Its servers follow one of today's.
+PREVIOUS = "f6dfd27"
 CLIENTS = ("rust", "python", "go", "javascript", "java")
 OLD_CLIENTS = tuple(f"{language}-{RELEASE}" for language in ("go", "javascript", "java"))
 
@@ -26,6 +28,7 @@ class Programs:
     clients: dict[str, list[str]] = field(default_factory=dict)
     old_clients: dict[str, list[str]] = field(default_factory=dict)
     released_server: str | None = None
+    previous_server: str | None = None
 
 
 def build_workspace() -> None:
@@ -72,8 +75,8 @@ def released_source() -> Path:
     return source
 
 
-def build_released_server() -> str:
-    return subprocess.run([ROOT / "tests/compat/build", RELEASE], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+def build_released_server(commit: str = RELEASE) -> str:
+    return subprocess.run([ROOT / "tests/compat/build", commit], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
 def find_go() -> str:
