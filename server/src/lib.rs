@@ -18,6 +18,7 @@ mod leader;
 #[doc(hidden)]
 pub mod net;
 pub mod node;
+mod observers;
 mod peers;
 mod proposer;
 mod raft;

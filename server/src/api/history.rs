@@ -5,8 +5,8 @@ use tonic::Status;
 
 use crate::api::edge::NoRouteReason;
 use crate::leader::status;
+use crate::observers::history::HistorySource;
 use crate::raft::RaftHandle;
-use crate::raft::history::HistorySource;
 use crate::responses::convert::{self, RESPONSE_BYTES_MAX};
 use crate::store::{self, HoldFilter};
 

@@ -18,7 +18,8 @@ use tonic::Status;
 use crate::api::edge::{Edge, NoRouteReason};
 use crate::auth::{AccessDenied, Operation, QuotaSlot, Requester};
 use crate::leader::status;
-use crate::raft::{ChangesMissed, Machine, RaftHandle, WatchedLocks, Watcher};
+use crate::observers::{ChangesMissed, WatchedLocks, Watcher};
+use crate::raft::{Machine, RaftHandle};
 use crate::responses::convert::{self, RESPONSE_BYTES_MAX};
 
 /// The maximum number of locks per message, so that the table is locked for less than a millisecond.

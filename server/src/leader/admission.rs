@@ -6,8 +6,8 @@ use raftlock_proto::reason;
 use raftlock_proto::v1::OpError;
 
 use super::LocalLeader;
+use crate::observers::Shortage;
 use crate::proposer::{CommandClass, CommandRejected};
-use crate::raft::Shortage;
 use crate::responses::convert;
 
 /// Under overload, the renewal of a fresh lease may be rejected. A lease is fresh for the first tenth of its TTL, but at most

@@ -14,7 +14,7 @@ use super::LocalLeader;
 pub use super::ledger::usage;
 use super::ledger::{self, OverQuota};
 use crate::auth::AclFile;
-use crate::raft::Shortage;
+use crate::observers::Shortage;
 use crate::responses::convert;
 use crate::responses::streams::Origin;
 

@@ -14,7 +14,8 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::auth::AccessDenied;
-use crate::raft::{ChangeRejected, Member, ReadError, WATCHERS_MAX};
+use crate::observers::WATCHERS_MAX;
+use crate::raft::{ChangeRejected, Member, ReadError};
 use crate::responses::convert;
 
 /// The `domain` of our `google.rpc.ErrorInfo`.

@@ -10,7 +10,7 @@ use raftlock_proto::v1::{MemberStatus, StatusResponse};
 
 use crate::api::middleware::call_metrics::CallCounts;
 use crate::auth::{AclUsage, PrincipalUsage};
-use crate::raft::LockActivity;
+use crate::observers::LockActivity;
 use crate::system::histogram::Histogram;
 use crate::system::host::ProcessUsage;
 

@@ -53,12 +53,12 @@ use crate::config::{Config, ConfigError};
 use crate::net::dns_cache::DnsCache;
 use crate::net::tls::{Callers, NodeTls};
 use crate::net::{Listen, Net, TcpNet};
+#[doc(hidden)]
+pub use crate::observers::{Applied, Witness};
 use crate::peers::identity::Boot;
 use crate::proposer::Proposer;
 use crate::raft::Member;
 use crate::raft::rank::Ranks;
-#[doc(hidden)]
-pub use crate::raft::{Applied, Witness};
 use crate::store::{DiskSpace, FreeSpace, Store, StoreError, WriterMode};
 use crate::system::clock::{Clock, SystemClock};
 use crate::system::connection_threads::ConnectionThreads;

@@ -18,7 +18,7 @@ impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for RealStore {
         let machine = Machine::new(
             store.clone(),
             Default::default(),
-            crate::raft::history::in_memory(),
+            crate::observers::history::in_memory(),
             None,
             lock_table::RULES_NEWEST,
         );

@@ -169,7 +169,7 @@ fn dependency_cycle(mut uses: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<St
 fn each_server_layer_uses_only_lower_layers() {
     assert_layers(
         "server/src",
-        "node api leader cluster proposer raft peers auth store responses net system config",
+        "node api leader cluster proposer raft observers peers auth store responses net system config",
     );
 }
 

@@ -23,17 +23,17 @@ use raftlock_proto::v1;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::raft::activity::LockActivity;
-use crate::raft::ages::Ages;
+use crate::observers::LockActivity;
+use crate::observers::ages::Ages;
+use crate::observers::history::{AppliedBatch, Past, revoked_marks};
+use crate::observers::state_hash::{MARK_EVERY, Marks};
+use crate::observers::watches::{WatchedLocks, Watcher, Watches};
+use crate::observers::{Applied, Witness};
 use crate::raft::deferred::DeferredBatches;
-use crate::raft::history::{AppliedBatch, Past, revoked_marks};
 use crate::raft::log::LogStore;
 use crate::raft::pre_vote::PreVotePause;
 use crate::raft::snapshot::{self, SnapshotRef, Transfers};
-use crate::raft::state_hash::{MARK_EVERY, Marks};
 use crate::raft::types::{LogId, Payload, Snapshot, SnapshotMeta, StoredMembership};
-use crate::raft::watches::{WatchedLocks, Watcher, Watches};
-use crate::raft::witness::{Applied, Witness};
 use crate::raft::{Types, removed};
 use crate::responses::streams::Streams;
 use crate::store::Store;
@@ -537,7 +537,7 @@ mod tests {
     use openraft::RaftSnapshotBuilder;
 
     use super::*;
-    use crate::raft::ChangesMissed;
+    use crate::observers::ChangesMissed;
     use crate::raft::types::LeaderId;
     use crate::store::StoreOptions;
 
@@ -548,8 +548,13 @@ mod tests {
     fn machine(dir: &std::path::Path, owner: &str, count: usize, index: u64) -> Machine {
         let options = StoreOptions { allow_volatile: true, ..StoreOptions::new(dir) };
         let store = Store::open(options).expect("a fresh store opens");
-        let machine =
-            Machine::new(store, Default::default(), crate::raft::history::in_memory(), None, RULES_OLDEST);
+        let machine = Machine::new(
+            store,
+            Default::default(),
+            crate::observers::history::in_memory(),
+            None,
+            RULES_OLDEST,
+        );
         let settings = Settings { limits: Limits::standard(), voters: 3 };
         let mut commands = vec![Command::Configure { settings, token_start: Token::new(0) }];
         commands.extend((0..count).map(|number| Command::UnaryLock {

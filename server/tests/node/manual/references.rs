@@ -93,7 +93,7 @@ fn the_limits_reference_is_current() {
             "Revoked holds that have not ended, per owner or principal",
             constant("server/lock-table/src/table/revoke.rs", "REVOCATIONS_MAX"),
         ),
-        ("Watches per server", constant("server/src/raft/watches.rs", "WATCHERS_MAX")),
+        ("Watches per server", constant("server/src/observers/watches.rs", "WATCHERS_MAX")),
         (
             "Holders, and waiters, in one `GetLock` response or `raftlock get`",
             constant("server/src/leader/calls.rs", "VIEW_MAX"),
