@@ -32,7 +32,7 @@ use crate::leader::status;
 use crate::net::tls::NodeTls;
 use crate::proposer::Proposer;
 use crate::raft::RaftHandle;
-use crate::raft::rank::Ranks;
+use crate::raft::leadership::rank::Ranks;
 
 /// The `Admin` service. It holds every component of the server whose state `raftlock status` shows.
 #[derive(Clone)]

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::members::roster::Roster;
 use crate::config::Config;
-use crate::raft::rank::Ranks;
+use crate::raft::leadership::rank::Ranks;
 use crate::store::Store;
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::Config;
-use crate::raft::rank::Ranks;
+use crate::raft::leadership::rank::Ranks;
 use crate::store::Store;
 use crate::system::clock::Clock;
 

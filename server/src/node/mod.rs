@@ -58,7 +58,7 @@ pub use crate::observers::{Applied, Witness};
 use crate::peers::identity::Boot;
 use crate::proposer::Proposer;
 use crate::raft::Member;
-use crate::raft::rank::Ranks;
+use crate::raft::leadership::rank::Ranks;
 use crate::store::{DiskSpace, FreeSpace, Store, StoreError, WriterMode};
 use crate::system::clock::{Clock, SystemClock};
 use crate::system::connection_threads::ConnectionThreads;

@@ -12,7 +12,7 @@
 //! example because of a firewall. Raft would never replace that leader, whose outbound connections still work.
 //!
 //! A leader whose disk hangs keeps leading, and commits through its followers. It could not store its successor's vote, so it would
-//! never learn where to forward requests. `raft/quorum.rs` replaces such a leader if its commits stop.
+//! never learn where to forward requests. `raft/leadership/quorum.rs` replaces such a leader if its commits stop.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::members::roster::Roster;
 use crate::cluster::members::{Liveness, MemberView};
 use crate::proposer::Proposer;
-use crate::raft::rank::{LeaderRank, RankReport};
+use crate::raft::leadership::rank::{LeaderRank, RankReport};
 use crate::raft::transfer::TransferTarget;
 use crate::raft::{RaftHandle, ServingTerm};
 

@@ -14,7 +14,7 @@
 //! - *Not proposed* means that the command was never appended to the log.
 //! - The commands of one caller stay in order, even if batches are rejected.
 //!
-//! No caller waits for a quorum indefinitely: a leader without a quorum stops serving (see `raft/quorum.rs`), and all callers
+//! No caller waits for a quorum indefinitely: a leader without a quorum stops serving (see `raft/leadership/quorum.rs`), and all callers
 //! then get a response.
 
 mod pipeline;

@@ -8,11 +8,11 @@ use openraft::{RaftMetrics, ServerState};
 
 use super::Types;
 use super::addresses::{AddressBook, newest};
-use super::heartbeat::Heartbeats;
 use super::network::Acknowledged;
-use super::quorum::{CommitProgress, QuorumContact, Responses, Standing};
-use super::rank::Ranks;
 use crate::peers::links::PeerLinks;
+use crate::raft::leadership::heartbeat::Heartbeats;
+use crate::raft::leadership::quorum::{CommitProgress, QuorumContact, Responses, Standing};
+use crate::raft::leadership::rank::Ranks;
 
 pub(super) struct StandingCheck {
     pub quorum: QuorumContact,

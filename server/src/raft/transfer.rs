@@ -11,8 +11,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::addresses::newest;
 use super::handle::RaftHandle;
-use super::rank::LeaderRank;
 use crate::peers::links::Lane;
+use crate::raft::leadership::rank::LeaderRank;
 
 /// A voter that could take over as the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,7 +28,7 @@ use super::version_upgrade::{SERVED_FOR, UpgradeCountdown};
 use crate::config::{MEMBERS_MAX, VOTERS_MAX};
 use crate::proposer::{CommandClass, Proposer};
 use crate::raft::handle::MemberPosition;
-use crate::raft::rank::LeaderRank;
+use crate::raft::leadership::rank::LeaderRank;
 use crate::raft::{ChangeRejected, Member, MembershipState, RaftHandle, ServingTerm};
 use crate::responses::streams::{CallResult, Caller, Origin};
 use crate::system::clock::{Clock, ticker};

@@ -2,7 +2,7 @@
 //!
 //! In openraft, a leader that has lost its quorum stays leader until it learns of another one. It rejects new entries, and those
 //! that it has already appended stay uncommitted. Clients must not hang on those entries, so such a leader stops serving. If the
-//! quorum is restored, the leader begins a new [`ServingTerm`](super::ServingTerm): an uninterrupted period of serving.
+//! quorum is restored, the leader begins a new [`ServingTerm`](crate::raft::ServingTerm): an uninterrupted period of serving.
 //!
 //! Heartbeats prove little: they are small, have their own connection, and do not wait for any disk. A leader whose entries
 //! make no [`CommitProgress`] is *stalled*. It stops serving too, and *yields*: it sends nothing for a while, so that the followers elect
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::types::LeaderId;
+use crate::raft::types::LeaderId;
 
 /// How long a leader serves without a response from a quorum, as a multiple of the maximum election timeout. After one timeout,
 /// openraft rejects new entries, and the other servers may have elected a leader. The extra margin avoids stopping prematurely,
