@@ -29,7 +29,8 @@ use crate::peers::identity::{ClusterId, PeerRejection};
 use crate::peers::links::{ClusterLinks, STALE_STORAGE_METADATA};
 use crate::raft::codec::Malformed;
 use crate::raft::incoming::MessageRejected;
-use crate::raft::{ChangeRejected, Leadership, RaftHandle, snapshot};
+use crate::raft::storage::snapshot;
+use crate::raft::{ChangeRejected, Leadership, RaftHandle};
 
 /// The maximum number of snapshot replies queued for one peer. At the limit, this server stops reading chunks.
 const REPLIES_QUEUED_MAX: usize = 64;

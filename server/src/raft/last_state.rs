@@ -13,9 +13,9 @@ use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
 use raftlock_proto::v1::LockSummary;
 
-use super::log::LogStore;
 use super::machine::Machine;
 use crate::observers::history::Past;
+use crate::raft::storage::log::LogStore;
 use crate::responses::convert;
 use crate::store::{self, Store, StoreError, StoreOptions, WriterMode};
 use crate::system::clock::SystemClock;

@@ -4,8 +4,8 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::Types;
-use super::log::LogStore;
 use super::machine::Machine;
+use crate::raft::storage::log::LogStore;
 use crate::store::{Store, StoreOptions};
 
 struct RealStore;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::Machine;
 use crate::raft::runtime::random_u64;
-use crate::raft::snapshot::{SnapshotRef, current, make_current};
+use crate::raft::storage::snapshot::{SnapshotRef, current, make_current};
 use crate::raft::types::{LogId, Snapshot, SnapshotMeta};
 use crate::raft::{Types, codec};
 

@@ -14,10 +14,10 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::codec::{self, checked_vote};
 use super::log::unreadable;
-use super::types::{Snapshot, Vote};
 use crate::peers::links::{ClusterLinks, Lane, PeerCallError};
+use crate::raft::codec::{self, checked_vote};
+use crate::raft::types::{Snapshot, Vote};
 use crate::store::{SnapshotPointer, Store};
 
 /// How long the receiver may take for one chunk: it writes a megabyte to a disk that may stall for several seconds.

@@ -9,25 +9,25 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::EncodedBatch;
 use super::log::{LogStore, missing};
-use super::types::{Entry, LogId, Payload};
+use crate::raft::EncodedBatch;
+use crate::raft::types::{Entry, LogId, Payload};
 
 /// Reads deferred batches from the log, in log order. Use one value per call of `apply`, because it may buffer entries beyond that
 /// call's range, which a new leader can still replace.
-pub(super) struct DeferredBatches {
+pub(crate) struct DeferredBatches {
     log: LogStore,
     /// The rest of the last read. A read from disk waits for pending fsyncs, so reading entries one by one would be too slow.
     buffered: std::vec::IntoIter<Entry>,
 }
 
 impl DeferredBatches {
-    pub(super) fn new(log: LogStore) -> Self {
+    pub(crate) fn new(log: LogStore) -> Self {
         DeferredBatches { log, buffered: Default::default() }
     }
 
     /// Returns the batch of the entry `id`: `batch` itself, unless it was deferred.
-    pub(super) async fn resolve(
+    pub(crate) async fn resolve(
         &mut self,
         id: LogId,
         EncodedBatch(batch): EncodedBatch,

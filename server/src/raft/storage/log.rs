@@ -15,11 +15,11 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 
-use super::codec::{self, Malformed};
-use super::types::{Entry, LogId, Payload, Vote};
-use super::{EncodedBatch, Types};
 use crate::observers::ages::Ages;
+use crate::raft::codec::{self, Malformed};
 use crate::raft::leadership::pre_vote::PreVotePause;
+use crate::raft::types::{Entry, LogId, Payload, Vote};
+use crate::raft::{EncodedBatch, Types};
 use crate::store::{Floor, READ_BYTES_MAX, Store, StoreError};
 
 /// The log of this server. Clones are readers of the same log.
@@ -35,7 +35,7 @@ const READ_AHEAD_BATCH_BYTES_MAX: usize = 2 << 10;
 
 impl LogStore {
     /// Reads entries of `range`: at least one if there is any, and no more once [`READ_BYTES_MAX`] is reached.
-    pub(super) async fn read(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+    pub(crate) async fn read(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         let rows = self.0.read_range(range, READ_BYTES_MAX).await?;
         let entry = |(index, bytes): (u64, Bytes)| {
             codec::entry_from_bytes(bytes).map_err(|error| unreadable(&format!("log row {index}"), error))
@@ -200,11 +200,11 @@ fn decode<T>(
     bytes.map(|bytes| read(&bytes)).transpose().map_err(|error| unreadable(what, error))
 }
 
-pub(super) fn missing(index: u64) -> io::Error {
+pub(crate) fn missing(index: u64) -> io::Error {
     io::Error::other(format!("the log has no entry {index}"))
 }
 
-pub(super) fn unreadable(what: &str, error: Malformed) -> io::Error {
+pub(crate) fn unreadable(what: &str, error: Malformed) -> io::Error {
     io::Error::other(format!(
         "raft.db: cannot read {what}: {error}. This server's disk cannot be trusted: replace the server"
     ))

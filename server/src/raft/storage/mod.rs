@@ -1,0 +1,5 @@
+//! openraft's log, vote and snapshots, kept by `store`.
+
+pub mod deferred;
+pub mod log;
+pub mod snapshot;
