@@ -44,7 +44,7 @@ pub use node::coordinator::{Coordinator, CoordinatorError, CoordinatorLock};
 pub use node::{Node, NodeError};
 
 #[doc(hidden)]
-pub use raft::{last_state::LastState, seed_thread_rng};
+pub use raft::{machine::last_state::LastState, seed_thread_rng};
 
 #[doc(hidden)]
 pub use api::admin::{LAG_MAX, lacks_voters};

@@ -10,6 +10,10 @@
 
 mod audit;
 mod builder;
+pub mod last_state;
+mod removed;
+#[cfg(test)]
+mod storage_suite;
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -29,12 +33,12 @@ use crate::observers::history::{AppliedBatch, Past, revoked_marks};
 use crate::observers::state_hash::{MARK_EVERY, Marks};
 use crate::observers::watches::{WatchedLocks, Watcher, Watches};
 use crate::observers::{Applied, Witness};
+use crate::raft::Types;
 use crate::raft::leadership::pre_vote::PreVotePause;
 use crate::raft::storage::deferred::DeferredBatches;
 use crate::raft::storage::log::LogStore;
 use crate::raft::storage::snapshot::{self, SnapshotRef, Transfers};
 use crate::raft::types::{LogId, Payload, Snapshot, SnapshotMeta, StoredMembership};
-use crate::raft::{Types, removed};
 use crate::responses::streams::Streams;
 use crate::store::Store;
 use crate::system::clock::yield_thread;

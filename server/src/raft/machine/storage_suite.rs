@@ -3,8 +3,8 @@
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use super::Types;
-use super::machine::Machine;
+use super::Machine;
+use crate::raft::Types;
 use crate::raft::storage::log::LogStore;
 use crate::store::{Store, StoreOptions};
 

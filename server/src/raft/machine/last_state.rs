@@ -13,7 +13,7 @@ use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
 use raftlock_proto::v1::LockSummary;
 
-use super::machine::Machine;
+use super::Machine;
 use crate::observers::history::Past;
 use crate::raft::storage::log::LogStore;
 use crate::responses::convert;

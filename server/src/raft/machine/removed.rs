@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::types::StoredMembership;
+use crate::raft::types::StoredMembership;
 use crate::store::{Store, StoreError};
 
 /// The store key for the IDs of removed servers, newest last.
