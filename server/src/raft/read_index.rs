@@ -12,9 +12,9 @@ use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 
-use super::confirmations::ReadNumber;
 use super::handle::{RaftHandle, ReadError};
 use super::types::LeaderId;
+use crate::raft::replication::confirmations::ReadNumber;
 
 impl RaftHandle {
     /// Waits until this server, as the leader, has applied everything that was acknowledged before the call. A read of the table

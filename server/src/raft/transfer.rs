@@ -9,10 +9,10 @@ use std::time::Duration;
 use openraft::async_runtime::{Instant as _, WatchReceiver};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::addresses::newest;
 use super::handle::RaftHandle;
 use crate::peers::links::Lane;
 use crate::raft::leadership::rank::LeaderRank;
+use crate::raft::replication::addresses::newest;
 
 /// A voter that could take over as the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,16 +24,16 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::addresses::{AddressBook, newest};
-use super::codec::{self, Malformed, checked_log_id, checked_vote};
 use super::confirmations::{Confirmations, ReadNumber};
 use super::empty_appends::merge_empty_appends;
-use super::machine::Machine;
-use super::types::{Snapshot, Vote};
-use super::{Member, Types};
 use crate::peers::links::{ClusterLinks, Lane, Peer, PeerCallError, RESPONSE_LIMIT_MIN};
+use crate::raft::codec::{self, Malformed, checked_log_id, checked_vote};
 use crate::raft::leadership::heartbeat::Heartbeats;
 use crate::raft::leadership::rank::Ranks;
-use crate::raft::storage::snapshot::SnapshotRef;
+use crate::raft::machine::Machine;
+use crate::raft::storage::snapshot::{self, SnapshotRef};
+use crate::raft::types::{Snapshot, Vote};
+use crate::raft::{Member, Types};
 use crate::system::mutex::lock;
 
 /// Spans several of the checks in `compaction.rs`.
@@ -103,7 +103,7 @@ impl Acknowledged {
     }
 
     /// A number that changes when one of `targets` stores a snapshot chunk.
-    pub(super) fn chunks(&self, targets: impl Iterator<Item = u64>) -> u64 {
+    pub(crate) fn chunks(&self, targets: impl Iterator<Item = u64>) -> u64 {
         let chunks = lock(&self.chunks);
         targets.filter_map(|target| chunks.get(&target)).sum()
     }
@@ -361,16 +361,7 @@ impl NetSnapshot<Types> for PeerNetwork {
         let stored = |chunks| _ = lock(&self.factory.acknowledged.chunks).insert(self.target, chunks);
         let (snapshot, transfers) = (snapshot.snapshot, self.factory.machine.transfers());
         let transfer = async {
-            let sent = crate::raft::storage::snapshot::send(
-                links,
-                self.target,
-                address,
-                vote,
-                snapshot,
-                transfers,
-                stored,
-            )
-            .await;
+            let sent = snapshot::send(links, self.target, address, vote, snapshot, transfers, stored).await;
             // openraft retries a timeout immediately. A receiver that replies and then hangs would starve compaction.
             if let Err(PeerCallError::Timeout { .. }) = sent {
                 tokio::time::sleep(SNAPSHOT_RETRY_PAUSE).await;
@@ -566,7 +557,7 @@ mod tests {
     use crate::peers::identity::{Boot, ClusterId, Identity, PeerGuard};
     use crate::peers::links::PeerLinks;
     use crate::raft::EncodedBatch;
-    use crate::raft::empty_appends::tests::request;
+    use crate::raft::replication::empty_appends::tests::request;
     use crate::raft::types::{LeaderId, Payload};
     use crate::store::{Store, StoreOptions};
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Member;
+use crate::raft::Member;
 
 /// What each member has reported about itself since this server started, by id. Always contains this server.
 pub type AddressBook = BTreeMap<u64, Member>;

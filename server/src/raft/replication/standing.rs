@@ -6,15 +6,15 @@ use std::time::Duration;
 use openraft::async_runtime::Instant as _;
 use openraft::{RaftMetrics, ServerState};
 
-use super::Types;
 use super::addresses::{AddressBook, newest};
 use super::network::Acknowledged;
 use crate::peers::links::PeerLinks;
+use crate::raft::Types;
 use crate::raft::leadership::heartbeat::Heartbeats;
 use crate::raft::leadership::quorum::{CommitProgress, QuorumContact, Responses, Standing};
 use crate::raft::leadership::rank::Ranks;
 
-pub(super) struct StandingCheck {
+pub(crate) struct StandingCheck {
     pub quorum: QuorumContact,
     pub acknowledged: Acknowledged,
     pub heartbeats: Arc<Heartbeats>,
@@ -24,7 +24,7 @@ pub(super) struct StandingCheck {
 
 impl StandingCheck {
     /// This server's standing as the leader. A follower gets the default, which objects to nothing.
-    pub(super) fn update(&mut self, me: u64, now: &RaftMetrics<Types>, book: &AddressBook) -> Standing {
+    pub(crate) fn update(&mut self, me: u64, now: &RaftMetrics<Types>, book: &AddressBook) -> Standing {
         let mut standing = Standing::default();
         if leads(me, now) {
             let responses =
@@ -75,13 +75,13 @@ fn progress(
 /// The time since a quorum last responded to this leader. Heartbeats count too, so this also works in an idle cluster.
 ///
 /// Only availability depends on this. Reads have their own check, see `read_index.rs`.
-pub(super) fn quorum_silence(me: u64, now: &RaftMetrics<Types>) -> Option<Duration> {
+pub(crate) fn quorum_silence(me: u64, now: &RaftMetrics<Types>) -> Option<Duration> {
     match now.membership_config.membership().voter_ids().all(|voter| voter == me) {
         true => Some(Duration::ZERO),
         false => now.last_quorum_acked.map(|acked| acked.elapsed()),
     }
 }
 
-pub(super) fn leads(me: u64, now: &RaftMetrics<Types>) -> bool {
+pub(crate) fn leads(me: u64, now: &RaftMetrics<Types>) -> bool {
     now.state == ServerState::Leader && now.current_leader == Some(me)
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::watch;
 
-use super::types::LeaderId;
+use crate::raft::types::LeaderId;
 
 /// The sequence number of a read, in starting order. A timestamp would be ambiguous, because two clock readings can be equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

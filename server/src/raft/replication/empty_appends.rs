@@ -6,7 +6,7 @@ use futures_util::{FutureExt, Stream, StreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::timeout;
 
-use super::Types;
+use crate::raft::Types;
 use crate::store::Store;
 
 /// How long a new commit index waits to be piggybacked on new entries. The delay is harmless: no client waits for a follower to
