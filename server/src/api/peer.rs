@@ -28,7 +28,7 @@ use crate::leader::status::{self, unread, with_reason};
 use crate::peers::identity::{ClusterId, PeerRejection};
 use crate::peers::links::{ClusterLinks, STALE_STORAGE_METADATA};
 use crate::raft::codec::Malformed;
-use crate::raft::incoming::MessageRejected;
+use crate::raft::handle::incoming::MessageRejected;
 use crate::raft::storage::snapshot;
 use crate::raft::{ChangeRejected, Leadership, RaftHandle};
 

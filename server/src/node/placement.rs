@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::members::roster::Roster;
 use crate::cluster::members::{Liveness, MemberView};
 use crate::proposer::Proposer;
+use crate::raft::handle::transfer::TransferTarget;
 use crate::raft::leadership::rank::{LeaderRank, RankReport};
-use crate::raft::transfer::TransferTarget;
 use crate::raft::{RaftHandle, ServingTerm};
 
 /// How often a server considers a leadership transfer. Each such pass is a round, see [`Placement::round`].

@@ -1,4 +1,12 @@
-//! [`RaftHandle`], through which the rest of the server uses Raft. It hides openraft's types.
+//! [`RaftHandle`], through which the rest of the server uses Raft. It hides openraft's types. The other files here add its
+//! operations.
+
+pub mod compaction;
+pub mod incoming;
+mod leader_check;
+pub mod members;
+mod read_index;
+pub mod transfer;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,19 +20,19 @@ use openraft::impls::ProgressResponder;
 use openraft::{RaftMetrics, ServerState, SnapshotPolicy};
 use tokio::sync::watch;
 
-use super::machine::Machine;
-use super::types::{LeaderId, LogId, Raft};
-use super::{EncodedBatch, Member, Types};
 use crate::config::Config;
 use crate::peers::links::{BULK_RESPONSE_LIMIT_MIN, ClusterLinks, PeerLinks};
 use crate::raft::leadership::heartbeat::Heartbeats;
 use crate::raft::leadership::quorum::QuorumContact;
 use crate::raft::leadership::rank::Ranks;
+use crate::raft::machine::Machine;
 use crate::raft::replication::addresses::{AddressBook, newest};
 use crate::raft::replication::confirmations::Confirmations;
 use crate::raft::replication::network::{Acknowledged, NetworkFactory};
 use crate::raft::replication::standing::{StandingCheck, leads, quorum_silence};
 use crate::raft::storage::snapshot;
+use crate::raft::types::{LeaderId, LogId, Raft};
+use crate::raft::{EncodedBatch, Member, Types};
 
 /// How long the server that bootstraps a cluster waits before it retries the first election. The other servers cannot vote until
 /// they discover the new cluster, for which they poll every 250 ms. The delay doubles with each retry, to leave time for slow
@@ -40,7 +48,7 @@ const METRICS_PAUSE: Duration = Duration::from_millis(10);
 /// serving term begins within the same Raft term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServingTerm {
-    pub(super) leader: LeaderId,
+    leader: LeaderId,
     /// The number of earlier quorum losses, which makes each serving term unique.
     losses: u64,
 }
@@ -100,18 +108,18 @@ pub enum ReadError {
 /// Raft on this server. Clones use the same instance.
 #[derive(Clone)]
 pub struct RaftHandle {
-    pub(super) raft: Raft,
+    raft: Raft,
     machine: Machine,
-    pub(super) leadership: watch::Receiver<Leadership>,
+    leadership: watch::Receiver<Leadership>,
     fatal: watch::Receiver<Option<String>>,
-    pub(super) election_max: Duration,
-    pub(super) ranks: Arc<Ranks>,
-    pub(super) links: Arc<PeerLinks>,
-    pub(super) confirmations: Arc<Confirmations>,
+    election_max: Duration,
+    ranks: Arc<Ranks>,
+    links: Arc<PeerLinks>,
+    confirmations: Arc<Confirmations>,
     /// Current addresses of the members, see `addresses.rs`.
-    pub(super) addresses: watch::Sender<AddressBook>,
+    addresses: watch::Sender<AddressBook>,
     /// Locked while this server checks whether the leader is gone, see `leader_check.rs`.
-    pub(super) leader_check: Arc<tokio::sync::Mutex<()>>,
+    leader_check: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl RaftHandle {

@@ -14,10 +14,10 @@ use std::time::Duration;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::Instant;
 
-use super::handle::{Leadership, RaftHandle};
-use super::types::Vote;
+use super::{Leadership, RaftHandle};
 use crate::peers::links::PeerLinks;
 use crate::raft::leadership::rank::LeaderRank;
+use crate::raft::types::Vote;
 
 /// The delays, in milliseconds, before each probe of the leader's port. One probe is not enough, because a dying process may
 /// close its streams slightly before its port. Probing for longer is pointless, because a restarted process accepts connections

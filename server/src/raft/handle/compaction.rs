@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use super::handle::RaftHandle;
+use super::RaftHandle;
 
 /// How often the server checks whether a snapshot is due. A busy leader writes 64 MiB of log in a few seconds.
 const CHECK_EVERY: Duration = Duration::from_millis(500);

@@ -12,9 +12,9 @@ use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 
-use super::handle::{RaftHandle, ReadError};
-use super::types::LeaderId;
+use super::{RaftHandle, ReadError};
 use crate::raft::replication::confirmations::ReadNumber;
+use crate::raft::types::LeaderId;
 
 impl RaftHandle {
     /// Waits until this server, as the leader, has applied everything that was acknowledged before the call. A read of the table

@@ -9,7 +9,7 @@ use std::time::Duration;
 use openraft::async_runtime::{Instant as _, WatchReceiver};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::handle::RaftHandle;
+use super::RaftHandle;
 use crate::peers::links::Lane;
 use crate::raft::leadership::rank::LeaderRank;
 use crate::raft::replication::addresses::newest;

@@ -12,10 +12,10 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 
-use super::handle::{RaftHandle, ServingTerm};
-use super::types::LogId;
-use super::{Member, Types};
+use super::{RaftHandle, ServingTerm};
 use crate::raft::replication::addresses::{AddressBook, newest};
+use crate::raft::types::LogId;
+use crate::raft::{Member, Types};
 
 /// How long to wait for a change to commit before returning [`ChangeRejected::Unknown`]. A change needs a quorum of both the old
 /// and the new voters. Without those quorums, openraft would keep waiting until the leader changes.

@@ -12,13 +12,13 @@ use prost::Message;
 use raftlock_proto::peer::{self, append_reply, transfer_reply};
 use tokio::time::Instant;
 
-use super::Types;
-use super::codec::{self, Malformed, checked_vote};
-use super::handle::RaftHandle;
-use super::types::{Snapshot, Vote};
+use super::RaftHandle;
+use crate::raft::Types;
+use crate::raft::codec::{self, Malformed, checked_vote};
 use crate::raft::leadership::rank::LeaderRank;
 use crate::raft::replication::empty_appends::COMMIT_LINGER;
 use crate::raft::storage::snapshot::{SnapshotRef, TransferGuard};
+use crate::raft::types::{Snapshot, Vote};
 use crate::store::StoreError;
 
 /// Why this server rejected a peer's message.
