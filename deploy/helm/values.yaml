@@ -174,6 +174,10 @@ upgradeCheck:
   # For the hook's pod only, such as {sidecar.istio.io/inject: "false"}. These override podLabels and podAnnotations.
   podLabels: {}
   podAnnotations: {}
+  # For each of the hook's containers. Without a CPU limit, a ResourceQuota on limits.cpu would block every upgrade.
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+    limits: {cpu: 500m, memory: 64Mi}
 
 monitoring:
   # These two need the Prometheus Operator. Set the labels that your Prometheus selects, such as {release: kube-prometheus-stack}.

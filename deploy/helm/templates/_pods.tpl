@@ -108,9 +108,8 @@ certificates.
 {{- define "raftlock.checkContainer" -}}
           {{- include "raftlock.image" (list . .Values.upgradeCheck.image) }}
           terminationMessagePolicy: FallbackToLogsOnError
-          resources:
-            requests: {cpu: 10m, memory: 64Mi}
-            limits: {memory: 64Mi}
+          {{- $default := fromYaml "{requests: {cpu: 10m, memory: 64Mi}, limits: {cpu: 500m, memory: 64Mi}}" }}
+          resources: {{ .Values.upgradeCheck.resources | default $default | toJson }}
           {{- include "raftlock.containerSecurityContext" . }}
 {{- end }}
 

@@ -154,6 +154,19 @@ def test_the_registry_and_the_pull_policy_apply_to_every_image() -> None:
     }
 
 
+def test_every_container_can_be_given_a_cpu_limit() -> None:
+    """A ResourceQuota on `limits.cpu` rejects a pod if any of its containers has none."""
+    parts = ("", "serviceAccountTokens.", "gateway.", "dashboard.", "upgradeCheck.")
+    objects = render([*EVERYTHING, *ADDITIONS, *(f"{part}resources.limits.cpu=750m" for part in parts)])
+    assert {name for name, one in objects.items() if "template" in one.get("spec", {})} == WORKLOADS
+    assert [one["name"] for one in containers(objects) if one["resources"]["limits"].get("cpu") != "750m"] == []
+
+
+def test_the_hooks_have_a_cpu_limit_by_default(everything: Objects) -> None:
+    hooks = {name: everything[name] for name in HOOKS}
+    assert {one["resources"]["limits"].get("cpu") for one in containers(hooks)} == {"500m"}
+
+
 def test_a_chosen_user_applies_to_every_container() -> None:
     objects = render([*EVERYTHING, *ADDITIONS, "podSecurityContext.runAsUser=2000"])
     assert {pod["spec"]["securityContext"]["runAsUser"] for pod in pods(objects).values()} == {2000}

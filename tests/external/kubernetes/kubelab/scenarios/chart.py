@@ -60,7 +60,7 @@ OPTIONAL = [
     *("image.tag", "image.pullSecrets", "acl", "oidcIssuers", "history", "extraArgs", "extraEnv"),
     *("nodeSelector", "tolerations", "priorityClassName", "podAnnotations"),
     *("affinity", "commonLabels", "podLabels", "podSecurityContext", "extraVolumes", "extraVolumeMounts", "service", "serviceAccount"),
-    *("gateway", "dashboard", "tls.caBundle"),
+    *("gateway", "dashboard", "tls.caBundle", "upgradeCheck.resources"),
 ]
 
 
