@@ -82,7 +82,7 @@ storage:
 
 # Memory covers two 1 GiB lock tables (a server holds two while installing a snapshot) plus overhead. To use less, lower
 # `table_bytes_max` with `raftlock limits`, then both the request and the limit.
-# There is no CPU limit, because a throttled leader loses leadership.
+# There is no CPU limit, because a throttled leader can lose its leadership.
 resources:
   requests: {cpu: 500m, memory: 2560Mi}
   limits: {memory: 2560Mi}

@@ -98,7 +98,7 @@ spec:
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 2
           # Memory covers two 1 GiB lock tables (a server holds two while installing a snapshot) plus overhead. You can reduce it after
-          # lowering `table_bytes_max` with `raftlock limits`. There is no CPU limit, because a throttled leader loses leadership.
+          # lowering `table_bytes_max` with `raftlock limits`. There is no CPU limit, because a throttled leader can lose its leadership.
           resources:
             limits:
               memory: 2560Mi
