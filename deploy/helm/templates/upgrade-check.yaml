@@ -76,9 +76,14 @@ spec:
             - --tls=/etc/raftlock/tls
             - --endpoints={{ include "raftlock.endpoints" . }}
             - >-
+          {{- if eq $action "upgrade" }}
               --hint=Helm changed nothing. Fix this and retry. To proceed anyway, which can cost the quorum,
-              add `--set upgradeCheck.enabled=false`, or `--no-hooks` for a rollback.
-          {{- if eq $action "rollback" }}
+              add `--set upgradeCheck.enabled=false`.
+          {{- else }}
+              --hint=Helm rolled nothing back, and upgrades fail with `another operation (install/upgrade/rollback) is in progress` until you run
+              `kubectl -n {{ .Release.Namespace }} delete secret -l owner=helm,name={{ .Release.Name }},status=pending-rollback`.
+              Run that first. Then fix the problem, and run `helm -n {{ .Release.Namespace }} rollback {{ .Release.Name }} REVISION`,
+              always with a revision from `helm history`. To proceed anyway, which can cost the quorum, add `--no-hooks`.
           # A failed rollout leaves this pod unready. The controller stops no other pod until this one is ready again.
           # A variable instead of a flag, so that an older image ignores it.
           env:

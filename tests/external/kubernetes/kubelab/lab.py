@@ -2,6 +2,8 @@
 
 import json
 import os
+import re
+import shlex
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,8 +15,8 @@ from .control_plane import ControlPlane
 from .driver import Driver
 from .kubelet import Kubelet
 from .network import DOMAIN, Network
-from .support import Json, check, refused, run, same, until
-from .tools import BIN, CHART, HELMS, REPOSITORY, Programs
+from .support import Json, check, mentions, refused, run, same, until
+from .tools import BIN, CHART, HELMS, MANUAL, REPOSITORY, Programs
 
 STATEFUL_SET = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/raftlock"
 
@@ -97,6 +99,23 @@ class Lab:
 
     def refused_upgrade(self, *flags: str) -> str:
         return self.refused_without_effect(*self.upgrade_command(*flags))
+
+    def documented(self, start: str) -> list[str]:
+        """The manual's `helm` or `kubectl` command that begins with `start`."""
+        (line,) = re.findall(rf"(?m)(?:^ *|`)({re.escape(start)}[^`\n]*)", MANUAL.read_text())
+        program, *arguments = shlex.split(line, comments=True)
+        return [self.programs.helm if program == "helm" else str(BIN / program), *arguments]
+
+    def rollback_command(self, revision: int, *flags: str) -> list[str]:
+        return [*(word.replace("REVISION", str(revision)) for word in self.documented("helm -n locks rollback")), *flags]
+
+    def refused_rollback(self, revision: int) -> str:
+        output = self.refused_without_effect(*self.rollback_command(revision))
+        self.delete_pending_rollback()
+        return output
+
+    def delete_pending_rollback(self) -> None:
+        mentions(run(*self.documented("kubectl -n locks delete secret")), "deleted")
 
     def refused_without_effect(self, *command: str | Path) -> str:
         """The controller acts only on a change of the StatefulSet, so no pod stops later either."""

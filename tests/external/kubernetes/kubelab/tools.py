@@ -10,6 +10,7 @@ from raftlock_harness import ROOT
 from .support import run
 
 CHART = ROOT / "deploy/helm"
+MANUAL = ROOT / "docs/operations/kubernetes.md"
 TOOLS = ROOT / "target/external"
 BIN = TOOLS / "kubernetes/bin"
 HELMS = {"4": BIN / "helm", "3": TOOLS / "helm3/bin/helm"}

@@ -1,6 +1,7 @@
 """The scenarios that need a cluster. `chart` needs none."""
 
 from collections.abc import Callable
+from functools import partial
 
 from ..lab import Lab
 from . import adoption, authority, availability, monitoring, platforms, recovery, scaling, tokens, upgrade
@@ -27,6 +28,8 @@ SCENARIOS: dict[str, Callable[[Lab], None]] = {
     "key-rotation": tokens.expiry_and_rotation,
     "quorum-loss": recovery.from_quorum_loss,
     "automatic-rollback": upgrade.automatic_rollback,
+    "refused-rollback-helm3": partial(upgrade.after_refused_rollbacks, helm="3"),
+    "refused-rollback-helm4": partial(upgrade.after_refused_rollbacks, helm="4"),
     "one-node": platforms.one_node,
     "umbrella": platforms.umbrella_chart,
     "openshift": platforms.arbitrary_user_id,

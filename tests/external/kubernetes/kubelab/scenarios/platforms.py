@@ -8,7 +8,7 @@ from ..lab import Lab, get, kubectl, servers
 from ..support import mentions, run, same, until
 from ..tools import BIN, CHART, REPOSITORY
 from . import frontends, tokens
-from .upgrade import OVERRIDE, check_image, install
+from .upgrade import OVERRIDE, check_image, history, install
 
 #: From a range that OpenShift could give a namespace.
 ASSIGNED_ID = 1000680000
@@ -25,7 +25,7 @@ def one_node(lab: Lab) -> None:
     lab.in_pod("lock", "kept", "--ttl=1h")
     lab.upgrade("--set=image.tag=second")
     check_image(lab, "second")
-    run(lab.programs.helm, "rollback", "raftlock")
+    run(*lab.rollback_command(1))
     lab.await_rollout()
     check_image(lab, "first")
     same(tokens.owner(lab, "kept"), "cli-client", "the holder")
@@ -81,11 +81,12 @@ def umbrella_chart(lab: Lab) -> None:
         run(*lab.upgrade_command("--set=raftlock.upgradeCheck.enabled=false"))
 
     lab.step("an upgrade adds a service account, labels and a load balancer, and a rollback removes them")
+    before = len(history(lab))
     with lab.stops(servers(3)):
         lab.upgrade("--set=raftlock.serviceAccount.create=true,raftlock.commonLabels.team=locks,raftlock.service.type=LoadBalancer")
     same({pod["spec"]["serviceAccountName"] for pod in lab.server_pods().values()}, {"raftlock"}, "the service accounts")
     with lab.stops(servers(3)):
-        run(lab.programs.helm, "rollback", "raftlock")
+        run(*lab.rollback_command(before))
         lab.await_rollout()
     same({pod["spec"]["serviceAccountName"] for pod in lab.server_pods().values()}, {"default"}, "the service accounts")
     lab.check_lock()

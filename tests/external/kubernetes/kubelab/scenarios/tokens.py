@@ -146,12 +146,12 @@ def check_invalid_acl(lab: Lab, valid: str) -> None:
         same(installed(), valid, "the ACL file after a refusal")
 
     lab.step("the override installs it, and a rollback checks the file that it restores")
-    rollback, overridden = [lab.programs.helm, "rollback", "raftlock"], "5"
+    overridden = 5
     with lab.no_restart():
         lab.upgrade(set_acl(lab, INVALID_ACL), *OVERRIDE.split())
         same(installed(), INVALID_ACL, "the ACL file after the override")
-        run(*rollback, "2")
-    mentions(lab.refused_without_effect(*rollback, overridden), INVALID_ACL_ERROR)
+        run(*lab.rollback_command(2))
+    mentions(lab.refused_rollback(overridden), INVALID_ACL_ERROR)
     same(installed(), valid, "the ACL file after the rollbacks")
 
 
