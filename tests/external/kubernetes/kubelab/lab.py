@@ -74,8 +74,12 @@ class Lab:
         self.store_secret("raftlock-tls", self.certs / "raftlock")
 
     def store_secret(self, name: str, directory: Path) -> None:
-        secret = kubectl("create", "secret", "generic", name, f"--from-file={directory}", "--dry-run=client", "-o", "json")
-        apply(json.loads(secret))
+        """Creates or replaces a Secret. The manual has a different command for each."""
+        create = ["create", "secret", "generic", name, f"--from-file={directory}"]
+        if api.call(f"{IN_NAMESPACE}/secrets/{name}"):
+            kubectl("apply", "-f", "-", stdin=kubectl(*create, "--dry-run=client", "-o", "yaml"))
+        else:
+            kubectl(*create)
 
     @property
     def force_conflicts(self) -> list[str]:
@@ -92,8 +96,8 @@ class Lab:
         return [self.programs.helm, "upgrade", "--install", "raftlock", self.chart, *values, *flags]
 
     def upgrade(self, *flags: str) -> str:
-        """Installs or upgrades the release, and waits for the rollout. Returns Helm's output."""
-        output = run(*self.upgrade_command(*flags))
+        """Installs or upgrades the release with `--wait`, as the manual does, and checks the rollout. Returns Helm's output."""
+        output = run(*self.upgrade_command("--wait", *flags))
         self.await_rollout()
         return output
 

@@ -1,5 +1,6 @@
 """The chart takes over an installation of the plain manifests, and refuses to run beside one."""
 
+import re
 from pathlib import Path
 
 from raftlock_harness import ROOT
@@ -109,7 +110,7 @@ def manifests(lab: Lab, commit: str | None, tag: str, prefix: str = "") -> Path:
         path = f"deploy/kubernetes/{name}"
         text = run("git", "-C", ROOT, "show", f"{commit}:{path}") if commit else (ROOT / path).read_text()
         if name == "kustomization.yaml":
-            text = f"{text.partition('newTag:')[0]}newTag: '{tag}'\nnamePrefix: '{prefix}'\n"
+            text = re.sub(r"newTag: .*", f"newTag: '{tag}'", text) + (f"namePrefix: {prefix}\n" if prefix else "")
         (directory / name).write_text(text)
     return directory
 

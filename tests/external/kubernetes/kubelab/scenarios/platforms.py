@@ -83,7 +83,10 @@ def umbrella_chart(lab: Lab) -> None:
     lab.step("an upgrade adds a service account, labels and a load balancer, and a rollback removes them")
     before = len(history(lab))
     with lab.stops(servers(3)):
-        lab.upgrade("--set=raftlock.serviceAccount.create=true,raftlock.commonLabels.team=locks,raftlock.service.type=LoadBalancer")
+        # Without --wait, because nothing here gives a load balancer an address.
+        additions = "--set=raftlock.serviceAccount.create=true,raftlock.commonLabels.team=locks,raftlock.service.type=LoadBalancer"
+        run(*lab.upgrade_command(additions))
+        lab.await_rollout()
     same({pod["spec"]["serviceAccountName"] for pod in lab.server_pods().values()}, {"raftlock"}, "the service accounts")
     with lab.stops(servers(3)):
         run(*lab.rollback_command(before))

@@ -3,19 +3,18 @@
 import re
 import textwrap
 
-from raftlock_harness import ROOT
-
-from ..lab import Lab, get, kubectl
-from ..support import check, mentions, run, same, until
+from ..lab import Lab, kubectl
+from ..support import check, mentions, run, same
+from ..tools import MANUAL
 from .frontends import is_open
 from .upgrade import install
 
 
-def output_of(pod: str) -> str:
+def output_of(lab: Lab, pod: str) -> str:
     kubectl("apply", "-f", "-", stdin=textwrap.dedent(pod))
-    until("the pod exits", lambda: get("pod", "read-raftlock")["status"]["phase"] in ("Succeeded", "Failed"))
-    output = kubectl("logs", "read-raftlock")
-    kubectl("delete", "pod", "read-raftlock")
+    run(*lab.documented("kubectl -n locks wait --for=jsonpath"))
+    output = run(*lab.documented("kubectl -n locks logs read-raftlock"))
+    run(*lab.documented("kubectl -n locks delete pod read-raftlock"))
     return output
 
 
@@ -25,8 +24,8 @@ def from_quorum_loss(lab: Lab) -> None:
 
     lab.step("a server with a new claim regains its vote")
     with lab.stops(["raftlock-1"]):
-        kubectl("delete", "pvc", "data-raftlock-1", "--wait=false")
-        kubectl("delete", "pod", "raftlock-1")
+        run(*lab.documented("kubectl -n locks delete pvc data-raftlock-1"))
+        run(*lab.documented("kubectl -n locks delete pod raftlock-1"))
         lab.await_rollout()
     lab.await_voters(3)
     same(lab.cluster_id(), cluster_id, "the cluster ID")
@@ -35,18 +34,18 @@ def from_quorum_loss(lab: Lab) -> None:
     lab.step("stop all servers, and read one's state with the documented pod")
     lab.in_pod("lock", "finished")
     lab.in_pod("unlock", "finished", "--keep=1h")
-    kubectl("scale", "statefulset", "raftlock", "--replicas", "0")
-    until("the pods are gone", lambda: not lab.server_pods())
-    manual = (ROOT / "docs/operations/kubernetes.md").read_text()
+    run(*lab.documented("kubectl -n locks scale"))
+    run(*lab.documented("kubectl -n locks wait --for=delete"))
+    manual = MANUAL.read_text()
     (pod,) = re.findall(r"(?s)<<'END'\n(.*?) *END\n", manual)
-    state = output_of(pod)
+    state = output_of(lab, pod)
     mentions(state, "held", "--grant-after", "--token-floor")
     (backup_args,) = re.findall(r"`(args: \[backup.*?)`", manual)
     backup = lab.directory / "marks.jsonl"
-    backup.write_text(output_of(re.sub(r"args: .*", backup_args, pod)))
+    backup.write_text(output_of(lab, re.sub(r"args: .*", backup_args, pod)))
 
     lab.step("bootstrap a new cluster that clients cannot reach, and restore")
-    kubectl("delete", "pvc", "-l", "app=raftlock")
+    run(*lab.documented("kubectl -n locks delete pvc -l"))
     delay, floor = re.findall(r"--grant-after (\w+) --token-floor (\d+)", state)[0]
     flags, unchecked = f"--grant-after={delay},--token-floor={floor}", "--set=upgradeCheck.enabled=false"
     lab.upgrade(f"--set=extraArgs={{{flags},--listen=127.0.0.1:50061}}", unchecked, *lab.force_conflicts)

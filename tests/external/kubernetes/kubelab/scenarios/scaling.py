@@ -37,7 +37,7 @@ def new_cluster_of_five(lab: Lab) -> None:
     with lab.down("raftlock-3"):
         mentions(lab.refused_upgrade(), "voter raftlock-3 is not ready")
     with lab.stops(servers(5), voters=5):
-        lab.upgrade()
+        lab.upgrade("--timeout=10m")
     lab.check_lock()
 
     lab.step("`members voters 3` alone does not allow scaling down, because the leader keeps its vote")
@@ -64,10 +64,10 @@ def scale_down(lab: Lab) -> None:
     lab.in_pod("members", "remove", "raftlock-4")
     lab.in_pod("members", "remove", "raftlock-3")
     lab.in_pod("members", "voters", "3")
-    lab.await_voters(3)
     lab.values["replicas"] = "3"
     with lab.stops(["raftlock-3", "raftlock-4"]):
         mentions(lab.upgrade(), "delete pvc data-raftlock-3 data-raftlock-4")
+    lab.await_voters(3)
     lab.check_lock()
 
 

@@ -47,7 +47,7 @@ def with_each_server_down(lab: Lab) -> None:
 
     lab.step("the upgrade succeeds once all servers are back")
     with lab.stops(servers(3)):
-        lab.upgrade("--wait")
+        lab.upgrade()
     check_image(lab, "second")
     same(lab.cluster_id(), cluster_id, "the cluster ID")
     until("the budget allows one disruption", lambda: get("pdb", "raftlock")["status"]["disruptionsAllowed"] == 1)
