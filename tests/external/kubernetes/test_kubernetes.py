@@ -91,6 +91,8 @@ def run_scenario(directory: Path, name: str) -> str | None:
     logs.mkdir()
     command = [*ISOLATE, sys.executable, "-m", "kubelab", str(directory), name]
     env = {"PATH": os.environ["PATH"], "HOME": str(logs), "PYTHONPATH": os.pathsep.join(sys.path)}
+    # deploy/release sets this to the packaged chart.
+    env["RAFTLOCK_CHART"] = os.environ.get("RAFTLOCK_CHART", str(tools.CHART))
     with (logs / "scenario.log").open("w") as log:
         try:
             # Linux shares the CPUs by session first, so a build cannot starve a scenario that has its own.

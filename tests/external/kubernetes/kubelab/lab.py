@@ -16,7 +16,7 @@ from .driver import Driver
 from .kubelet import Kubelet
 from .network import DOMAIN, Network
 from .support import Json, check, mentions, refused, run, same, until
-from .tools import BIN, CHART, HELMS, MANUAL, REPOSITORY, Programs
+from .tools import BIN, HELMS, MANUAL, REPOSITORY, Programs
 
 STATEFUL_SET = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/raftlock"
 
@@ -58,7 +58,7 @@ class Lab:
         self.control_plane = ControlPlane(directory)
         self.control_plane.start(is_ipv6)
         self.kubelet = Kubelet(self.control_plane, network, Path(programs.images))
-        self.chart = Path(os.environ.get("RAFTLOCK_CHART", CHART))
+        self.chart = Path(os.environ["RAFTLOCK_CHART"])
         #: The chart's values, in the syntax of `--set`.
         self.values = {"image.repository": REPOSITORY, "image.tag": "first"}
         self._holder: Driver | None = None
