@@ -80,7 +80,7 @@ spec:
               --hint=Helm changed nothing. Fix this and retry. To proceed anyway, which can cost the quorum,
               add `--set upgradeCheck.enabled=false`.
           {{- else }}
-              --hint=Helm rolled nothing back, and upgrades fail with `another operation (install/upgrade/rollback) is in progress` until you run
+              --hint=Nothing was rolled back. Upgrades will fail with `another operation (install/upgrade/rollback) is in progress` until you run
               `kubectl -n {{ .Release.Namespace }} delete secret -l owner=helm,name={{ .Release.Name }},status=pending-rollback`.
               Run that first. Then fix the problem, and run `helm -n {{ .Release.Namespace }} rollback {{ .Release.Name }} REVISION`,
               always with a revision from `helm history`. To proceed anyway, which can cost the quorum, add `--no-hooks`.

@@ -117,7 +117,7 @@ pub struct PeerLinks {
     /// The newest dial of each address.
     dials: Mutex<BTreeMap<(Lane, String), SharedDial>>,
     dial_count: AtomicU64,
-    /// When each address last responded on a replication connection. The time outlasts the connection.
+    /// When each address last responded on a replication connection. Kept after the connection closes.
     responded_at: Arc<Mutex<BTreeMap<String, Instant>>>,
     connection_threads: Vec<Handle>,
 }

@@ -165,7 +165,7 @@ impl Bootstrap {
             match reply {
                 Ok(reply) if reply.me.as_ref().is_none_or(|me| me.id != *id) => {
                     return Round::Hopeless(format!(
-                        "a different server responds at {address}: check --peer-advertise on {name}"
+                        "a different server responds at {address}: check --peer-advertise on {name}, unless it was wiped"
                     ));
                 }
                 Ok(reply) if reply.promise.as_ref() == Some(proposal) => {}

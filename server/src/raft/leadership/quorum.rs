@@ -60,7 +60,8 @@ pub struct CommitProgress {
 pub struct Responses {
     /// The time since a quorum last responded, or `None` if none has responded yet.
     pub silence: Option<Duration>,
-    /// Enough voters to elect another leader respond to heartbeats, but have received no append for [`QuorumContact::cut_off_limit`].
+    /// Enough voters to elect another leader respond to heartbeats, but not on their replication connections for
+    /// [`QuorumContact::cut_off_limit`].
     pub is_cut_off: bool,
 }
 
@@ -119,7 +120,7 @@ impl QuorumContact {
         }
     }
 
-    /// The age at which the last acknowledged heartbeat shows that the next one is late.
+    /// A heartbeat is late once the last acknowledged one is this old.
     pub fn heartbeat_limit(&self) -> Duration {
         self.election_max / 2
     }

@@ -42,7 +42,7 @@ pub struct Args {
     /// Check that the servers can restart one at a time without losing the quorum.
     ///
     /// Exits with 69 unless the cluster has at least three voters, and every voter is listed in --endpoints, is ready, has a healthy disk and
-    /// can reach every other voter, in two checks 2s apart. Endpoints that are not voters may be down.
+    /// can reach every other voter. Checks twice, 2s apart. Endpoints that are not voters may be down.
     #[arg(long)]
     before_restart: bool,
     /// With --before-restart: the name of the server that restarts first, which may be down or have a disk problem.

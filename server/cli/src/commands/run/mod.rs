@@ -174,8 +174,8 @@ pub fn hold_while(
         && backdated >= schedule.gap()
     {
         print::aside(format_args!(
-            "raftlock: --started-at is {} ago, so the next run is already due and other hosts will run the job too; \
-             a plain number means seconds ago, not a Unix time or a date",
+            "raftlock: --started-at is {} ago, so the next run is already due and other hosts may repeat the job \
+             (a plain number means seconds ago, not a Unix time or a date)",
             print::brief(backdated)
         ));
     }

@@ -31,7 +31,7 @@ const EXAMPLES: &str = "Examples:
 /// the waiting hosts exit with 0, as does any host that starts during the retention period. If CMD fails, its host crashes, or `once`
 /// receives SIGTERM or Ctrl-C, the next host runs CMD.
 ///
-/// A typical crontab entry is `0 2 * * * raftlock once report --every 1d -- ./report.sh`. The default PATH of cron lacks /usr/local/bin.
+/// A typical crontab entry is `0 2 * * * raftlock once report --every 1d -- ./report.sh`. Set PATH there if raftlock is in /usr/local/bin.
 ///
 /// Put a job that uses `|`, `>` or `&&` inside `bash -o pipefail -c '…'`. Otherwise hosts that skip the job still run the rest of the
 /// line, which can replace a backup with an empty file. Without pipefail, a pipeline is marked done even if its first command fails.
@@ -51,7 +51,7 @@ pub struct Args {
     #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "keep")]
     min_gap: Option<Duration>,
     /// Count this run as having started at an earlier time, such as 02:00 or 2026-01-31T02:00:00+01:00 (UTC unless it has an offset).
-    /// A duration or a plain number of seconds means that long ago. Use this flag to make up for a failed run without delaying the
+    /// A duration, such as 2h or 90 (seconds), means that long ago. Use this flag to make up for a failed run without delaying the
     /// next one. A time in the future counts as now.
     #[arg(long, value_name = "TIME", value_parser = timestamp::parse, conflicts_with = "keep")]
     started_at: Option<i64>,
