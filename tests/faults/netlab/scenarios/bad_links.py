@@ -59,11 +59,13 @@ async def leader_is_cut_off(lab: Lab, fault: str, with_previous: bool) -> None:
     # Starting the clients may have delayed a heartbeat, after which a leader does not yield early for 3 s.
     await asyncio.sleep(2)
 
-    began, term = time.monotonic(), await cluster.term()
+    term = await cluster.term()
     if fault in ("mtu-both", "mtu-out"):
         lab.network.drop([faulty], others, LARGE_PACKET)
     if fault in ("mtu-both", "mtu-in"):
         lab.network.drop(others, [faulty], LARGE_PACKET)
+    # The fault has no effect before the first large request.
+    began = time.monotonic()
     probe = Probe(partial(cluster.grants, metadata_bytes=LARGE_BYTES), cluster.hosts, PROBE_INTERVAL)
     # A large request of one client also blocks the connection over which a follower forwards the renewals of the others.
     loops = [lock_loop(driver, "large", f"wait=60000 meta=note:{'x' * LARGE_BYTES}") for driver in drivers]
