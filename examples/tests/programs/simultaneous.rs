@@ -101,8 +101,12 @@ impl Terminals {
         })
     }
 
+    /// The line may have been printed during an earlier wait.
     fn wait_for_line(&mut self, who: usize, part: &str) {
-        self.wait_for(part, |line| (line.who == who && line.text.contains(part)).then_some(()));
+        let expected = format!("{} {part}", self.names[who]);
+        if !self.transcript.iter().any(|text| text.starts_with(&expected)) {
+            self.wait_for(part, |line| line.text.starts_with(&expected).then_some(()));
+        }
     }
 
     /// Waits until process `who` reports exactly these waiters.
