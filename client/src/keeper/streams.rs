@@ -132,6 +132,8 @@ pub(super) struct ServerStreams {
     attempts: Vec<ConnectAttempt>,
     /// When the next attempt or round starts. `None` means immediately.
     next_try: Option<Instant>,
+    /// The end of the latest backoff between rounds. That backoff is canceled if this differs from `next_try`.
+    backoff_ends: Option<Instant>,
     lookups: Lookups,
     round_since: Option<Instant>,
     pub standby: Standby,
@@ -169,6 +171,7 @@ impl ServerStreams {
             retired: None,
             attempts: Vec::new(),
             next_try: None,
+            backoff_ends: None,
             lookups: Lookups::default(),
             round_since: None,
             standby: Standby::default(),
@@ -346,7 +349,7 @@ impl ServerStreams {
             if attempt.is_optional && self.current.is_some() {
                 continue;
             }
-            self.try_next(&attempt.target, &failure, need);
+            self.overdue_attempt_failed(&attempt.target, &failure, need);
             if !self.attempts.iter().any(|older| older.target == attempt.target) {
                 self.attempts.push(attempt);
             }
@@ -430,7 +433,9 @@ impl ServerStreams {
             Err(failure) => {
                 let (endpoint, reason) = (&target.address, &failure.reason);
                 log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "endpoint failed");
-                if !is_optional || self.current.is_none() {
+                if patience.is_none() {
+                    self.overdue_attempt_failed(&target, &failure, need);
+                } else if !is_optional || self.current.is_none() {
                     self.try_next(&target, &failure, need);
                 }
                 false
@@ -476,6 +481,18 @@ impl ServerStreams {
         let avoid = self.avoided();
         let round_is_over = self.endpoints.failed(failed, failure, avoid.as_deref());
         self.next_try = round_is_over.then(|| need.now + self.pause(failure.retry_after, need));
+        self.backoff_ends = self.next_try;
+    }
+
+    /// Like `try_next`, but leaves a running backoff alone. A round does not wait for its slow attempts, so each of them would
+    /// otherwise restart and lengthen the backoff, and a few dead servers would delay reconnecting to the live ones.
+    fn overdue_attempt_failed(&mut self, failed: &ConnectTarget, failure: &ServerFailure, need: Need) {
+        let is_backing_off = self.next_try > Some(need.now) && self.next_try == self.backoff_ends;
+        if !is_backing_off || failure.retry_after.is_some() {
+            self.try_next(failed, failure, need);
+        } else if !self.endpoints.failed(failed, failure, self.avoided().as_deref()) {
+            self.next_try = None;
+        }
     }
 
     /// Returns the backoff between rounds. It is short if a lock is held and there is no stream, because the lease is running

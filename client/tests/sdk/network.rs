@@ -248,3 +248,20 @@ async fn a_session_that_expired_during_an_outage_is_closed_soon_after_it() {
         assert!(recovered.elapsed() <= s(1.5), "{outage}: {:?}", recovered.elapsed());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn black_holed_servers_do_not_prolong_the_backoff() {
+    for tenths in 50..80 {
+        let (net, outage) = (Net::default(), s(f64::from(tenths) / 10.0));
+        let [mut a, b, black_holes @ ..] = ["a:1", "b:1", "c:1", "d:1", "e:1"].map(|name| net.server(name));
+        [&a, &b].iter().for_each(|server| server.set(State::Down));
+        black_holes.iter().for_each(|server| server.set(State::BlackHole));
+        let client = net.builder("a:1,b:1,c:1,d:1,e:1").connect_timeout(s(60.0)).lazy().unwrap();
+        let _waiting = tokio::spawn(client.lock("k").into_future());
+        sleep(outage).await;
+        a.set(State::Up);
+        let recovered = Instant::now();
+        a.stream().await;
+        assert!(recovered.elapsed() < s(1.5), "{:?} after an outage of {outage:?}", recovered.elapsed());
+    }
+}
