@@ -47,6 +47,9 @@ type cluster struct {
 	current *server
 	id      string        // the cluster ID; empty until a server has responded
 	changed chan struct{} // closed and replaced when a dial or a lookup ends
+
+	grants               int           // the grants since windowEnd was set
+	windowEnd, searchDue time.Duration // on the awake() clock
 }
 
 // server is one address of an endpoint.
@@ -114,7 +117,7 @@ func (c *cluster) lookUp() {
 // awaitAddress waits until an address is known, the running lookups have failed, or ctx is done. Calls start their timeouts
 // afterwards, because one dead name server can make a lookup take longer than a call's timeout.
 func (c *cluster) awaitAddress(ctx context.Context) {
-	if c.count() > 0 {
+	if c.count() > 0 && !c.isResolving() {
 		return
 	}
 	began := now()

@@ -120,3 +120,12 @@ func (l *link) replaceSpare(conn *connection) {
 	}
 	l.spare = conn
 }
+
+// retire closes the connections to s once their calls have ended. The caller must hold the cluster's mutex.
+func (s *server) retire() {
+	s.isInUse.Store(false)
+	for i := range s.links {
+		s.links[i].replaceSpare(s.links[i].primary)
+		s.links[i].replaceSpare(nil)
+	}
+}

@@ -161,6 +161,9 @@ func (c *cluster) sendJSON(ctx context.Context, conn *connection, method string,
 	}
 	message.Header.Set("Content-Type", "application/json")
 	message.Header.Set("User-Agent", "raftlock-go/"+Version)
+	if ctx.Value(noForward{}) != nil {
+		message.Header.Set("Raftlock-No-Forward", "1")
+	}
 	if c.token != nil {
 		message.Header.Set("Authorization", "Bearer "+c.token())
 	}

@@ -1,0 +1,64 @@
+package raftlock
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+)
+
+const busyGrants, busyWindow = 100, 15 * time.Second // a client searches for the leader only after this many grants within this window
+const searchPause = 5 * time.Second                  // plus up to 100% of jitter, so that a fleet does not move all at once
+const avoidFailed = 45 * time.Second                 // how long searches skip a server that has failed, so that the client does not flap
+
+type noForward struct{} // marks the context of a request that only the leader may serve
+
+// granted counts a grant, and starts a search for the leader if one is due.
+func (c *cluster) granted(name string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if awake() >= c.windowEnd {
+		c.grants, c.windowEnd = 0, awake()+busyWindow
+	}
+	if c.grants++; c.grants >= busyGrants && len(c.servers) > 1 && awake() >= c.searchDue {
+		c.searchDue = endless
+		go c.search(name, c.current)
+	}
+}
+
+// search sends new calls to the leader if from is a follower. Open calls stay where they are.
+func (c *cluster) search(name string, from *server) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	defer func() { c.searchDue = awake() + searchPause + rand.N(searchPause) }()
+	if refusal(c.probeLeader(from, calls, name)).Reason != "NOT_LEADER" {
+		return
+	}
+	for _, s := range slices.Clone(c.servers) {
+		// Probe a copy, so that failures are not recorded. Open both connections now, because a slow dial would cause a failover.
+		fresh := &server{endpoint: s.endpoint, address: s.address}
+		isSkipped := s == from || s.lastError != nil && now() < s.lastErrorAt+avoidFailed
+		leads := !isSkipped && c.probeLeader(fresh, calls, name) == nil && c.probeLeader(fresh, upkeep, name) == nil
+		if i := slices.Index(c.servers, s); leads && i >= 0 && c.current == from {
+			c.servers[i], c.current = fresh, fresh
+			from.retire()
+			return
+		}
+		fresh.retire()
+	}
+}
+
+// probeLeader reads a lock without forwarding, which succeeds only on the leader. The caller must hold c.mu.
+func (c *cluster) probeLeader(s *server, over lane, name string) error {
+	conn := c.primary(s, over)
+	c.mu.Unlock() // released during the probe
+	defer c.mu.Lock()
+	for !conn.tryUse() { // a dial ends within dialLimit
+		if conn.isRetired() || !sleep(c.connected, pauseMin) {
+			return errSilent
+		}
+	}
+	defer conn.leave()
+	_, err := c.call(context.WithValue(c.connected, noForward{}, true), conn, c.attemptLimit, "GetLock", request{Name: name, Token: 1})
+	return err
+}
