@@ -143,6 +143,7 @@ class Claim {
         if (answer.success || answer.queued || (waitEnd && !answer.done)) this.#mayExist = true;
         if (this.#undone.includes(cluster)) return undefined;
         if (answer.success) [this.token, this.since, this.#version] = [BigInt(answer.fencingToken), sent, versionOf(answer)];
+        if (answer.success) this.#cluster.granted(this.name);
         if (!answer.queued || sent >= (waitEnd ?? 0)) return answer;
       }
     } catch (error) {

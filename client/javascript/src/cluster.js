@@ -4,6 +4,7 @@ const { now } = require("./clock.js");
 const { Endpoints } = require("./endpoints.js");
 const { Unavailable } = require("./errors.js");
 const { LateAttempts } = require("./late.js");
+const { leaderSearch } = require("./leader.js");
 const { Prober } = require("./probe.js");
 const { timing } = require("./timing.js");
 const { Gate, backoff, patiently, within } = require("./waiting.js");
@@ -64,6 +65,8 @@ class Cluster {
   asking = 0;
   /** Throttles the Lock requests that do not wait. */
   tries = new Gate(TRIES_MAX);
+  isClosed = false;
+  /** @type {Server | undefined} The last server that a search for the leader has probed. */ probed;
   #holds;
   #prober;
   /** @type {Set<Promise<unknown>>} */
@@ -77,6 +80,7 @@ class Cluster {
     this.endpoints = new Endpoints(settings, reporter);
     this.connectTimeout = connectTimeout;
     this.owner = settings.owner;
+    this.granted = leaderSearch(this);
     this.#holds = holds;
     this.#prober = new Prober(this.endpoints, (outcome) => this.#judge(outcome));
   }
@@ -155,8 +159,9 @@ class Cluster {
 
   /** Closes the connections after the last task. */
   async close() {
+    this.isClosed = true;
     while (this.#tasks.size > 0) await Promise.allSettled(this.#tasks);
-    for (const server of this.endpoints.servers) server.close();
+    for (const server of [...this.endpoints.servers, this.probed]) server?.close();
   }
 
   /**

@@ -142,8 +142,18 @@ class Endpoints {
    */
   leave(server, why) {
     this.#reportFailover(server, why);
+    server.failedAt = now();
     if (this.current === server) [this.current, this.failedAt] = [this.after(server), now()];
     this.refresh();
+  }
+
+  /** @type {(from: Server, server: Server, copy: Server) => boolean} Replaces `server` with `copy`, and moves there without an event. */
+  move(from, server, copy) {
+    if (this.current !== from || !this.servers.includes(server)) return false;
+    for (const list of [this, ...this.#entries]) list.servers = list.servers.map((known) => (known === server ? copy : known));
+    [this.current, this.#inUse] = [copy, undefined];
+    from.retire();
+    return true;
   }
 
   /**
@@ -203,7 +213,7 @@ class Endpoints {
   #found(entry, addresses) {
     // DNS may return the addresses in a different order each time. Sorting ensures that a round of retries reaches all of them.
     const fresh = addresses.sort().map((address) => new Server(entry.endpoint, address, this.#credentials, (server, hasFailed) => {
-      if (hasFailed) this.leave(server, server.trouble);
+      if (hasFailed && this.servers.includes(server)) this.leave(server, server.trouble);
       this.#announce();
     }));
     entry.servers = fresh.map((server) => this.servers.find(({ authority }) => authority === server.authority) ?? server);

@@ -91,6 +91,12 @@ class Link {
     }
   }
 
+  /** Closes the connections once their calls have ended. */
+  retire() {
+    for (const connection of this.#pool.splice(0)) connection.retire();
+    this.#replaceSpare(undefined);
+  }
+
   close() {
     for (const connection of this.#all) {
       connection.retire(); // so that an aborted dial does not count as a server failure

@@ -40,6 +40,7 @@ class Server {
   trouble = "";
   /** @type {string | undefined} The cluster ID that the server reported in the last attempt. */
   cluster;
+  failedAt = -Infinity;
   /** Until this time, requests to this server do not use long polling (`answerMs`). */
   refusesPartsUntil = 0;
   /** The longest wait that the server accepts: the cluster's `wait_ms_max` limit, which an operator can lower. */
@@ -69,6 +70,8 @@ class Server {
     this.#address = address;
     this.#credentials = credentials;
   }
+
+  copy = () => new Server(this.endpoint, this.#address, this.#credentials, this.#onDial);
 
   /** @param {string} method */
   linkFor(method) {
@@ -100,7 +103,7 @@ class Server {
    * @param {object} request
    * @returns {Attempt}
    */
-  sendUnary(route, method, request) {
+  sendUnary(route, method, request, headers = {}) {
     const { connection } = route;
     const place = isLeaseCall(method) ? this.#leaseCalls.get(connection)?.enter() : undefined;
     /** @type {import("node:http2").ClientHttp2Stream | undefined} */
@@ -116,7 +119,7 @@ class Server {
       try {
         if (isCancelled) return { ...empty, failure: unavailable("timed out waiting for a response") };
         if (connection.end) return { ...empty, failure: unavailable(connection.end.why) };
-        stream = connection.request(this.#headers(method), JSON.stringify(request));
+        stream = connection.request(Object.assign(this.#headers(method), headers), JSON.stringify(request));
         return { ...empty, ...await read(stream, method) };
       } catch (error) {
         return { ...empty, failure: fromException(error) };
@@ -148,6 +151,10 @@ class Server {
     else if ("answerMs" in request && message.includes("answerMs")) this.refusesPartsUntil = now() + REFUSAL_MEMORY;
     else return false;
     return true;
+  }
+
+  retire() {
+    for (const link of Object.values(this.#links)) link.retire();
   }
 
   close() {

@@ -1,0 +1,51 @@
+// Sends a busy client's new calls to the leader, if the leader is one of the client's servers. Open calls stay where they are.
+"use strict";
+const { now } = require("./clock.js");
+const { timing } = require("./timing.js");
+
+/** A client searches for the leader only after this many grants within this window. */
+const [BUSY_GRANTS, BUSY_WINDOW] = [100, 15_000];
+/** The minimum time between searches. Jitter of up to 100% keeps a fleet from moving all at once. */
+const SEARCH_PAUSE = 5000;
+/** How long searches skip a server that has failed, so that the client does not flap. */
+const AVOID_FAILED = 45_000;
+const NO_FORWARD = { "raftlock-no-forward": "1" };
+
+/** @param {import("./cluster.js").Cluster} cluster @returns A function that counts a grant, and starts a search if one is due. */
+function leaderSearch(cluster, endpoints = cluster.endpoints) {
+  let [grants, windowEnd, due] = [0, 0, 0];
+
+  /** @param {import("./server.js").Server} server @param {string} method Selects the connection. @param {string} resourceId */
+  async function probe(server, method, resourceId) {
+    const link = server.linkFor(method);
+    if (!link.take()) while (link.dialingSince !== undefined) await endpoints.changed;
+    const connection = link.take();
+    if (!connection) return {};
+    const attempt = server.sendUnary({ server, link, connection }, "GetLock", { resourceId, fencingToken: "1" }, NO_FORWARD);
+    const timer = setTimeout(attempt.cancel, timing.attemptLimit).unref();
+    const { failure, cluster: id } = await attempt.outcome.finally(() => clearTimeout(timer));
+    return { leads: !failure && id === cluster.id, follows: failure?.reason === "NOT_LEADER" };
+  }
+
+  /** @param {import("./server.js").Server} from @param {string} name */
+  async function search(from, name) {
+    if (!(await probe(from, "Lock", name)).follows) return;
+    for (const server of endpoints.servers) {
+      if (server === from || now() < server.failedAt + AVOID_FAILED || cluster.isClosed) continue;
+      // Probe a copy, so that failures are not recorded. Open both connections now, because a slow dial would cause a failover.
+      const fresh = (cluster.probed = server.copy());
+      const leads = (await probe(fresh, "Lock", name)).leads && (await probe(fresh, "Renew", name)).leads;
+      if (leads && !cluster.isClosed && endpoints.move(from, server, fresh)) return;
+      fresh.close();
+    }
+  }
+
+  return (/** @type {string} */ name) => {
+    if (now() >= windowEnd) [grants, windowEnd] = [0, now() + BUSY_WINDOW];
+    if (++grants < BUSY_GRANTS || endpoints.servers.length < 2 || !endpoints.current || now() < due) return;
+    due = Infinity;
+    search(endpoints.current, name).catch(() => {}).then(() => (due = now() + SEARCH_PAUSE * (1 + Math.random())));
+  };
+}
+
+module.exports = { leaderSearch };
