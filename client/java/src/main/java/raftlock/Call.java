@@ -455,7 +455,7 @@ class Call extends CallPolicy {
                 throw new Failure("unavailable", "", "server belongs to another cluster, " + clusterId
                     + " (if the cluster was replaced, update the endpoints and restart this client)", 0);
             }
-            if (wasExecuted && only == null) server.isInUse = true;
+            if (wasExecuted && only == null && server == cluster.current()) server.isInUse = true;
             cluster.reached();
         }
 

@@ -39,6 +39,7 @@ final class Cluster {
     final Credentials credentials;
     final SetupTime setup;
     final Events events;
+    final LeaderSearch search = new LeaderSearch();
     /** The number of running leases. */
     final AtomicInteger held = new AtomicInteger();
     /** The number of calls that have failed on every server and are backing off. */
@@ -128,6 +129,19 @@ final class Cluster {
         if ((hasWon || current.health.isSilent()) && servers.contains(server)) current = server;
     }
 
+    /** Switches to `leader` without an event. False if the client has failed over meanwhile, or `named` is not its cluster ID. */
+    synchronized boolean move(Server from, Server leader, String named) {
+        if (current != from || !named.equals(id) || !servers.contains(leader)) return false;
+        current = leader;
+        leader.health.responded();
+        from.isInUse = false;
+        // The delay lets open calls and long polls finish.
+        Background.at(Background.now() + Call.PATIENCE, () -> {
+            if (current != from) from.closeIdle();
+        });
+        return true;
+    }
+
     synchronized void failed(Server server, Failure failure) {
         server.failure = failure.getMessage();
         if (failure.isBusy()) return;
@@ -189,6 +203,7 @@ final class Cluster {
     /** Moves on to the next server if this is still the current one, so concurrent failures cause only one failover. */
     private void passOver(Server server) {
         if (server == current) current = after(server);
+        server.failedAt = Background.now();
         refresh(server.endpoint);
     }
 

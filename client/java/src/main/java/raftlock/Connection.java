@@ -27,6 +27,8 @@ final class Connection {
 
     /** The certificates that this connection uses. Null without TLS. */
     final Tls tls;
+    /** Extra header lines for each request. */
+    String headers = "";
 
     private final Endpoint endpoint;
     private final InetAddress address;
@@ -148,7 +150,7 @@ final class Connection {
         var text = new StringBuilder("POST /raftlock.v1.RaftLock/").append(method).append(" HTTP/1.1\r\nhost: ");
         if (host.contains(":")) text.append('[').append(host).append(']');
         else text.append(host);
-        text.append(':').append(endpoint.port()).append("\r\ncontent-type: application/json\r\n");
+        text.append(':').append(endpoint.port()).append("\r\ncontent-type: application/json\r\n").append(headers);
         if (token != null) text.append("authorization: Bearer ").append(token).append("\r\n");
         text.append("content-length: ").append(body.getBytes(UTF_8).length).append("\r\n\r\n");
         return text.append(body).toString().getBytes(UTF_8);
