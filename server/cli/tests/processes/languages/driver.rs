@@ -77,6 +77,11 @@ impl Driver {
         }
     }
 
+    /// The lines for `id` that arrived before the last line that was read.
+    pub fn unread(&self, id: &str) -> Vec<&str> {
+        self.unread.get(id).into_iter().flatten().map(|(line, _)| line.as_str()).collect()
+    }
+
     /// Sends a command, asserts that the response begins with `words`, and returns the rest of the response.
     pub async fn ask(&mut self, id: &str, command: &str, words: &str) -> String {
         self.tell(id, command);

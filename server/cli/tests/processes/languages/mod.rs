@@ -10,6 +10,7 @@ mod events;
 mod failures;
 mod features;
 mod jobs;
+mod leader;
 mod loggers;
 mod losses;
 mod recovery;
