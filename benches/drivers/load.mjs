@@ -34,10 +34,27 @@ async function run(client, workload, count, ms) {
   return `${await pairs(client, workload, count, ms)} ${(performance.now() - began) / 1000}`;
 }
 
-for await (const line of createInterface({ input: process.stdin })) {
-  const [workload, count, seconds, endpoint] = line.split(" ");
-  const client = new Client(endpoint);
-  const result = await run(client, workload, Number(count), seconds * 1000);
+/** The clients of the workload `kept`, by count and endpoints. */
+const kept = new Map();
+
+async function serve(workload, count, ms, endpoints) {
+  if (workload === "kept") {
+    const key = `${count} ${endpoints}`;
+    if (!kept.has(key)) kept.set(key, new Client(endpoints));
+    return run(kept.get(key), "pairs", count, ms);
+  }
+  if (workload === "close") {
+    for (const client of kept.values()) await client.close();
+    kept.clear();
+    return "0 0";
+  }
+  const client = new Client(endpoints);
+  const result = await run(client, workload, count, ms);
   await client.close();
-  console.log(result);
+  return result;
+}
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const [workload, count, seconds, endpoints] = line.split(" ");
+  console.log(await serve(workload, Number(count), seconds * 1000, endpoints));
 }

@@ -4,13 +4,14 @@ package main
 
 import (
 	"context"
+	"strings"
 
 	"go.etcd.io/etcd/clientv3"
 	"go.etcd.io/etcd/clientv3/concurrency"
 )
 
-func connect(endpoint string) (newMutex func(name string) mutex, disconnect func()) {
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}})
+func connect(endpoints string) (newMutex func(name string) mutex, disconnect func()) {
+	client, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(endpoints, ",")})
 	must(err)
 	var session *concurrency.Session
 	return func(name string) mutex {

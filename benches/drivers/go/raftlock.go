@@ -8,8 +8,8 @@ import (
 	"raftlock"
 )
 
-func connect(endpoint string) (newMutex func(name string) mutex, disconnect func()) {
-	client, err := raftlock.New(raftlock.Config{Endpoints: endpoint})
+func connect(endpoints string) (newMutex func(name string) mutex, disconnect func()) {
+	client, err := raftlock.New(raftlock.Config{Endpoints: endpoints})
 	must(err)
 	return func(name string) mutex {
 		return func(work func()) {

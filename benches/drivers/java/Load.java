@@ -19,20 +19,22 @@ public class Load extends Loop {
     }
 
     @Override
-    AutoCloseable connect(String endpoint) {
-        client = RaftLock.create(endpoint);
+    AutoCloseable connect(String endpoints) {
+        client = RaftLock.create(endpoints);
         return client;
     }
 
     @Override
     Mutex mutex(String name) {
+        // The field changes with the next `connect`.
+        var client = this.client;
         return () -> client.lock(name).acquire();
     }
 
     @Override
-    String run(String workload, int count, long nanos, String endpoint) throws Exception {
-        if (workload.equals("hold")) return hold(RaftLock.create(endpoint), count, nanos) + " " + nanos / 1e9;
-        return super.run(workload, count, nanos, endpoint);
+    String run(String workload, int count, long nanos, String endpoints) throws Exception {
+        if (workload.equals("hold")) return hold(RaftLock.create(endpoints), count, nanos) + " " + nanos / 1e9;
+        return super.run(workload, count, nanos, endpoints);
     }
 
     static long hold(RaftLock client, int count, long nanos) throws Exception {

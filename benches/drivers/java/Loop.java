@@ -1,5 +1,7 @@
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.Scanner;
 import java.util.concurrent.Callable;
 import java.util.concurrent.Executors;
@@ -12,8 +14,14 @@ abstract class Loop {
         AutoCloseable acquire() throws Exception;
     }
 
-    /** Creates the client that `mutex` uses. */
-    abstract AutoCloseable connect(String endpoint);
+    /** A client, and a mutex for each caller. */
+    private record Callers(AutoCloseable client, List<Mutex> mutexes) {}
+
+    /** The clients of the workload `kept`, by count and endpoints. */
+    private final Map<String, Callers> kept = new HashMap<>();
+
+    /** Creates the client that later calls of `mutex` use. */
+    abstract AutoCloseable connect(String endpoints) throws Exception;
 
     abstract Mutex mutex(String name);
 
@@ -29,22 +37,42 @@ abstract class Loop {
     }
 
     /** Returns the result line. */
-    String run(String workload, int count, long nanos, String endpoint) throws Exception {
-        try (var client = connect(endpoint)) {
-            var mutexes = new ArrayList<Mutex>();
-            for (int caller = 0; caller < count; caller++) mutexes.add(mutex(workload.equals("pairs") ? "bench-" + caller : "bench-hot"));
-            if (workload.equals("block")) {
-                try (var held = mutexes.get(0).acquire()) {
-                    System.out.println("start");
-                    TimeUnit.NANOSECONDS.sleep(nanos);
-                    return "1 " + nanos / 1e9;
-                }
-            }
-            pairs(mutexes, nanos / 10);
-            System.out.println("start");
-            long began = System.nanoTime();
-            return pairs(mutexes, nanos) + " " + (System.nanoTime() - began) / 1e9;
+    String run(String workload, int count, long nanos, String endpoints) throws Exception {
+        if (workload.equals("kept")) {
+            var key = count + " " + endpoints;
+            if (!kept.containsKey(key)) kept.put(key, callers("pairs", count, endpoints));
+            return measure("pairs", kept.get(key).mutexes(), nanos);
         }
+        if (workload.equals("close")) {
+            for (var callers : kept.values()) callers.client().close();
+            kept.clear();
+            return "0 0";
+        }
+        var callers = callers(workload, count, endpoints);
+        try (var client = callers.client()) {
+            return measure(workload, callers.mutexes(), nanos);
+        }
+    }
+
+    private Callers callers(String workload, int count, String endpoints) throws Exception {
+        var client = connect(endpoints);
+        var mutexes = new ArrayList<Mutex>();
+        for (int caller = 0; caller < count; caller++) mutexes.add(mutex(workload.equals("pairs") ? "bench-" + caller : "bench-hot"));
+        return new Callers(client, mutexes);
+    }
+
+    private static String measure(String workload, List<Mutex> mutexes, long nanos) throws Exception {
+        if (workload.equals("block")) {
+            try (var held = mutexes.get(0).acquire()) {
+                System.out.println("start");
+                TimeUnit.NANOSECONDS.sleep(nanos);
+                return "1 " + nanos / 1e9;
+            }
+        }
+        pairs(mutexes, nanos / 10);
+        System.out.println("start");
+        long began = System.nanoTime();
+        return pairs(mutexes, nanos) + " " + (System.nanoTime() - began) / 1e9;
     }
 
     private static long pairs(List<Mutex> mutexes, long nanos) throws Exception {
