@@ -7,7 +7,8 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from comparison import clusters, loads, page, paired, record, regressions
+from comparison import catalog, clusters, loads, page, paired, record, regressions
+from comparison.builds import Version
 from comparison.processes import ROOT, Failure
 
 LOCKS_NOTHING = """
@@ -36,6 +37,26 @@ class Compare(unittest.TestCase):
         cluster.writes = mock.Mock(side_effect=[1000, 1199])
         with loads.Driver(COMMAND) as driver, self.assertRaisesRegex(Failure, "100 pairs, but its servers made only 199 changes"):
             loads.through_library(driver, cluster, [], "pairs", 1, 0)
+
+    def test_a_client_with_all_addresses_starts_on_a_follower_and_settles_before_it_is_measured(self):
+        cluster = clusters.Cluster()
+        cluster.ports, cluster.targets = [1, 2, 3], lambda: [1]
+        (go,) = catalog.select(catalog.systems(Version("", Path(), Path()), None, clusters.ZooKeeper, 0), ["go"], [])
+        go.driver = driver = mock.Mock(has_exited=lambda: False)
+        with mock.patch.object(loads, "through_library", return_value={"count": 100}) as run:
+            go.load(cluster, "listed", 1, 7)
+        self.assertEqual([call.args[2:] for call in run.call_args_list], [([2, 3, 1], "kept", 1, secs) for secs in [0.25] * 4 + [7]])
+        driver.send.assert_called_once_with("close", 0, 0, [2, 3, 1])
+
+    def test_a_listed_session_on_the_zookeeper_leader_is_rejected(self):
+        cluster = clusters.ZooKeeper()
+        cluster.requests_to_leader = mock.Mock(side_effect=[0, 2000])
+        with (
+            mock.patch.object(loads, "through_library", return_value={"count": 1000}),
+            loads.settled_client(mock.Mock(), cluster, [], 1) as measure,
+            self.assertRaisesRegex(Failure, "on ZooKeeper's leader"),
+        ):
+            measure(1)
 
     def test_paired_turns_resolve_a_small_gain_while_the_machine_drifts_twofold(self):
         noise = random.Random(1)

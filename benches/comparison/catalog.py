@@ -6,15 +6,15 @@ from functools import partial
 from . import builds, clusters
 from .builds import Command, Version
 from .loads import WARM_PAIRS
-from .systems import CONNECTIONS, FEW, FOLLOWER, MANY, ONE, PAIRS, THROUGHPUT, Generated, Library, OnServers, Servers, System
+from .systems import CONNECTIONS, FEW, FOLLOWER, HOT, LISTED, MANY, ONE, PAIRS, THROUGHPUT, Generated, Library, OnServers, Servers, System
 from .workloads import Workloads
 
 #: Seconds of load for each JIT compiler.
 ZOOKEEPER_WARM_SECS, JAVA_WARM_SECS, NODE_WARM_SECS = 50, 45, 8
 #: Each of our clients, and the libraries that its users would otherwise pick.
 RIVALS = {"rust": ["zookeeper-client", "etcd-client"], "go": ["concurrency"], "java": ["curator"], "python-threads": ["kazoo", "pottery"]}
-#: The clients that stay with the first server that responds, which is usually a follower.
-STATIONARY = ("go", "java", "javascript")
+#: The clients that start on the first server that responds, which is usually a follower.
+JSON_CLIENTS = ("go", "java", "javascript")
 #: The only row whose servers are not warmed up.
 COLD = "stream-cold"
 
@@ -24,7 +24,7 @@ def systems(current: Version, released: Version | None, zookeeper: Servers, warm
 
     def client(name: str, tools: Sequence[str], build: Callable[[Version], Command], warm_secs: float = 0) -> Iterator[System]:
         for prefix, version in versions.items():
-            cells = [*THROUGHPUT, *(FOLLOWER if prefix + name in STATIONARY else ())]
+            cells = side_by_side(LISTED, FOLLOWER) if prefix + name in JSON_CLIENTS else THROUGHPUT
             servers = partial(clusters.RaftLock, version.program)
             yield Library(prefix + name, cells, tools, servers, partial(build, version), warm_secs * warm_factor)
 
@@ -45,9 +45,9 @@ def systems(current: Version, released: Version | None, zookeeper: Servers, warm
         crate("zookeeper-client", on_zookeeper, zookeeper, "env", "TOKIO_WORKER_THREADS=1"),
         crate("etcd-client", ["etcd"], clusters.Etcd),
         *client("go", ["go"], builds.go),
-        Library("concurrency", THROUGHPUT, ["concurrency", "go", "etcd"], clusters.Etcd, builds.concurrency),
+        Library("concurrency", side_by_side(LISTED), ["concurrency", "go", "etcd"], clusters.Etcd, builds.concurrency),
         *client("java", ["java"], builds.java, JAVA_WARM_SECS),
-        Library("curator", THROUGHPUT, ["curator", *on_zookeeper], zookeeper, builds.curator, JAVA_WARM_SECS * warm_factor),
+        Library("curator", side_by_side(LISTED), ["curator", *on_zookeeper], zookeeper, builds.curator, JAVA_WARM_SECS * warm_factor),
         *client("javascript", ["node"], builds.javascript, NODE_WARM_SECS),
         *client("python-asyncio", [], lambda version: [*builds.python(version), "asyncio"]),
         *client("python-threads", [], lambda version: [*builds.python(version), "threads"]),
@@ -68,6 +68,11 @@ def systems(current: Version, released: Version | None, zookeeper: Servers, warm
         if isinstance(row, OnServers) and row.name != COLD:
             row.warm_pairs = WARM_PAIRS * warm_factor
     return rows
+
+
+def side_by_side(*setups: Sequence[str]) -> list[str]:
+    """The usual cells, with each cell of the other setups next to the one that has as many callers on the leader."""
+    return [*(cell for cells in zip(PAIRS, *setups, strict=True) for cell in cells), HOT]
 
 
 def select(systems: list[System], names: Sequence[str], cells: Sequence[str]) -> list[System]:

@@ -64,6 +64,9 @@ class Cluster:
     def follower(self) -> int:
         return min(set(self.ports) - set(self.targets()))
 
+    def followers_first(self) -> list[int]:
+        return [*sorted(set(self.ports) - set(self.targets())), *self.targets()]
+
     def writes(self) -> int:
         """The servers' own count of changes."""
         raise NotImplementedError
@@ -236,6 +239,10 @@ class ZooKeeper(Cluster):
 
     def writes(self) -> int:
         return number_after(b"Zxid: ", self.status(self.targets()[0]).encode())
+
+    def requests_to_leader(self) -> int:
+        """Does not count the requests that followers forward."""
+        return number_after(b"Received: ", self.status(self.targets()[0]).encode())
 
 
 class Redlock(Cluster):

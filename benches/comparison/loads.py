@@ -5,10 +5,12 @@ import subprocess
 import tempfile
 import threading
 import time
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Self
 
 from . import builds
-from .clusters import Cluster, RaftLock
+from .clusters import Cluster, RaftLock, ZooKeeper
 from .processes import HOST, CpuMeter, Failure, MainThreadMeter, kill
 
 RENEWED_LOCKS = 10_000
@@ -16,6 +18,8 @@ RENEWED_LOCKS = 10_000
 SLACK_SECS = 90
 #: A new RaftLock server is slower until its WAL has reached its full size, which takes about 1,000 consecutive pairs.
 WARM_PAIRS, WARM_SECS_MAX = 1_100, 10
+#: The warm-up of a kept client. Ours look for the leader after 100 grants, and their callers then need connections to it.
+SETTLE_PAIRS, SETTLE_PAIRS_PER_CALLER = 300, 5
 
 #: The results of one run. `value` is the one that its cell is about.
 Figures = dict[str, float]
@@ -120,6 +124,31 @@ def through_library(driver: Driver, cluster: Cluster, ports: list[int], workload
     if (writes := cluster.writes() - before) < 2 * run["count"]:
         raise Failure(f"the library reported {run['count']:.0f} pairs, but its servers made only {writes} changes")
     return run
+
+
+@contextlib.contextmanager
+def settled_client(driver: Driver, cluster: Cluster, ports: list[int], callers: int) -> Iterator[Callable[[float], Figures]]:
+    """Warms up one client, and yields a function that measures it for some seconds. On exit, closes all of the driver's kept clients."""
+
+    def measure(seconds: float) -> Figures:
+        return through_library(driver, cluster, ports, "kept", callers, seconds)
+
+    def measure_on_follower(zookeeper: ZooKeeper, seconds: float) -> Figures:
+        before = zookeeper.requests_to_leader()
+        run = measure(seconds)
+        if zookeeper.requests_to_leader() - before >= 2 * run["count"]:
+            raise Failure("the session is on ZooKeeper's leader")
+        return run
+
+    try:
+        pairs: float = SETTLE_PAIRS + SETTLE_PAIRS_PER_CALLER * callers
+        while pairs > 0:
+            pairs -= measure(0.25)["count"]
+        yield partial(measure_on_follower, cluster) if isinstance(cluster, ZooKeeper) else measure
+    finally:
+        if not driver.has_exited():
+            driver.send("close", 0, 0, ports)
+            driver.read_line(SLACK_SECS)
 
 
 def check_exclusion(command: builds.Command, ports: list[int]) -> None:

@@ -4,7 +4,7 @@ import re
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 
-from .catalog import COLD, JAVA_WARM_SECS, NODE_WARM_SECS, RIVALS, STATIONARY, ZOOKEEPER_WARM_SECS
+from .catalog import COLD, JAVA_WARM_SECS, JSON_CLIENTS, NODE_WARM_SECS, RIVALS, ZOOKEEPER_WARM_SECS
 from .loads import WARM_PAIRS, WARM_SECS_MAX
 from .processes import ROOT, Failure
 from .record import Medians
@@ -109,7 +109,7 @@ def follower_table(results: Medians) -> str:
         through = cell.replace("pairs", "follower")
         return f"{result(results, client, through)}, **{rounded(results.get(client, through) / results.get(client, cell))}×**"
 
-    return table(["Client", COLUMNS[ONE], COLUMNS[BUSY]], [[CLIENTS[name], share(name, ONE), share(name, BUSY)] for name in STATIONARY])
+    return table(["Client", COLUMNS[ONE], COLUMNS[BUSY]], [[CLIENTS[name], share(name, ONE), share(name, BUSY)] for name in JSON_CLIENTS])
 
 
 def operations_table(results: Medians) -> str:

@@ -16,7 +16,9 @@ from .processes import ERRORS, Failure, log
 BUSY, ONE = PAIRS = ("pairs:256", "pairs:1")
 HOT = "hot:64"
 THROUGHPUT = (*PAIRS, HOT)
-#: Pairs per second through a follower.
+#: Pairs per second with the addresses of all servers, starting on a follower.
+LISTED = ("listed:256", "listed:1")
+#: Pairs per second with only a follower's address.
 FOLLOWER = ("follower:256", "follower:1")
 #: Pairs per second with a connection for each caller.
 FEW, MANY = CONNECTIONS = ("connections:256", "connections:4096")
@@ -126,11 +128,18 @@ class Library(OnServers):
             yield load
 
     def load(self, cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
+        driver = self.running_driver()
+        if workload == "listed":
+            with loads.settled_client(driver, cluster, cluster.followers_first(), callers) as measure:
+                return measure(seconds)
+        if workload == "follower":
+            return loads.through_library(driver, cluster, [cluster.follower()], "pairs", callers, seconds)
+        return loads.through_library(driver, cluster, cluster.targets(), workload, callers, seconds)
+
+    def running_driver(self) -> Driver:
         if not self.driver or self.driver.has_exited():
             self.driver = self.kept.enter_context(Driver(self.command()))
-        if workload == "follower":
-            return loads.through_library(self.driver, cluster, [cluster.follower()], "pairs", callers, seconds)
-        return loads.through_library(self.driver, cluster, cluster.targets(), workload, callers, seconds)
+        return self.driver
 
 
 class WarmZooKeeper(contextlib.ExitStack):
