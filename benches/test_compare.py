@@ -7,7 +7,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from comparison import catalog, clusters, loads, page, paired, record, regressions
+from comparison import catalog, clusters, loads, page, paired, record, regressions, targets
 from comparison.builds import Version
 from comparison.processes import ROOT, Failure
 
@@ -57,6 +57,13 @@ class Compare(unittest.TestCase):
             self.assertRaisesRegex(Failure, "on ZooKeeper's leader"),
         ):
             measure(1)
+
+    def test_a_client_that_starts_on_a_follower_is_compared_with_itself_on_the_leader_and_with_curator(self):
+        rates = {("java", "pairs:1"): 100, ("java", "listed:1"): 94, ("curator", "listed:1"): 90}
+        rows = [{"system": system, "cell": cell, "figures": {"value": rate, "client_us": 1}} for (system, cell), rate in rates.items()]
+        report, _ = targets.report(record.Medians({"rounds": [rows]}))
+        self.assertIn("| java | listed:1 | java pairs:1 | 94 : 100 = 0.94× | 0.95×: **missed** |", report)
+        self.assertIn("| java | listed:1 | curator | 94 : 90 = 1.04× | 1×: met |", report)
 
     def test_paired_turns_resolve_a_small_gain_while_the_machine_drifts_twofold(self):
         noise = random.Random(1)
