@@ -100,6 +100,11 @@ class Compare(unittest.TestCase):
     def test_regressions_reports_a_missing_compiler_before_anything_is_built(self):
         self.assertIn("gcc is missing", compare_without_tools("regressions", "--baseline", sys.executable, ".").stderr)
 
+    def test_clients_needs_only_the_tools_of_the_chosen_clients(self):
+        done = compare_without_tools("clients", "--baseline", sys.executable, ".", "--systems=java")
+        self.assertIn("zookeeper is missing", done.stderr)
+        self.assertNotIn("node", done.stderr)
+
     def test_lower_throughput_is_a_regression(self):
         unchanged = mock.Mock(return_value=[(name, 1) for name in regressions.LIMITS])
         for rate, passes in ((100, True), (80, False)):

@@ -16,6 +16,7 @@ page        RESULTS.md, and the README's figures
 targets     the performance targets
 checks      slow renewers must lose no lock
 paired      two server binaries, in many short turns
+clients     the setups and versions of a client, in many short turns
 watches     the delay of a watch on a follower
 regressions failover time, watch delay and recovery memory against a release
 """

@@ -48,6 +48,14 @@ def noting_failure(cluster: Cluster) -> Iterator[None]:
         raise Failure(f"{failure}; the servers' log ends with: {cluster.log_tail()}") from None
 
 
+@contextlib.contextmanager
+def checking_leader(cluster: Cluster) -> Iterator[None]:
+    targets = cluster.targets()
+    yield
+    if cluster.targets() != targets:
+        raise Failure("the leader changed during the run")
+
+
 class System:
     """One row. Nothing of it uses CPU time outside its turns."""
 
@@ -82,12 +90,8 @@ class OnServers(System):
             yield partial(self.checked_load, cluster)
 
     def checked_load(self, cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
-        targets = cluster.targets()
-        with noting_failure(cluster):
-            figures = self.load(cluster, workload, callers, seconds)
-        if cluster.targets() != targets:
-            raise Failure("the leader changed during the run")
-        return figures
+        with checking_leader(cluster), noting_failure(cluster):
+            return self.load(cluster, workload, callers, seconds)
 
     def load(self, cluster: Cluster, workload: str, callers: int, seconds: float) -> Figures:
         raise NotImplementedError
