@@ -349,7 +349,7 @@ impl ServerStreams {
             if attempt.is_optional && self.current.is_some() {
                 continue;
             }
-            self.overdue_attempt_failed(&attempt.target, &failure, need);
+            self.attempt_failed(&attempt.target, &failure, need);
             if !self.attempts.iter().any(|older| older.target == attempt.target) {
                 self.attempts.push(attempt);
             }
@@ -433,10 +433,8 @@ impl ServerStreams {
             Err(failure) => {
                 let (endpoint, reason) = (&target.address, &failure.reason);
                 log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "endpoint failed");
-                if patience.is_none() {
-                    self.overdue_attempt_failed(&target, &failure, need);
-                } else if !is_optional || self.current.is_none() {
-                    self.try_next(&target, &failure, need);
+                if !is_optional || self.current.is_none() {
+                    self.attempt_failed(&target, &failure, need);
                 }
                 false
             }
@@ -484,11 +482,12 @@ impl ServerStreams {
         self.backoff_ends = self.next_try;
     }
 
-    /// Like `try_next`, but leaves a running backoff alone. A round does not wait for its slow attempts, so each of them would
-    /// otherwise restart and lengthen the backoff, and a few dead servers would delay reconnecting to the live ones.
-    fn overdue_attempt_failed(&mut self, failed: &ConnectTarget, failure: &ServerFailure, need: Need) {
-        let is_backing_off = self.next_try > Some(need.now) && self.next_try == self.backoff_ends;
-        if !is_backing_off || failure.retry_after.is_some() {
+    /// Like `try_next`, but keeps a running backoff that covers the delay that the server asks for. A round does not wait for its
+    /// slow attempts, so each of them would otherwise restart and lengthen the backoff.
+    fn attempt_failed(&mut self, failed: &ConnectTarget, failure: &ServerFailure, need: Need) {
+        let backoff = self.next_try.filter(|_| self.next_try == self.backoff_ends);
+        let left = backoff.map_or(Duration::ZERO, |ends| ends.saturating_duration_since(need.now));
+        if left <= failure.retry_after.unwrap_or_default() {
             self.try_next(failed, failure, need);
         } else if !self.endpoints.failed(failed, failure, self.avoided().as_deref()) {
             self.next_try = None;

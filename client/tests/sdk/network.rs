@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use raftlock::environment::ClientEnvironment;
 use raftlock::{Client, ClientBuilder, ErrorKind};
 use raftlock_proto::v1;
 use raftlock_proto::v1::session_event::Event;
@@ -249,19 +250,31 @@ async fn a_session_that_expired_during_an_outage_is_closed_soon_after_it() {
     }
 }
 
+/// The mean time until a client notices that a server is back after 5 to 8 s, while half of the servers stay in this state.
+async fn mean_time_to_reconnect(others: State) -> f64 {
+    let mut total = 0.0;
+    for tenths in 50..80 {
+        let (net, names) = (Net::default(), ["a:1", "b:1", "c:1", "d:1", "e:1", "f:1"]);
+        let mut servers = names.map(|name| net.server(name));
+        servers[..3].iter().for_each(|server| server.set(State::Down));
+        servers[3..].iter().for_each(|server| server.set(others));
+        let environment = ClientEnvironment { seed: Some(tenths), ..net.environment().0 };
+        let builder = Client::builder().endpoints(names.join(",")).environment(environment);
+        let client = builder.connect_timeout(s(60.0)).lazy().unwrap();
+        let waiting = tokio::spawn(client.lock("k").into_future());
+        sleep(s(tenths as f64 / 10.0)).await;
+        servers[0].set(State::Up);
+        let recovered = Instant::now();
+        servers[0].stream().await;
+        total += recovered.elapsed().as_secs_f64();
+        waiting.abort();
+    }
+    total / 30.0
+}
+
 #[tokio::test(start_paused = true)]
 async fn black_holed_servers_do_not_prolong_the_backoff() {
-    for tenths in 50..80 {
-        let (net, outage) = (Net::default(), s(f64::from(tenths) / 10.0));
-        let [mut a, b, black_holes @ ..] = ["a:1", "b:1", "c:1", "d:1", "e:1"].map(|name| net.server(name));
-        [&a, &b].iter().for_each(|server| server.set(State::Down));
-        black_holes.iter().for_each(|server| server.set(State::BlackHole));
-        let client = net.builder("a:1,b:1,c:1,d:1,e:1").connect_timeout(s(60.0)).lazy().unwrap();
-        let _waiting = tokio::spawn(client.lock("k").into_future());
-        sleep(outage).await;
-        a.set(State::Up);
-        let recovered = Instant::now();
-        a.stream().await;
-        assert!(recovered.elapsed() < s(1.5), "{:?} after an outage of {outage:?}", recovered.elapsed());
-    }
+    let refusing = mean_time_to_reconnect(State::Down).await;
+    let black_holed = mean_time_to_reconnect(State::BlackHole).await;
+    assert!(black_holed < refusing * 1.25, "{black_holed} s, but {refusing} s with refused connections");
 }
