@@ -234,21 +234,24 @@ mod long {
             driver.ask(&id, &format!("lock {name}"), "held").await;
             longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed());
             driver.ask(&id, "release", "released").await;
+            // Keeps the second client from making 100 grants before the failure.
+            sleep(Duration::from_millis(10)).await;
         }
         longest
     }
 
-    /// Compares a client that has moved to the leader with one that knows only the followers, during the same failure.
+    /// Compares a client that has moved to the leader with one that is still on a follower, during the same failure.
     /// `BASELINE_DRIVER` can name a released client for the second role.
     async fn pauses_little_longer_than_through_a_follower(signal: i32) {
         let baseline = std::env::var("BASELINE_DRIVER").or_else(|_| std::env::var("DRIVER")).expect("set");
         let mut longest = [Duration::ZERO; 2];
-        for _ in 0..3 {
+        for _ in 0..5 {
             let cluster = Processes::start(3, &[]).await;
             let [leader, first, second] = roles(&cluster).await;
             let sdk = Client::connect(endpoints(&cluster, &[first, second])).await.expect("it serves");
             let mut moved = Driver::start(&endpoints(&cluster, &[first, second, leader])).await;
-            let mut stayed = Driver::run(&baseline, &endpoints(&cluster, &[first, second]), &[]).await;
+            let mut stayed =
+                Driver::run(&baseline, &endpoints(&cluster, &[first, second, leader]), &[]).await;
             let held = moved.hold(3, "ttl=10000").await;
             round(&mut stayed).await;
             moves(&mut moved, &cluster, leader, FIRST_MOVE).await;
