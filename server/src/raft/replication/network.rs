@@ -31,7 +31,7 @@ use crate::raft::codec::{self, Malformed, checked_log_id, checked_vote};
 use crate::raft::leadership::heartbeat::Heartbeats;
 use crate::raft::leadership::rank::Ranks;
 use crate::raft::machine::Machine;
-use crate::raft::storage::snapshot::{self, SnapshotRef};
+use crate::raft::storage::snapshot::{self, SnapshotRef, TransferGuard};
 use crate::raft::types::{Snapshot, Vote};
 use crate::raft::{Member, Types};
 use crate::system::mutex::lock;
@@ -63,7 +63,7 @@ pub struct NetworkFactory {
 impl NetworkFactory {
     fn network(&self, lane: Lane, target: u64, node: &Member) -> PeerNetwork {
         let (listed, address) = (node.clone(), String::new());
-        PeerNetwork { factory: self.clone(), lane, target, listed, address }
+        PeerNetwork { factory: self.clone(), lane, target, listed, address, retry_guard: None }
     }
 }
 
@@ -119,6 +119,8 @@ pub struct PeerNetwork {
     listed: Member,
     /// The target's address for the current call.
     address: String,
+    /// Blocks compaction during one retry, if the snapshot was deleted before the target's first reply.
+    retry_guard: Option<TransferGuard>,
 }
 
 impl PeerNetwork {
@@ -357,14 +359,19 @@ impl NetSnapshot<Types> for PeerNetwork {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         self.look_up();
-        let (links, address) = (self.links(), &self.address);
+        let (links, address) = (&self.factory.links, &self.address);
         let stored = |chunks| _ = lock(&self.factory.acknowledged.chunks).insert(self.target, chunks);
         let (snapshot, transfers) = (snapshot.snapshot, self.factory.machine.transfers());
         let transfer = async {
             let sent = snapshot::send(links, self.target, address, vote, snapshot, transfers, stored).await;
+            let was_guarded = self.retry_guard.take().is_some();
             // openraft retries a timeout immediately. A receiver that replies and then hangs would starve compaction.
             if let Err(PeerCallError::Timeout { .. }) = sent {
                 tokio::time::sleep(SNAPSHOT_RETRY_PAUSE).await;
+            } else if !was_guarded
+                && matches!(&sent, Err(PeerCallError::Status { status, .. }) if status.code() == tonic::Code::NotFound)
+            {
+                self.retry_guard = Some(transfers.begin().await);
             }
             sent
         };

@@ -12,7 +12,7 @@ use prost::Message;
 use raftlock_proto::peer;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::log::unreadable;
 use crate::peers::links::{ClusterLinks, Lane, PeerCallError};
@@ -86,7 +86,7 @@ impl Transfers {
 /// the receiver has seen a newer term. Calls `stored` with the number of chunks that the receiver has.
 ///
 /// The transfer blocks compaction only from the receiver's first reply on. A receiver that is dead, frozen or has a hung disk sends
-/// none. If the snapshot was deleted before that reply, the transfer fails, and openraft retries with the current snapshot.
+/// none. If the snapshot was deleted before that reply, the transfer fails with `NOT_FOUND`, and the caller guards one retry.
 pub async fn send(
     links: &ClusterLinks,
     target: u64,
@@ -129,7 +129,9 @@ pub async fn send(
         let next = next_to_send.get_or_insert(reply.next_chunk);
         while *next < info.chunks && *next < reply.next_chunk + CHUNKS_IN_FLIGHT {
             let data = store.read_chunk(&info.id, *next).await;
-            let data = data.map_err(|error| failed(Status::data_loss(error.to_string())))?;
+            let is_current = store.current_snapshot().is_some_and(|current| current.id == info.id);
+            let code = if is_current { Code::DataLoss } else { Code::NotFound };
+            let data = data.map_err(|error| failed(Status::new(code, error.to_string())))?;
             let (envelope, crc) = (envelope.clone(), crc32c::crc32c(&data));
             let request = peer::SnapshotRequest { envelope, chunk: *next, data, crc, ..Default::default() };
             if requests.send(request).await.is_err() {

@@ -1,4 +1,5 @@
-//! Followers that need a snapshot, but cannot receive one, must not keep the other servers from purging their logs.
+//! Followers that need a snapshot, but cannot receive one, must not keep the other servers from purging their logs. Nor may
+//! compaction keep a slow follower from receiving a snapshot.
 
 use std::time::Duration;
 
@@ -55,5 +56,26 @@ fn a_silent_or_dead_follower_does_not_stop_compaction() {
         assert_purging(cluster, &healthy, 20).await;
         cluster.start(failed).await;
         assert_catches_up(cluster, failed, healthy[0]).await;
+    });
+}
+
+/// The leader replaces its snapshot twice a second, and the follower needs an fsync of 1 s to respond to a transfer.
+#[test]
+fn a_follower_with_a_slow_disk_receives_a_snapshot_during_frequent_compaction() {
+    scenario(async |cluster| {
+        cluster.configure_all(|settings| settings.config.snapshot_log_bytes = 1);
+        let [healthy @ .., slow] = cluster.bootstrap::<3>().await;
+        cluster.kill(slow).await;
+        assert_purging(cluster, &healthy, 10).await;
+        let (client, missed) = (cluster.client_of("busy", &healthy), cluster.status(healthy[0]).purged_index);
+        tokio::task::spawn_local(async move {
+            loop {
+                drop(client.lock("busy").await.expect("granted"));
+                sleep(Duration::from_millis(100)).await;
+            }
+        });
+        cluster.configure(slow, |settings| settings.fsync_time = Duration::from_secs(1));
+        cluster.start(slow).await;
+        cluster.until("the follower has a snapshot", || cluster.status(slow).applied_index >= missed).await;
     });
 }
