@@ -41,13 +41,12 @@ type cluster struct {
 	resolve                    func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	dialTCP                    func(ctx context.Context, network, address string) (net.Conn, error)
 
-	mu      sync.Mutex
-	names   []*dnsName
-	servers []*server
-	current *server
-	id      string        // the cluster ID; empty until a server has responded
-	changed chan struct{} // closed and replaced when a dial or a lookup ends
-
+	mu                   sync.Mutex
+	names                []*dnsName
+	servers              []*server
+	current              *server
+	id                   string        // the cluster ID; empty until a server has responded
+	changed              chan struct{} // closed and replaced when a dial or a lookup ends
 	grants               int           // the grants since windowEnd was set
 	windowEnd, searchDue time.Duration // on the awake() clock
 }
@@ -186,6 +185,10 @@ func (c *cluster) failed(s *server, err error) {
 	if c.current == s {
 		c.failedAt.Store(int64(awake()))
 		c.current = c.servers[(slices.Index(c.servers, s)+1)%len(c.servers)]
+		next, other := c.current, c.servers[(slices.Index(c.servers, s)+2)%len(c.servers)]
+		if refusal(err).Code != "" && errors.Is(next.failure, errSilent) && now() < next.lastErrorAt+time.Second && !errors.Is(other.failure, errSilent) {
+			c.current = other // s probably has no leader because next is frozen, and another timeout would outlast the election
+		}
 	}
 }
 

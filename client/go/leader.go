@@ -2,13 +2,12 @@ package raftlock
 
 import (
 	"context"
-	"math/rand/v2"
 	"slices"
 	"time"
 )
 
 const busyGrants, busyWindow = 100, 15 * time.Second // a client searches for the leader only after this many grants within this window
-const searchPause = 5 * time.Second                  // plus up to 100% of jitter, so that a fleet does not move all at once
+const searchPause = 6500 * time.Millisecond          // plus jitter, so that a fleet does not move all at once
 const avoidFailed = 45 * time.Second                 // how long searches skip a server that has failed, so that the client does not flap
 
 type noForward struct{} // marks the context of a request that only the leader may serve
@@ -26,21 +25,19 @@ func (c *cluster) granted(name string) {
 	}
 }
 
-// search sends new calls to the leader if from is a follower. Open calls stay where they are.
+// search sends new calls to the leader if from is a follower. It first opens both connections, because a slow dial would cause a failover.
 func (c *cluster) search(name string, from *server) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	defer func() { c.searchDue = awake() + searchPause + rand.N(searchPause) }()
+	defer func() { c.searchDue = awake() + jitter(searchPause) }()
 	if refusal(c.probeLeader(from, calls, name)).Reason != "NOT_LEADER" {
 		return
 	}
 	for _, s := range slices.Clone(c.servers) {
-		// Probe a copy, so that failures are not recorded. Open both connections now, because a slow dial would cause a failover.
-		fresh := &server{endpoint: s.endpoint, address: s.address}
-		isSkipped := s == from || s.lastError != nil && now() < s.lastErrorAt+avoidFailed
-		leads := !isSkipped && c.probeLeader(fresh, calls, name) == nil && c.probeLeader(fresh, upkeep, name) == nil
-		if i := slices.Index(c.servers, s); leads && i >= 0 && c.current == from {
-			c.servers[i], c.current = fresh, fresh
+		fresh := &server{endpoint: s.endpoint, address: s.address} // so that a failed probe is not recorded
+		leads := s != from && (s.lastError == nil || now() >= s.lastErrorAt+avoidFailed) && c.probeLeader(fresh, calls, name) == nil
+		if leads && c.probeLeader(fresh, upkeep, name) == nil && c.current == from && slices.Contains(c.servers, s) {
+			c.servers[slices.Index(c.servers, s)], c.current = fresh, fresh
 			from.retire()
 			return
 		}
