@@ -58,6 +58,8 @@ pub(crate) struct Shared {
     pub(crate) blackout: Arc<AtomicBool>,
     /// Hosts whose clients have finished the calm phase.
     pub(crate) done: Arc<Mutex<Vec<&'static str>>>,
+    /// Set when the bootstrap phase of a liveness run is over.
+    pub(crate) is_bootstrapped: Arc<AtomicBool>,
 }
 
 impl Shared {
@@ -74,6 +76,7 @@ impl Shared {
             exits: Arc::default(),
             blackout: Arc::default(),
             done: Arc::default(),
+            is_bootstrapped: Arc::default(),
         }
     }
 

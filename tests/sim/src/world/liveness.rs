@@ -28,6 +28,7 @@ const LATE_HEARTBEAT: Duration = Duration::from_millis(150);
 impl World {
     pub(super) fn run_liveness(&mut self, faults: &mut Faults) -> Result<(), String> {
         self.bootstrap(faults)?;
+        self.shared.is_bootstrapped.store(true, Ordering::Relaxed);
         self.network.resolver_is_slow.store(true, Ordering::Relaxed);
         self.run_chaos(faults)?;
 

@@ -2,6 +2,7 @@
 //! server stuck in mid-transfer. The operator also revokes locks immediately (`raftlock revoke --now`), while their holders may
 //! still rely on them.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftlock_proto::v1::admin_client::AdminClient;
@@ -42,6 +43,11 @@ pub(crate) async fn operate(shared: Shared) -> turmoil::Result {
         tokio::time::sleep(at_random(&mut rng, EVERY_MS)).await;
         if shared.history.now() >= shared.plan.chaos {
             break;
+        }
+        // A transfer is a fault, so it must not count against the time limit for the bootstrap. Each new leader restarts a snapshot
+        // transfer, which takes about eight fsyncs.
+        if shared.plan.mode == Mode::Liveness && !shared.is_bootstrapped.load(Ordering::Relaxed) {
+            continue;
         }
         let at = rng.usize(0..servers.len());
         let request =
