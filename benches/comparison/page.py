@@ -169,8 +169,8 @@ Pairs per second from one process. Each caller has its own lock, except for hand
 
 ### Through a follower
 
-The Go, Java and JavaScript clients do not look for the leader, so their requests are usually forwarded by a follower. The table shows pairs per second,
-and the ratio to the same client on the leader.
+Behind one address, such as a Kubernetes Service, the Go, Java and JavaScript clients cannot move to the leader, so a follower usually forwards their
+requests. The table shows pairs per second, and the ratio to the same client on the leader.
 
 {follower_table(results)}
 
