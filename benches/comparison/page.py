@@ -5,10 +5,10 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 
 from .catalog import COLD, JAVA_WARM_SECS, JSON_CLIENTS, NODE_WARM_SECS, RIVALS, ZOOKEEPER_WARM_SECS
-from .loads import WARM_PAIRS, WARM_SECS_MAX
+from .loads import SETTLE_PAIRS, SETTLE_PAIRS_PER_CALLER, WARM_PAIRS, WARM_SECS_MAX
 from .processes import ROOT, Failure
 from .record import Medians
-from .systems import BUSY, FEW, HOT, MANY, ONE
+from .systems import BUSY, FEW, FOLLOWER, HOT, LISTED, MANY, ONE
 
 COLUMNS = {ONE: "1 caller", BUSY: "256 callers", HOT: "Handovers", FEW: "256 connections", MANY: "4,096 connections"}
 SHARED = [ONE, BUSY, HOT]
@@ -75,6 +75,10 @@ def overview(results: Medians) -> str:
         theirs = results.get(rival, cell)
         return f"{rounded(ours)} vs. {rounded(theirs)} (**{rounded(ours / theirs)}×**)"
 
+    def shares(cells: Sequence[str]) -> str:
+        ratios = [share(results, client, cell) for client in JSON_CLIENTS for cell in cells]
+        return f"{min(ratios):.2f} to {max(ratios):.2f}"
+
     rows = [
         [CLIENTS[client], LIBRARIES[rival][0] if rival else "-", *(against(client, rival, cell) for cell in SHARED)]
         for client, rivals in (RIVALS | {"javascript": [""]}).items()
@@ -88,7 +92,9 @@ Each system runs on three servers and fsyncs each change. Servers and callers sh
 {table(["Language", "Other library", *(COLUMNS[cell] for cell in SHARED)], rows)}
 
 A handover passes one lock among 64 waiters; Redlock has no queue. In `raftlock bench`, a pair takes {latency} ms, and failover after a leader crash takes {failover} ms.
-All figures are medians from one run of `benches/compare`, with clients connected to the leader. The [full results](benches/RESULTS.md) have the
+The table shows clients connected to the leader; starting on a follower, Go, Java and JavaScript reach {shares(LISTED)} times these pair rates if they know all servers,
+and {shares(FOLLOWER)} times if they must stay on the follower, as they usually do behind a Kubernetes Service.
+All figures are medians from one run of `benches/compare`. The [full results](benches/RESULTS.md) have the
 ranges, the method, and a comparison of the servers alone, including those that are faster than RaftLock. To benchmark RaftLock on your machine, run `cargo bench` (criterion).
 """
 
@@ -105,11 +111,21 @@ def library_table(results: Medians) -> str:
 
 
 def follower_table(results: Medians) -> str:
-    def share(client: str, cell: str) -> str:
-        through = cell.replace("pairs", "follower")
-        return f"{result(results, client, through)}, **{rounded(results.get(client, through) / results.get(client, cell))}×**"
+    def row(title: str, system: str, addresses: str, cells: Sequence[str]) -> list[str]:
+        figures = (f"{result(results, system, cell)}, **{share(results, system, cell):.2f}×**" for cell in reversed(cells))
+        return [title, addresses, *figures]
 
-    return table(["Client", COLUMNS[ONE], COLUMNS[BUSY]], [[CLIENTS[name], share(name, ONE), share(name, BUSY)] for name in JSON_CLIENTS])
+    rows = []
+    for client in JSON_CLIENTS:
+        title = f"**RaftLock: {CLIENTS[client]}**"
+        rows += [row(title, client, "All three", LISTED), row(title, client, "One follower", FOLLOWER)]
+        rows += [row(LIBRARIES[rival][0], rival, "All three", LISTED) for rival in RIVALS.get(client, [])]
+    return table(["Library", "Addresses", COLUMNS[ONE], COLUMNS[BUSY]], rows)
+
+
+def share(results: Medians, system: str, cell: str) -> float:
+    """The ratio to the same library with as many callers on the leader."""
+    return results.get(system, cell) / results.get(system, f"pairs:{cell.split(':')[1]}")
 
 
 def operations_table(results: Medians) -> str:
@@ -163,16 +179,22 @@ Where two ranges overlap, the difference may be noise. The machine's speed drift
 
 ## Lock libraries
 
-Pairs per second from one process. Each caller has its own lock, except for handovers, where 64 callers wait for one lock.
+Pairs per second from one process that is connected to the leader. Each caller has its own lock, except for handovers, where 64 callers wait for one lock.
 
 {library_table(results)}
 
-### Through a follower
+### Starting on a follower
 
-Behind one address, such as a Kubernetes Service, the Go, Java and JavaScript clients cannot move to the leader, so a follower usually forwards their
-requests. The table shows pairs per second, and the ratio to the same client on the leader.
+Applications usually list all servers, and two times in three the first is a follower. The table shows pairs per second in that setup, and the ratio to the
+same library on the leader.
 
 {follower_table(results)}
+
+- **Go, Java and JavaScript** look for the leader once they are busy, and send new calls there. With one address they cannot move, so the "One follower" rows
+  show the cost behind a Kubernetes Service or a load balancer that picks a follower.
+- **etcd's client** does not stay on one server. It sends its calls to all three in turn, so two in three go through a follower.
+- **Curator** keeps its session on the server that it connected to.
+- **Rust and Python** are not in the table. They look for the leader only on their first stream, so they can use a follower after an election.
 
 ## Servers
 
@@ -202,7 +224,7 @@ A pair waits for two consecutive fsyncs. `raftlock bench floor` measures your ow
 ## Method
 
 All tables come from one run, on commit {comparison["commit"]} ({comparison["date"]}). Servers and clients share one machine: {comparison["machine"]}.
-Clients connect to the leader without TLS, and every system fsyncs each change. RaftLock runs three servers with default settings, built as by `cargo install`.
+Clients connect without TLS, to the leader unless stated otherwise, and every system fsyncs each change. RaftLock runs three servers with default settings, built as by `cargo install`.
 The [x86-64 packages](../docs/operations/deploying.md#packages) add profile-guided optimization, for about 1.2 times the throughput
 (measured separately with `benches/compare --packaged`, on commit 0e58288e).
 
@@ -217,6 +239,10 @@ A longer warm-up may improve their results. ZooKeeper runs with the fastest sett
 
 Before each turn, every system's servers warm up with {WARM_PAIRS:,} pairs from one caller, for at most {WARM_SECS_MAX} s. Without the warm-up, single-caller throughput
 on a session stream is {cold_loss:.0%} lower, because a new RaftLock server's WAL is still growing for roughly the first 1,000 pairs.
+
+A library with all three addresses gets the followers first and the leader last. ZooKeeper's client shuffles the list, so Curator reconnects until its session is on
+the first follower, and its ensemble tracker is off. Each of these clients completes at least {SETTLE_PAIRS} pairs, plus {SETTLE_PAIRS_PER_CALLER} per caller, before it is measured,
+so the results omit the time before it finds the leader. In the other library measurements, a new client runs for a tenth of the cell's duration first.
 
 Two checks show that each library really holds its locks. A second process must wait while the first holds a lock, and in every library measurement,
 the servers must record at least two writes per pair.
