@@ -38,17 +38,26 @@ final class Background {
     /** For everything else that may block. */
     static final Workers THREADS = new Workers("raftlock");
 
+    /**
+     * Exceeds every difference between two readings of `System.nanoTime`, in milliseconds, and is far
+     * below NEVER. The origin can lie in the future, because a native image initializes this class on
+     * the build machine.
+     */
+    private static final long CLOCK_OFFSET = 1L << 44;
+
     private static final Timers TIMER = new Timers("raftlock-timer");
-    private static final long ORIGIN = System.nanoTime();
     private static final MethodHandle IS_VIRTUAL = findIsVirtual();
     /** The number of open clients and running leases. */
     private static final AtomicInteger USERS = new AtomicInteger();
     private static volatile long lastUse;
+    /** Only tests change this. */
+    static long origin = System.nanoTime();
 
     private Background() {}
 
+    /** Always positive, because other classes use 0 for "long ago" or "not set". */
     static long now() {
-        return (System.nanoTime() - ORIGIN) / 1_000_000;
+        return CLOCK_OFFSET + (System.nanoTime() - origin) / 1_000_000;
     }
 
     /** Schedules a task. It must not block or run application code, because the same thread starts all renewals. */

@@ -74,7 +74,8 @@ final class Timers {
         long until = Math.min(now + Background.IDLE_MAX, first == null ? Background.NEVER : first.getKey().time);
         wakesAt = until;
         Thread.interrupted(); // A stray interrupt would make this thread spin.
-        LockSupport.parkNanos(this, (until - now) * 1_000_000);
+        long delay = Math.max(0, until - now); // A time in the distant past would overflow below.
+        LockSupport.parkNanos(this, delay * 1_000_000);
         wakesAt = Long.MIN_VALUE;
     }
 }

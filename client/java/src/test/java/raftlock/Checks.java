@@ -3,6 +3,7 @@ package raftlock;
 import java.lang.reflect.Modifier;
 import java.nio.file.Files;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -33,14 +34,10 @@ final class Checks {
     private Checks() {}
 
     public static void main(String[] arguments) throws Exception {
+        System.out.println("runtime: " + Runtime.version());
         var threads = Executors.newFixedThreadPool(16);
         var tests = new HashMap<String, Future<?>>();
-        var suites = List.of(
-            BatchChecks.class, CallChecks.class, ConnectChecks.class, ConventionChecks.class, EventChecks.class, FailoverChecks.class,
-            GuardChecks.class, Ipv6Checks.class, JobChecks.class, LeaseChecks.class, QueryChecks.class, ReleaseChecks.class,
-            SettingsChecks.class, TestSupportChecks.class);
-        for (var suite : suites) {
-            if (suite == BatchChecks.class && Boolean.getBoolean("unary")) continue;
+        for (var suite : suites()) {
             for (var test : suite.getDeclaredMethods()) {
                 if (Modifier.isPrivate(test.getModifiers())) continue;
                 if (!List.of(test.getParameterTypes()).equals(List.of(FakeServer.class))) continue;
@@ -60,6 +57,19 @@ final class Checks {
         }
         System.out.println(tests.size() + " tests, " + failed + " failed");
         System.exit(failed == 0 && !tests.isEmpty() ? 0 : 1);
+    }
+
+    private static List<Class<?>> suites() {
+        var suites = new ArrayList<Class<?>>(List.of(
+            CallChecks.class, ConnectChecks.class, ConventionChecks.class, EventChecks.class, FailoverChecks.class,
+            GuardChecks.class, Ipv6Checks.class, JobChecks.class, LeaseChecks.class, QueryChecks.class, ReleaseChecks.class,
+            SettingsChecks.class, TestSupportChecks.class));
+        if (Boolean.getBoolean("unary")) {
+            return suites;
+        }
+        suites.add(BatchChecks.class);
+        suites.add(ClockChecks.class);
+        return suites;
     }
 
     static void equal(Object expected, Object actual) {
