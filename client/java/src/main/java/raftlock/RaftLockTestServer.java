@@ -152,8 +152,12 @@ public final class RaftLockTestServer implements AutoCloseable {
         }
     }
 
-    private synchronized void stop() {
+    private void stop() {
         process.destroyForcibly().onExit().join();
+        deleteData();
+    }
+
+    private synchronized void deleteData() {
         if (!Files.exists(directory)) return;
         try (var files = Files.walk(directory)) {
             for (var file : files.sorted(Comparator.reverseOrder()).toList()) Files.delete(file);

@@ -69,6 +69,9 @@ final class Checks {
         }
         suites.add(BatchChecks.class);
         suites.add(ClockChecks.class);
+        if (Runtime.version().feature() >= 21) {
+            suites.add(VirtualThreadChecks.class);
+        }
         return suites;
     }
 
