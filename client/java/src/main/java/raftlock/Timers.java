@@ -28,6 +28,8 @@ final class Timers {
     private volatile long wakesAt = Long.MIN_VALUE;
     /** Guarded by the monitor of {@link Background}. */
     private boolean isRunning;
+    /** Linked in advance, because the application's class loader may have stopped when the thread retires. */
+    private final Runnable retire = () -> isRunning = false;
 
     Timers(String name) {
         this.name = name;
@@ -61,7 +63,7 @@ final class Timers {
         thread = Thread.currentThread();
         while (true) {
             var first = tasks.firstEntry();
-            if (first == null && Background.retireIfUnused(() -> isRunning = false)) return;
+            if (first == null && Background.retireIfUnused(retire)) return;
             if (first == null || first.getKey().time > Background.now()) sleep();
             else if (tasks.remove(first.getKey()) != null) first.getValue().run();
         }

@@ -8,6 +8,7 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.LockSupport;
+import java.util.function.IntUnaryOperator;
 
 /**
  * A cached thread pool that takes no lock and survives the JVM's thread limit.
@@ -21,12 +22,18 @@ import java.util.concurrent.locks.LockSupport;
 final class Workers implements Executor {
     /** The pause after a thread fails to start: short compared to a call's timeout, but long enough not to flood the JVM's log. */
     private static final long RETRY_PAUSE = 250;
+    /**
+     * The lambdas of `retire` are linked in advance. Linking loads classes, which fails after a servlet
+     * container has stopped the application's class loader.
+     */
+    private static final IntUnaryOperator REMOVE_SURPLUS = count -> count > 1 ? count - 1 : count;
 
     private final String name;
     private final Queue<Runnable> tasks = new ConcurrentLinkedQueue<>();
     /** The idle threads, most recently used first, so that surplus threads time out. */
     private final Deque<Thread> idle = new ConcurrentLinkedDeque<>();
     private final AtomicInteger threads = new AtomicInteger();
+    private final Runnable removeLast = threads::decrementAndGet;
     /** A thread is starting, or the timer will retry. */
     private final AtomicBoolean isGrowing = new AtomicBoolean();
 
@@ -105,7 +112,9 @@ final class Workers implements Executor {
         return !idle.remove(Thread.currentThread()) || Background.now() < end;
     }
 
+    /** Returns whether this idle thread should exit. The last thread stays while a client needs it. */
     private boolean retire() {
-        return threads.getAndUpdate(count -> count > 1 ? count - 1 : count) > 1 || Background.retireIfUnused(threads::decrementAndGet);
+        boolean wasSurplus = threads.getAndUpdate(REMOVE_SURPLUS) > 1;
+        return wasSurplus || Background.retireIfUnused(removeLast);
     }
 }
