@@ -69,6 +69,7 @@ final class Checks {
         }
         suites.add(BatchChecks.class);
         suites.add(ClockChecks.class);
+        suites.add(ReadmeChecks.class);
         suites.add(RedeployChecks.class);
         if (Runtime.version().feature() >= 21) {
             suites.add(VirtualThreadChecks.class);

@@ -1,0 +1,123 @@
+package raftlock;
+
+import static java.util.stream.Collectors.joining;
+import static raftlock.Checks.equal;
+import static raftlock.Checks.until;
+
+import java.net.URL;
+import java.net.URLClassLoader;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.function.LongConsumer;
+import java.util.regex.Pattern;
+import javax.tools.ToolProvider;
+
+/** Runs the README's periodic loop as written. The system property `readme` names the file. */
+final class ReadmeChecks {
+    private static final String LOCK = "scheduler";
+    /** The interval of the loop, in milliseconds. */
+    private static final long INTERVAL = 1_000;
+
+    /** A run of the job, which ignores interrupts, and returns when the test completes `end`. */
+    private record Run(RaftLock replica, long token, CompletableFuture<Void> end) {}
+
+    private ReadmeChecks() {}
+
+    static void onlyTheLeaderStartsAPeriodicJob(FakeServer unused) throws Exception {
+        var loop = compileLoop().getMethod("run", RaftLock.class, LongConsumer.class);
+        var runs = new CopyOnWriteArrayList<Run>();
+        var replicas = new ArrayList<RaftLock>();
+        try (var server = RaftLockTestServer.start();
+                var operator = RaftLock.create(server.endpoint())) {
+            while (replicas.size() < 3) {
+                var replica = RaftLock.create(server.endpoint());
+                replicas.add(replica);
+                Checks.spawn(() -> loop.invoke(null, replica, job(replica, runs)));
+            }
+
+            // The first run outlasts its interval, and the same leader starts the second.
+            var first = awaitRun(runs, 1);
+            until(() -> waiters(operator) == 2);
+            Thread.sleep(2 * INTERVAL);
+            equal(1, runs.size());
+            first.end.complete(null);
+            var second = awaitRun(runs, 2);
+            equal(first.token, second.token);
+
+            // This run ends after the revocation notice, while the lease is still valid.
+            var guard = second.replica.exclusiveGuards.get(LOCK);
+            guard.onRevoked(revocation -> second.end.complete(null));
+            operator.revoke(LOCK, second.token, "test");
+            var third = awaitRun(runs, 3);
+            equal(true, third.token > second.token);
+
+            // This run ends after the loss, and swallows the interrupt.
+            operator.revoke(LOCK, third.token, "test");
+            var fourth = awaitRun(runs, 4);
+            equal(true, fourth.token > third.token);
+            third.end.complete(null);
+            until(() -> waiters(operator) == 2);
+
+            equal(4, runs.size());
+            equal(3L, runs.stream().map(Run::replica).distinct().count());
+            fourth.end.complete(null);
+            replicas.forEach(RaftLock::close);
+        }
+    }
+
+    private static LongConsumer job(RaftLock replica, List<Run> runs) {
+        return token -> {
+            var run = new Run(replica, token, new CompletableFuture<>());
+            runs.add(run);
+            run.end.join();
+            Thread.interrupted();
+        };
+    }
+
+    private static Run awaitRun(List<Run> runs, int number) {
+        until(() -> runs.size() >= number);
+        return runs.get(number - 1);
+    }
+
+    private static long waiters(RaftLock client) {
+        try {
+            return client.get(LOCK).waiters();
+        } catch (InterruptedException error) {
+            throw new AssertionError(error);
+        }
+    }
+
+    /** Compiles the README's block into the method `run` of a new class. */
+    private static Class<?> compileLoop() throws Exception {
+        var readme = Files.readString(Path.of(System.getProperty("readme")));
+        var imports = readme.lines().filter(line -> line.startsWith("import ")).collect(joining());
+        var blocks =
+                Pattern.compile("(?s)```java\n(.*?)```").matcher(readme).results()
+                        .map(match -> match.group(1))
+                        .filter(code -> code.contains(".lead(") && code.contains("runNextJob"))
+                        .toList();
+        equal(1, blocks.size());
+
+        var source =
+                """
+                %s
+                public record Loop(RaftLock client, java.util.function.LongConsumer job) {
+                    public static void run(RaftLock client, java.util.function.LongConsumer job)
+                            throws Exception {
+                        new Loop(client, job).lead();
+                    }
+                    void runNextJob(long token) { job.accept(token); }
+                    void lead() throws Exception { %s }
+                }
+                """
+                        .formatted(imports, blocks.get(0));
+        var directory = Files.createTempDirectory("readme");
+        var file = Files.writeString(directory.resolve("Loop.java"), source);
+        equal(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, file.toString()));
+        return new URLClassLoader(new URL[] {directory.toUri().toURL()}).loadClass("Loop");
+    }
+}
