@@ -6,12 +6,14 @@ const { performance } = require("./builtins.js").perfHooks;
 /** Reading the boot clock opens a file. So it is read only when another clock has moved by this much. */
 const READ_INTERVAL = 100;
 
-// On Linux, the monotonic clock stops while the machine is suspended, but the boot clock keeps running. The order in which they are read,
-// here and in `now`, ensures that a pause between two readings is never mistaken for a suspend.
-const start = performance.now();
-const bootAtStart = bootClock();
+/**
+ * The first reading of both clocks. It is not taken when this module loads, because a startup
+ * snapshot loads modules on another machine.
+ * @type {{ steady: number, boot: number } | undefined}
+ */
+let first;
 let slept = 0;
-let lastRead = { steady: start, wall: Date.now() };
+let lastRead = { steady: -Infinity, wall: 0 };
 
 /** Monotonic time in milliseconds. On Linux, it includes time spent suspended. */
 function now() {
@@ -20,7 +22,10 @@ function now() {
   const wall = Date.now();
   if (steady - lastRead.steady > READ_INTERVAL || Math.abs(wall - lastRead.wall) > READ_INTERVAL) {
     lastRead = { steady, wall };
-    const ahead = bootClock() - bootAtStart - (performance.now() - start);
+    // On Linux, the monotonic clock stops while the machine is suspended, but the boot clock keeps
+    // running. The order of the readings ensures that a pause between them never counts as a suspend.
+    first ??= { steady, boot: bootClock() };
+    const ahead = bootClock() - first.boot - (performance.now() - first.steady);
     if (ahead > slept) slept = ahead;
   }
   return steady + slept;
