@@ -9,9 +9,10 @@ import (
 	"strconv"
 )
 
-// marshal returns the JSON of a Lock, Unlock or plain Renew request.
+// marshal returns the JSON of a request. It is fast for plain Lock, Unlock and Renew requests.
 func (r *request) marshal() []byte {
-	if r.Metadata != nil || r.Schedule != nil || r.MarksDone || r.Mode != "" || !isPlain(r.Name) || !isPlain(r.Owner) || !isPlain(r.ID) {
+	needsEscaping := !isPlain(r.Name) || !isPlain(r.Owner) || !isPlain(r.ID)
+	if needsEscaping || r.hasUnusualField() {
 		content, _ := json.Marshal(r) // strings and numbers always marshal
 		return content
 	}
@@ -31,6 +32,17 @@ func (r *request) marshal() []byte {
 	b = appendNumber(b, `,"answerMs":`, r.AnswerMs)
 	b = appendNumber(b, `,"keepMs":`, r.KeepMs)
 	return append(b, '}')
+}
+
+// hasUnusualField reports whether r has a field that marshal leaves to encoding/json.
+func (r *request) hasUnusualField() bool {
+	isShared := r.Mode != "" || r.Permits != 0 || r.Capacity != 0
+	isJob := r.Schedule != nil || r.MarksDone
+	changesLease := r.AtLeastMs != 0 || r.Version != 0
+	annotates := r.Metadata != nil || r.Sequence != 0
+	revokes := r.Reason != ""
+	lists := r.Prefix != nil || r.PageSize != 0 || r.PageToken != ""
+	return isShared || isJob || changesLease || annotates || revokes || lists
 }
 
 func appendNumber(b []byte, key string, value int64) []byte {

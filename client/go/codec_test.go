@@ -30,6 +30,42 @@ func TestScannerAgreesWithJSONAboutDamagedLines(t *testing.T) {
 	}
 }
 
+// marshal lists its fields by hand, so it would silently drop a new field of request.
+func TestMarshalKeepsEveryFieldOfARequest(t *testing.T) {
+	t.Parallel()
+	for _, field := range reflect.VisibleFields(reflect.TypeFor[request]()) {
+		r := request{Name: "a", Owner: "ann"}
+		setNonZero(t, reflect.ValueOf(&r).Elem().FieldByIndex(field.Index))
+
+		var got, wanted map[string]any
+		content, _ := json.Marshal(r)
+		wantError(t, json.Unmarshal(content, &wanted), nil)
+		wantError(t, json.Unmarshal(r.marshal(), &got), nil)
+		if !reflect.DeepEqual(got, wanted) {
+			t.Errorf("with %s set, marshal returns %s instead of %s", field.Name, r.marshal(), content)
+		}
+	}
+}
+
+func setNonZero(t *testing.T, value reflect.Value) {
+	switch {
+	case value.CanInt():
+		value.SetInt(7)
+	case value.CanUint():
+		value.SetUint(7)
+	case value.Kind() == reflect.Bool:
+		value.SetBool(true)
+	case value.Kind() == reflect.String:
+		value.SetString("text")
+	case value.Kind() == reflect.Pointer:
+		value.Set(reflect.New(value.Type().Elem()))
+	case value.Type() == reflect.TypeFor[map[string]string]():
+		value.Set(reflect.ValueOf(map[string]string{"key": "value"}))
+	default:
+		t.Fatalf("add a case for %s to setNonZero", value.Type())
+	}
+}
+
 func FuzzCodecAgreesWithJSON(f *testing.F) {
 	f.Add(usualLine, "a", uint64(1<<63), int64(30_000))
 	f.Add(`{"results":[{"error":{}}]}`, `"é\`, uint64(0), int64(0))
