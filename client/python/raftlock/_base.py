@@ -320,6 +320,15 @@ class BlockExit:
     def __call__(self, lock: LockBase[Any], kind: object, error: BaseException | None, traceback: object) -> Any:
         return self._end(lock, lock._end_block(self), error)
 
+    def was_looked_up_by(self, frame: FrameType) -> bool:
+        """Whether this lookup belongs to the block that `frame` is entering, and not to some earlier code."""
+        caller = self.frame
+        if caller is not frame and frame.f_globals is vars(contextlib):
+            # Since Python 3.15, `ExitStack` delegates the lookup to helper functions.
+            while caller is not None and caller is not frame:
+                caller = caller.f_back
+        return caller is frame
+
 
 #: The `BlockExit` that a thread has made last, for as long as somebody keeps it.
 _looked_up = threading.local()
@@ -380,7 +389,7 @@ class LockBase(Generic[GuardT]):
     def _next_exit(self, frame: FrameType) -> BlockExit | None:
         """What will leave the block that `frame` enters now. `None` if somebody calls `__enter__` himself: he has not looked it up yet."""
         found: BlockExit | None = getattr(_looked_up, "last", lambda: None)()
-        if found is None or found.frame is not frame or found.lock not in (None, self):
+        if found is None or not found.was_looked_up_by(frame) or found.lock not in (None, self):
             return None
         found.frame = None
         return found

@@ -147,6 +147,7 @@ def test_a_shared_lock_forgets_the_tasks_that_have_released_it(run: Run, name: s
     run(main())
 
 
+@pytest.mark.shared_lock_object
 def test_what_would_wait_for_itself(run: Run, name: str) -> None:
     async def main() -> None:
         async with connected() as client:
@@ -207,6 +208,7 @@ def test_an_error_of_another_lock_does_not_begin_a_new_term(run: Run, name: str)
     run(main())
 
 
+@pytest.mark.shared_lock_object
 def test_a_block_that_is_left_in_another_task(run: Run, name: str) -> None:
     """As pytest-asyncio and web frameworks do with generators."""
 
@@ -225,6 +227,7 @@ def test_a_block_that_is_left_in_another_task(run: Run, name: str) -> None:
     run(main())
 
 
+@pytest.mark.shared_lock_object
 def test_each_stack_ends_its_own_guard(run: Run, name: str) -> None:
     """Tasks share a lock, and the stacks are closed in other tasks than those that have filled them, as web frameworks do."""
 
@@ -236,6 +239,29 @@ def test_each_stack_ends_its_own_guard(run: Run, name: str) -> None:
             for left, stack in enumerate(stacks, 1):
                 await asyncio.create_task(stack.aclose(), context=contextvars.Context())
                 assert [guard.state for guard in guards] == ["released"] * left + ["held"] * (3 - left)
+
+    run(main())
+
+
+@pytest.mark.shared_lock_object
+def test_each_block_ends_its_own_guard(run: Run, name: str) -> None:
+    """One task enters all blocks, so only the lookup of `__aexit__` tells them apart."""
+
+    async def main() -> None:
+        async with connected() as client:
+            slots = client.lock(name, permits=(1, 3))
+
+            async def request() -> AsyncIterator[raftlock.AsyncGuard]:
+                async with slots as guard:
+                    yield guard
+
+            requests = [request() for _ in range(3)]
+            guards = [await anext(started) for started in requests]
+            await anext(requests[1], None)
+            assert [guard.state for guard in guards] == ["held", "released", "held"]
+            await anext(requests[0], None)
+            assert [guard.state for guard in guards] == ["released", "released", "held"]
+            await anext(requests[2], None)
 
     run(main())
 

@@ -44,6 +44,7 @@ def test_who_does_not_get_a_lock_learns_who_has_it(client: raftlock.Client, name
         assert client.lock(name).acquire(timeout=0.1) is None
 
 
+@pytest.mark.shared_lock_object
 def test_acquire_and_release_as_a_threading_lock(client: raftlock.Client, name: str) -> None:
     lock = client.lock(f"{name}/free", name)
     assert not lock.locked()
@@ -102,6 +103,7 @@ def test_what_is_acquired_stays_held_without_a_reference(client: raftlock.Client
         assert client.get(name).holder
 
 
+@pytest.mark.shared_lock_object
 def test_a_block_may_end_in_another_thread(client: raftlock.Client, name: str) -> None:
     """As FastAPI does with dependencies that yield."""
     lock = client.lock(name)
@@ -113,6 +115,7 @@ def test_a_block_may_end_in_another_thread(client: raftlock.Client, name: str) -
         assert client.get(name).holder is None
 
 
+@pytest.mark.shared_lock_object
 def test_each_block_ends_its_own_guard(client: raftlock.Client, name: str) -> None:
     """Also if the blocks share a lock, and other threads leave them than have entered them."""
     slots = client.lock(name, permits=(1, 2))
@@ -130,6 +133,7 @@ def test_each_block_ends_its_own_guard(client: raftlock.Client, name: str) -> No
     assert not guards[0].held
 
 
+@pytest.mark.shared_lock_object
 def test_a_stack_of_blocks(client: raftlock.Client, name: str) -> None:
     lock = client.lock(name)
     for _ in range(2):
@@ -140,6 +144,7 @@ def test_a_stack_of_blocks(client: raftlock.Client, name: str) -> None:
     assert client.get(name).holder is None and client.get(f"{name}/2").holder is None
 
 
+@pytest.mark.shared_lock_object
 def test_each_stack_ends_its_own_guard(client: raftlock.Client, name: str) -> None:
     """Threads share a lock, and the stacks are closed in other threads and functions than those that have filled them."""
     slots = client.lock(name, permits=(1, 3))
@@ -156,6 +161,27 @@ def test_each_stack_ends_its_own_guard(client: raftlock.Client, name: str) -> No
     assert client.get(name).holder_count == 0
 
 
+@pytest.mark.shared_lock_object
+def test_a_stack_does_not_end_the_permit_of_the_thread_that_closes_it(client: raftlock.Client, name: str) -> None:
+    slots = client.lock(name, permits=(1, 2))
+    with ExitStack() as finished, ExitStack() as working, ThreadPoolExecutor(1) as other:
+        done = finished.enter_context(slots)
+        in_use = other.submit(working.enter_context, slots).result()
+        other.submit(finished.close).result()
+        assert (done.state, in_use.state) == ("released", "held")
+
+
+@pytest.mark.shared_lock_object
+def test_a_block_inside_its_own_lock_is_rejected(client: raftlock.Client, name: str) -> None:
+    lock = client.lock(name, wait=0)
+    with lock, ExitStack() as stack:
+        with pytest.raises(RuntimeError, match="not reentrant"), lock:
+            pass
+        with pytest.raises(RuntimeError, match="not reentrant"):
+            stack.enter_context(lock)
+
+
+@pytest.mark.shared_lock_object
 def test_who_has_lost_his_lock_leaves_the_next_holder_alone(client: raftlock.Client, name: str) -> None:
     lock, stack = client.lock(name, ttl=SHORT_TTL), ExitStack()
     lost = stack.enter_context(lock)
@@ -168,6 +194,7 @@ def test_who_has_lost_his_lock_leaves_the_next_holder_alone(client: raftlock.Cli
         assert guard.held and client.holds(name, guard.token)
 
 
+@pytest.mark.shared_lock_object
 def test_only_its_own_exit_ends_a_block(client: raftlock.Client, name: str) -> None:
     lock = client.lock(name)
     with lock as guard, ThreadPoolExecutor(1) as other:
@@ -176,6 +203,7 @@ def test_only_its_own_exit_ends_a_block(client: raftlock.Client, name: str) -> N
         assert guard.held
 
 
+@pytest.mark.shared_lock_object
 def test_blocks_that_nobody_can_tell_apart_end_with_their_leases(client: raftlock.Client, name: str) -> None:
     """Who calls `__enter__` and `__exit__` himself, from several functions, must be alone."""
     slots = client.lock(name, permits=(1, 3), ttl=SHORT_TTL)
@@ -204,6 +232,7 @@ def test_blocks_that_nobody_can_tell_apart_end_with_their_leases(client: raftloc
             assert client.get(name).holder_count == 3
 
 
+@pytest.mark.shared_lock_object
 def test_a_class_around_a_lock_enters_and_leaves_in_one_thread(client: raftlock.Client, name: str) -> None:
     class Slots:
         lock = client.lock(name, permits=(1, 2))
@@ -226,6 +255,7 @@ def test_a_class_around_a_lock_enters_and_leaves_in_one_thread(client: raftlock.
         assert other.held
 
 
+@pytest.mark.shared_lock_object
 def test_a_block_belongs_to_its_frame_also_when_that_is_gone(client: raftlock.Client, name: str) -> None:
     """As with `ExitStack`. Python gives the memory of the frame to others, and they have not entered the block."""
     lock = client.lock(name, wait=0)
@@ -239,6 +269,7 @@ def test_a_block_belongs_to_its_frame_also_when_that_is_gone(client: raftlock.Cl
     lock.__exit__(None, None, None)
 
 
+@pytest.mark.shared_lock_object
 def test_blocks_inside_one_another_end_all_their_guards(client: raftlock.Client, name: str) -> None:
     slots = client.lock(name, permits=(1, 5))
 
@@ -275,6 +306,7 @@ def test_coroutines_and_generators_are_refused(client: raftlock.Client, name: st
     assert client.once(name, lambda _: None, keep=60)
 
 
+@pytest.mark.shared_lock_object
 def test_threads_share_a_lock_object(client: raftlock.Client, name: str) -> None:
     lock, inside, most = client.lock(name), 0, 0
 
