@@ -14,6 +14,7 @@ type Work func(ctx context.Context, lock *Lock) error
 
 // Do acquires the lock, calls work, and releases the lock, even if work panics. It returns the error from work, joined
 // with [ErrLost] if the lock was lost in the meantime. Failing to reach a server for the release is not an error.
+// Test for ErrLost first: after a loss, the error also matches [context.Canceled] if work has returned ctx.Err().
 //
 // If work returns an error while its context is done, it was canceled. The lock then stays held for its [LockDelay].
 func (c *Client) Do(ctx context.Context, name string, work Work, options ...Option) error {
