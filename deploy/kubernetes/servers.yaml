@@ -60,7 +60,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: raftlock
-          image: "raftlock:0.1.7"
+          image: "raftlock:0.1.8"
           args:
             - serve
             - --seeds=raftlock-peers

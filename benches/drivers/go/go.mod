@@ -2,6 +2,6 @@ module load
 
 go 1.24
 
-require raftlock v0.1.7
+require raftlock v0.1.8
 
 replace raftlock => ../../../client/go

@@ -1,7 +1,7 @@
 import java.time.Duration;
 import raftlock.RaftLock;
 
-/** A lock, a cron job and leader election. Set RAFTLOCK_ENDPOINTS, then run: java -cp raftlock-0.1.7.jar Service.java */
+/** A lock, a cron job and leader election. Set RAFTLOCK_ENDPOINTS, then run: java -cp raftlock-0.1.8.jar Service.java */
 public class Service {
     public static void main(String[] arguments) throws InterruptedException {
         try (var client = RaftLock.fromEnvironment()) {
