@@ -50,7 +50,8 @@ func (c *Client) Once(ctx context.Context, name string, keep time.Duration, work
 // that run took. period must be between 1 second and 366 days. A skip is logged as a warning if the last run started more
 // than half a period ago.
 //
-// All hosts must fire at the same time, as with cron. Put an interval timer, such as a [time.Ticker], inside [Client.Lead].
+// All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a loop inside [Client.Lead].
+// Leadership ends when the work returns, so do not move that loop to another goroutine.
 //
 // In all other respects, including its results, Every is like [Client.Once].
 func (c *Client) Every(ctx context.Context, name string, period time.Duration, work Work, options ...Option) (ran bool, err error) {
@@ -73,7 +74,8 @@ func (c *Client) runUnlessDone(ctx context.Context, t terms, work Work, keep fun
 		c.events.report(Event{Kind: EventSkipped, Names: t.names}, c.events.isVerbose())
 		if t.run.isUnexpectedSkip(busy.sinceLastRun) {
 			c.events.logger().Warn("raftlock: job skipped, although its last run is over half a period old; "+
-				"all hosts must fire at the same time, so put interval timers inside Lead; if scheduled runs start late, lower MinGap",
+				"all hosts must fire at the same time; for an interval, run a loop inside Lead; "+
+				"if scheduled runs start late, lower MinGap",
 				"lock", busy.Name, "owner", busy.Holder, "last_run", busy.sinceLastRun)
 		}
 		if t.onSkip != nil {

@@ -119,7 +119,7 @@ func TestSkipAfterHalfAPeriodIsAWarning(t *testing.T) {
 	want(t, len(log), 0)
 	client.Every(t.Context(), "a", time.Hour, nil)
 	want(t, len(log), 1)
-	wantLine(t, log, `interval timers inside Lead; if scheduled runs start late, lower MinGap" lock=a owner=ann last_run=31m0s`)
+	wantLine(t, log, `run a loop inside Lead; if scheduled runs start late, lower MinGap" lock=a owner=ann last_run=31m0s`)
 }
 
 func full(reason string) func(call) string {

@@ -268,7 +268,8 @@ export interface LockClient {
    * Runs one period of a periodic job. Call it on every host each time the job is scheduled; it starts no timer. The job is due if the last
    * successful run started at least `minGap` before this call, however long that run took. In all other respects, it is like `once`.
    *
-   * All hosts must fire at the same time, as with cron. Put an interval timer, such as `setInterval`, inside `lead`.
+   * All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a loop inside `lead`.
+   * Leadership ends when `work` returns, so a job that it starts with `setInterval` would run without the lock.
    * If the last run started more than half a period ago, a skip causes a warning: in the `logger`, or else a process warning.
    */
   every(name: string, options: EveryOptions, work: HeldWork<unknown>): Promise<boolean>;

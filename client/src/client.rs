@@ -202,7 +202,8 @@ impl Client {
 
     /// Runs `work` under the lock if a periodic job is due. Call this from your timer on every host, and the job runs on one of
     /// them in each period. `schedule` is the period, or a [`Schedule`]. This method does not start a timer. All hosts
-    /// must fire at the same time, as with cron, so put an interval timer inside [`lead`](LockBuilder::lead) instead.
+    /// must fire at the same time, as with cron. To run a job at an interval instead, use a loop inside
+    /// [`lead`](LockBuilder::lead): leadership ends when its `work` returns.
     ///
     /// The job is due unless a successful run started less than the [minimum gap](Schedule::min_gap) before this call. Returns
     /// `Some` if `work` ran here, or `None` if the run was skipped. If the last run started more than half a period ago, a skip

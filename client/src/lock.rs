@@ -408,7 +408,7 @@ impl LockBuilder {
                     tracing::warn!(
                         name, owner, %last_run,
                         "job skipped, although its last run is over half a period old; \
-                         all hosts must fire at the same time, so put interval timers inside lead"
+                         all hosts must fire at the same time; for an interval, run a loop inside lead"
                     );
                 }
                 return Ok(None);

@@ -225,7 +225,7 @@ class Client {
       const { sinceLastRun, holder } = Object(error);
       if (terms.scheduled?.isUnexpectedSkip(sinceLastRun)) {
         const why = `its last run, by ${holder}, started ${sinceLastRun} ms ago, which is over half a period`;
-        const timers = "all hosts must fire at the same time, so put interval timers inside lead";
+        const timers = "all hosts must fire at the same time; for an interval, run a loop inside lead";
         this.#reporter.warn(`skipped ${terms.names[0]}, although ${why}; ${timers}; if scheduled runs start late, lower minGap`);
       }
       terms.onSkip?.(sinceLastRun);

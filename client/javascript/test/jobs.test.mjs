@@ -79,7 +79,7 @@ describe("every", TOGETHER, () => {
     await client.once("late", { keep: HOUR }, noWork);
     await client.every("late", { period: HOUR }, noWork);
     assert.equal(warnings.length, 1);
-    assert.match(warnings[0], /skipped late.*by ann, started 1860000 ms ago.*interval timers inside lead.*lower minGap/);
+    assert.match(warnings[0], /skipped late.*by ann, started 1860000 ms ago.*run a loop inside lead.*lower minGap/);
     const warned = new Promise((resolve) => process.on("warning", ({ message }) => message.includes("skipped late") && resolve(message)));
     await server.client.every("late", { period: HOUR }, noWork);
     assert.equal(`raftlock: ${await warned}`, warnings[0]);

@@ -220,7 +220,7 @@ class AsyncClient(ClientBase["AsyncLock"]):
         """
         Run `work` under the lock if a periodic job is due, and return whether it ran here. Call this from your timer on every host, and
         the job runs on one of them in each `period` (1 s to 366 days). This method does not start a timer. All hosts must fire at the same
-        time, as with cron, so put an interval timer inside `lead` instead.
+        time, as with cron. To run a job at an interval instead, use a loop inside `lead`: leadership ends when its `work` returns.
 
         The job is due unless a successful run started less than `min_gap` before this call. `min_gap` must be less than the period, and
         defaults to five sixths of it. Skipping logs a warning if the last run started more than half a period ago. Waiting, failures and

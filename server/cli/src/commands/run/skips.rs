@@ -24,7 +24,7 @@ pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) 
     if keep.is_unexpected_skip(last_run) {
         print::aside(format_args!(
             "raftlock: skipped {name}: its last run, by {owner}, started {} before this one, and it is marked done until {next}; \
-             all hosts must fire at the same time, so put interval timers inside `raftlock elect`; \
+             all hosts must fire at the same time; for an interval, run a loop inside `raftlock elect`; \
              if scheduled runs start late, lower --min-gap",
             print::brief(last_run)
         ));

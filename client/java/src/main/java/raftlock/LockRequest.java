@@ -253,7 +253,8 @@ public final class LockRequest {
      * Runs one period of a periodic job. Call this on every host each time the job is scheduled; it starts no timer. The job is due if the
      * last successful run started at least five sixths of the period before this call, however long that run took. In all other respects,
      * this is like {@link #once}. A skip is logged as a warning if the last run started more than half a period ago.
-     * All hosts must fire at the same time, as with cron. Put an interval timer, such as {@code fixedRate}, inside {@link #lead}.
+     * All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a loop inside {@link #lead}.
+     * Leadership ends when the work returns, so a job that it starts with {@code scheduleAtFixedRate} would run without the lock.
      *
      * @param <E> the exception type that the work throws
      * @param period the interval at which the job is scheduled, from 1 second to 366 days

@@ -52,7 +52,7 @@ final class ScheduledRun {
 
     String describeSkip(String name) {
         return "skipped " + name + ", although its last run, by " + lastOwner + ", started " + Durations.format(sinceLastRun)
-            + " ago, which is over half a period; all hosts must fire at the same time, so put interval timers inside lead;"
+            + " ago, which is over half a period; all hosts must fire at the same time; for an interval, run a loop inside lead;"
             + " if scheduled runs start late, lower minGap";
     }
 
