@@ -15,6 +15,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path"
+	"runtime"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -31,6 +32,7 @@ const (
 )
 
 func TestMain(m *testing.M) {
+	fmt.Println("runtime:", strings.TrimPrefix(runtime.Version(), "go")) // tests/runtimes/run checks this
 	for _, name := range []string{"ENDPOINTS", "TLS", "AUTH_TOKEN", "AUTH_TOKEN_FILE"} {
 		os.Unsetenv("RAFTLOCK_" + name)
 	}

@@ -246,7 +246,7 @@ const server = env.DRIVER_FIXTURE ? await startServer() : undefined;
 const client = newClient();
 /** @type {Map<string, Task>} */
 const tasks = new Map();
-console.log("- ready");
+console.log(`- ready ${process.versions.node}`);
 for await (const line of createInterface({ input: process.stdin })) {
   const [id, command, ...words] = line.split(" ");
   // A command with a lock name starts a new task. Other commands refer to an existing task.

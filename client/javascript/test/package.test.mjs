@@ -6,6 +6,9 @@ import { it } from "node:test";
 
 const require = createRequire(import.meta.url);
 
+// tests/runtimes/run checks this.
+console.log(`runtime: ${process.versions.node}`);
+
 it("gives require and import the same exports", async () => {
   for (const name of ["raftlock", "raftlock/testing"]) {
     const imported = await import(name);

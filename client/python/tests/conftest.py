@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,21 @@ LONG_TTL = 600
 
 #: For a lease whose end a test waits for.
 SHORT_TTL = 5
+
+
+def pytest_report_header() -> str:
+    """tests/runtimes/run checks this."""
+    return f"runtime: {platform.python_version()}"
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leaves out the tests whose third-party package `check --tests` could not install, and names them."""
+    unavailable = os.environ.get("UNAVAILABLE_PACKAGES", "").split()
+    for item in items.copy():
+        needs = item.get_closest_marker("needs")
+        if needs and needs.args[0] in unavailable:
+            config.get_terminal_writer().line(f"left out, because {needs.args[0]} is not available: {item.nodeid}")
+            items.remove(item)
 
 
 def within(seconds: float) -> pytest.MarkDecorator:

@@ -7,6 +7,7 @@ import contextlib
 import ctypes
 import logging
 import os
+import platform
 import queue
 import sys
 import threading
@@ -300,7 +301,7 @@ async def serve(endpoints: str | None) -> None:
     running: set[asyncio.Task[None]] = set()
     # Its one thread starts here, so that commands arrive even at the thread limit.
     reader = ThreadPoolExecutor(1)
-    await driver.loop.run_in_executor(reader, say, "-", "ready")
+    await driver.loop.run_in_executor(reader, say, "-", f"ready {platform.python_version()}")
     while line := await driver.loop.run_in_executor(reader, sys.stdin.buffer.readline):
         key, *command = line.decode().split()
         if command == ["client", "exit"]:

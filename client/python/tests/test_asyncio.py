@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import gc
+import importlib
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
@@ -12,16 +13,16 @@ from typing import Any
 
 import pytest
 import raftlock
-import uvloop
 from conftest import LONG_TTL, SHORT_TTL, within
 from raftlock_harness import WAIT_SECONDS, Cluster, Rig, until, until_async
 
 Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
-@pytest.fixture(params=["asyncio", "uvloop"])
+@pytest.fixture(params=["asyncio", pytest.param("uvloop", marks=pytest.mark.needs("uvloop"))])
 def run(request: pytest.FixtureRequest, servers: Cluster) -> Run:
-    return uvloop.run if request.param == "uvloop" else asyncio.run
+    run: Run = importlib.import_module(request.param).run
+    return run
 
 
 @asynccontextmanager

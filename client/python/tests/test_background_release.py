@@ -166,6 +166,7 @@ def test_the_option_must_be_a_bool(either: Any) -> None:
         either.lock("a", background_release="no")
 
 
+@pytest.mark.needs("gevent")
 def test_greenlets_wait_for_each_others_releases(single: Cluster, name: str) -> None:
     source = """
 import gevent.monkey; gevent.monkey.patch_all()

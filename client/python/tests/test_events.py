@@ -63,7 +63,7 @@ def test_the_threads_of_a_forgotten_client_exit(servers: Cluster, name: str) -> 
     until("the threads exit", lambda: set(threading.enumerate()) <= before)
 
 
-@pytest.mark.parametrize("with_gevent", [False, True])
+@pytest.mark.parametrize("with_gevent", [False, pytest.param(True, marks=pytest.mark.needs("gevent"))])
 def test_parent_and_child_each_get_their_own_events(client: raftlock.Client, name: str, with_gevent: bool) -> None:
     source = f"""
 if {with_gevent}:
@@ -117,6 +117,7 @@ def test_a_coroutine_function_is_rejected_as_a_hook() -> None:
         raftlock.AsyncClient("127.0.0.1:50051", on_event=hook)
 
 
+@pytest.mark.needs("gevent")
 def test_events_arrive_if_the_first_call_is_in_the_thread_pool_of_gevent(servers: Cluster, name: str) -> None:
     source = """
 import gevent.monkey; gevent.monkey.patch_all()

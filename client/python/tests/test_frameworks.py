@@ -16,6 +16,7 @@ def examples(servers: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(Path(__file__).parent.parent / "examples"))
 
 
+@pytest.mark.needs("fastapi")
 def test_fastapi() -> None:
     import fastapi_service
     from fastapi.testclient import TestClient

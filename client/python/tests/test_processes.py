@@ -185,6 +185,7 @@ def test_celery_with_a_client_that_was_used_before_its_workers_were_forked(serve
         worker.terminate()
 
 
+@pytest.mark.needs("gevent")
 def test_twenty_greenlets_take_turns_while_others_run(client: raftlock.Client, name: str) -> None:
     source = """
 import gevent.monkey; gevent.monkey.patch_all()

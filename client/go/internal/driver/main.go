@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -47,7 +48,7 @@ func main() {
 		os.Exit(1)
 	}
 	time.Sleep(time.Nanosecond) // opens the runtime's poller early, because failing to open it later would be fatal
-	fmt.Println("- ready")
+	fmt.Println("- ready", strings.TrimPrefix(runtime.Version(), "go"))
 	tasks := map[string]*task{}
 	var running sync.WaitGroup
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {

@@ -49,7 +49,10 @@ impl Driver {
             stdout.lines().map_while(Result::ok).try_for_each(|line| said.send((line, Instant::now())))
         });
         let mut driver = Driver { child, lines, unread: HashMap::new() };
-        driver.says("-", "ready").await;
+        let (version, _) = driver.says("-", "ready").await;
+        if let Ok(expected) = std::env::var("RUNTIME_VERSION") {
+            assert_eq!(version, expected, "the driver runs on another version than RUNTIME_VERSION");
+        }
         driver
     }
 

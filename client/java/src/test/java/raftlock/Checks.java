@@ -34,7 +34,7 @@ final class Checks {
     private Checks() {}
 
     public static void main(String[] arguments) throws Exception {
-        System.out.println("runtime: " + Runtime.version());
+        System.out.println("runtime: " + System.getProperty("java.version")); // tests/runtimes/run checks this.
         var threads = Executors.newFixedThreadPool(16);
         var tests = new HashMap<String, Future<?>>();
         for (var suite : suites()) {
