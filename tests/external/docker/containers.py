@@ -293,7 +293,7 @@ class Check:
 
     def down_and_up(self):
         compose("down", limit=WAIT_SECONDS)
-        gone = attempt("docker", "inspect", *NODES)
+        gone = attempt("docker", "container", "inspect", *NODES)
         check(gone.returncode != 0, "`down` left containers")
         compose("up", "-d")
         self.all_healthy()
