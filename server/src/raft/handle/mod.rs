@@ -301,6 +301,11 @@ impl RaftHandle {
         &self.ranks
     }
 
+    /// The maximum election timeout.
+    pub(crate) fn election_max(&self) -> Duration {
+        self.election_max
+    }
+
     /// How long ago a leader last sent this server an append or a heartbeat. `None`: never since this server started.
     pub fn leader_silence(&self) -> Option<Duration> {
         self.ranks.leader_heard().map(|at| at.elapsed())

@@ -13,6 +13,7 @@ mod slow_disks;
 mod stalls;
 mod transfers;
 mod upgrades;
+mod watches;
 
 use std::fmt::Debug;
 

@@ -232,6 +232,21 @@ impl Cluster {
         lock(&self.network.firewalled_hosts).insert(server);
     }
 
+    /// Undoes [`block_connections`](Self::block_connections).
+    pub fn allow_connections(&self, server: Server) {
+        lock(&self.network.firewalled_hosts).remove(server);
+    }
+
+    /// Sets the round-trip time between every two servers.
+    pub async fn set_round_trip(&self, time: Duration) {
+        self.change_host(move |sim| {
+            for (at, one) in SERVERS.into_iter().enumerate() {
+                SERVERS[at + 1..].iter().for_each(|other| sim.set_link_latency(one, *other, time / 2));
+            }
+        })
+        .await;
+    }
+
     /// Fails new connections between a server and its peers, as an expired certificate does. Established ones keep working.
     pub fn fail_dials(&self, server: Server) {
         lock(&self.network.link_faults.undialable).insert(server.to_owned());
