@@ -153,7 +153,7 @@ pub async fn idempotent<A>(
     Rounds { wait, ..Rounds::of(target) }.run(call).await
 }
 
-/// Like [`idempotent`], for a slow operation: each attempt's time limit is extended by `lasts`.
+/// Like [`idempotent`], for a slow operation: long attempts may take `lasts` in total, in addition to [`PATIENCE`].
 pub async fn lasting<A>(
     target: &Target,
     lasts: Duration,
@@ -274,7 +274,7 @@ struct Rounds<'a> {
     target: &'a Target,
     /// How long the call may wait for a lock. Added to [`PATIENCE`] to give the overall time limit.
     wait: Duration,
-    /// Added to the time limit of each attempt.
+    /// The time that remains for long attempts. Added to the time limit of the next attempt.
     lasts: Duration,
     /// Whether the call can be retried after an unknown outcome.
     is_idempotent: bool,
@@ -309,13 +309,15 @@ impl Rounds<'_> {
         let limit = PATIENCE + self.wait;
         let mut dials = Dials::new(&self.target.environment, &self.target.endpoints, limit);
         let mut abandoned = VecDeque::new();
+        let is_probed = self.is_idempotent && self.lasts.is_zero();
         while let Some((endpoint, channel)) = self.next_connection(&mut dials).await {
             let left = dials.left();
+            let started = Instant::now();
             let outcome = match channel {
                 Ok(_) if left < LAST_MOMENT => continue,
                 Ok(channel) => {
                     let attempt = self.attempt(channel.clone(), left);
-                    let (limit, is_probed) = (attempt.limit, self.is_idempotent && self.lasts.is_zero());
+                    let limit = attempt.limit;
                     let mut response = Box::pin(await_response(call(attempt), limit));
                     tokio::select! {
                         biased;
@@ -346,6 +348,7 @@ impl Rounds<'_> {
                     }
                 }
             }
+            dials.extend(self.take_extension(started.elapsed()));
             self.may_change = true;
             self.next_round = self.next_round.min(Instant::now() + ROUND_PAUSE);
         }
@@ -379,6 +382,17 @@ impl Rounds<'_> {
             is_retry: self.any_unknown,
             limit: left + self.lasts,
         }
+    }
+
+    /// How far a failed attempt of this `duration` extends the time limit. A leader can work on a slow operation for a long time, and
+    /// then hand it over to its successor. Quick failures extend nothing, so a cluster without a leader is still reported promptly.
+    fn take_extension(&mut self, duration: Duration) -> Duration {
+        if duration <= RESPONSE_LIMIT {
+            return Duration::ZERO;
+        }
+        let extension = duration.min(self.lasts);
+        self.lasts -= extension;
+        extension
     }
 
     fn given_up(self, limit: Option<Duration>) -> NoResponse {
@@ -553,6 +567,42 @@ mod tests {
         assert!(started.elapsed() < 2 * delay, "{:?}", started.elapsed());
         assert!(responses.iter().all(|(_, response)| response.is_ok()));
         assert!(responses.iter().map(|(endpoint, _)| endpoint).eq(&target.endpoints));
+    }
+
+    /// Fails after `delay`, as a server does that cannot execute the call.
+    async fn not_leader(delay: Duration) -> Result<Response<()>, Status> {
+        sleep(delay).await;
+        let details = ErrorDetails::with_error_info("NOT_LEADER", "raftlock", HashMap::new());
+        Err(Status::with_error_details(Code::Unavailable, "not the leader", details))
+    }
+
+    /// In `members replace`, the leader waits for the new server to catch up, and then transfers its leadership.
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_operation_is_retried_after_a_long_attempt() {
+        let target = distant(Duration::ZERO, Duration::ZERO);
+        for catch_up_secs in [1, 5, 55] {
+            let attempts = AtomicU64::new(0);
+            let call = async |_| match attempts.fetch_add(1, Ordering::Relaxed) {
+                0 => not_leader(Duration::from_secs(catch_up_secs)).await,
+                1..5 => not_leader(Duration::ZERO).await,
+                _ => Ok(Response::new(())),
+            };
+            lasting(&target, Duration::from_secs(60), call).await.expect("the new leader responds");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_long_attempts_extend_the_time_limit_of_a_slow_operation() {
+        let target = distant(Duration::ZERO, Duration::ZERO);
+        let lasts = Duration::from_secs(60);
+        for (attempt_ms, limit) in
+            [(200, PATIENCE), (25_000, PATIENCE + lasts), (3_600_000, PATIENCE + lasts)]
+        {
+            let started = Instant::now();
+            let call = async |_| not_leader(Duration::from_millis(attempt_ms)).await;
+            lasting(&target, lasts, call).await.expect_err("no leader");
+            assert!(started.elapsed() <= limit + ROUND_PAUSE, "{attempt_ms}: {:?}", started.elapsed());
+        }
     }
 
     #[test]

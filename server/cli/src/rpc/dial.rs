@@ -86,6 +86,11 @@ impl Dials {
         self.until.saturating_duration_since(Instant::now())
     }
 
+    /// Adds to the time that remains.
+    pub fn extend(&mut self, time: Duration) {
+        self.until += time;
+    }
+
     /// The next result: a connection, or why there is none. `None` when all addresses were tried. Cancel safe.
     pub async fn next(&mut self) -> Option<Dialed> {
         loop {
