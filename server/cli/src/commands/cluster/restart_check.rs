@@ -42,15 +42,21 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
     let view = disks::with_own_reports(view, statuses);
     let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
     voters.sort_by_key(|voter| &voter.name);
+    let status_of = |voter: &MemberStatus| {
+        own_status(voter, statuses).or_else(|| status_by_elimination(&view.members, statuses))
+    };
+
     // `first` is exempt from the checks only if it is not ready. If it is ready but other voters cannot reach it, the network is
     // at fault, and a restart would not fix that.
     let is_excused = |voter: &MemberStatus| {
-        first == Some(&voter.name) && own_status(voter, statuses).is_some_and(|own| !is_healthy(own))
+        first == Some(&voter.name) && status_of(voter).is_some_and(|own| !is_healthy(own))
     };
     let mut objections: Vec<_> = voters
         .iter()
         .filter(|voter| !is_excused(voter))
-        .filter_map(|voter| objection(voter, statuses).or_else(|| broken_links(voter, &voters, statuses)))
+        .filter_map(|voter| {
+            objection(voter, status_of(voter)).or_else(|| broken_links(voter, &voters, statuses))
+        })
         .collect();
     // A slow voter matters only if a restart would make the quorum depend on it. If the quorum already does, the restart may be the
     // one that sets longer timeouts.
@@ -83,16 +89,41 @@ pub fn is_from(status: &StatusResponse, id: u64) -> bool {
 
 /// What the voter's own endpoint returned. `None` if the voter is not among the endpoints.
 fn own_status<'a>(voter: &MemberStatus, statuses: &'a [ServerStatus]) -> Option<&'a ServerStatus> {
-    statuses.iter().find(|(endpoint, response)| match response {
-        Ok(status) => is_from(status, voter.id),
-        // An endpoint with a DNS name has the form `NAME (ADDRESS)`.
-        Err(_) => endpoint.split(' ').next() == Some(voter.address.as_str()),
-    })
+    statuses.iter().find(|status| belongs_to(status, voter))
 }
 
-fn objection(voter: &MemberStatus, statuses: &[ServerStatus]) -> Option<String> {
+fn belongs_to((endpoint, response): &ServerStatus, member: &MemberStatus) -> bool {
+    match response {
+        Ok(status) => is_from(status, member.id),
+        // An endpoint with a DNS name has the form `NAME (ADDRESS)`.
+        Err(_) => endpoint.split(' ').next() == Some(member.address.as_str()),
+    }
+}
+
+/// A stopped server cannot report its ID, and its endpoint may differ from its advertised address, as `localhost` does. If exactly one
+/// voter has no endpoint, and exactly one failed endpoint has no member, returns the status of that endpoint.
+fn status_by_elimination<'a>(
+    members: &[MemberStatus],
+    statuses: &'a [ServerStatus],
+) -> Option<&'a ServerStatus> {
+    let voters = members.iter().filter(|member| member.role == "voter");
+    let unmatched_voters = voters.filter(|voter| own_status(voter, statuses).is_none()).count();
+
+    let failed = statuses.iter().filter(|(_, response)| response.is_err());
+    let mut unmatched: Vec<_> =
+        failed.filter(|status| !members.iter().any(|member| belongs_to(status, member))).collect();
+    // A name such as `localhost` can have several addresses.
+    unmatched.dedup_by_key(|(endpoint, _)| endpoint.split(' ').next().map(str::to_owned));
+
+    match unmatched[..] {
+        [status] if unmatched_voters == 1 => Some(status),
+        _ => None,
+    }
+}
+
+fn objection(voter: &MemberStatus, own: Option<&ServerStatus>) -> Option<String> {
     let MemberStatus { name, state, lag, .. } = voter;
-    match own_status(voter, statuses) {
+    match own {
         Some(own) if !is_healthy(own) => Some(format!("voter {name} is not ready: {}", in_words(own))),
         _ if state == "dead" => Some(format!("voter {name} is not ready: it is down; restart or replace it")),
         Some(_) => lag
@@ -244,6 +275,26 @@ mod tests {
     #[test]
     fn a_voter_outside_the_endpoints_is_named() {
         assert!(check("v1 v2 l3 v5", "1 2 3").contains("`raftlock members remove n5`"));
+    }
+
+    /// Endpoint 7 stands for voter 3 under another name, such as `localhost`.
+    #[test]
+    fn a_stopped_voter_is_recognized_although_its_endpoint_is_spelled_differently() {
+        for members in ["v1 v2 v3", "v1 v2 v3!", "v1 v2 v3! l4!"] {
+            let endpoints = if members.contains("l4") { "1 2 4! 7!" } else { "1 2 7!" };
+            let text = check(members, endpoints);
+            assert!(text.starts_with("voter n3 is not ready: n7:1"), "{members}: {text}");
+            assert_eq!(check_with_first(members, endpoints, Some("n2")), text);
+            assert_eq!(check_with_first(members, endpoints, Some("n3")), "");
+        }
+    }
+
+    #[test]
+    fn an_ambiguous_endpoint_excuses_no_voter() {
+        let check = |members, endpoints| check_with_first(members, endpoints, Some("n3"));
+        assert!(check("v1 v2 v3!", "1 2 7! 8!").starts_with("voter n3 is not ready"));
+        assert!(check("v1 v2 v3! v4 v5", "1 2 4 7!").starts_with("voter n3 is not ready"));
+        assert!(check("v1 v2 v3! l4!", "1 2 4!").starts_with("voter n3 is not ready"));
     }
 
     #[test]
