@@ -2,7 +2,8 @@
 
 use std::process::{Command, Stdio};
 
-use crate::cli_support::{Running, Server, finish};
+use crate::cli_support::{Running, Server, finish, raftlock};
+use crate::one_way_link::OneWayLink;
 
 #[test]
 fn each_change_prints_one_line() {
@@ -15,6 +16,18 @@ fn each_change_prints_one_line() {
     assert_eq!(next(), format!("scheduler  held by n3, token {}, addr=n3:80", taken["fencing_token"]));
     server.run(["unlock", "scheduler", "--id", "n3", "--keep", "1h"]).exits(0);
     assert_eq!(next(), "scheduler  done by n3, closed for 1h more, addr=n3:80");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_leaves_a_follower_that_the_leader_cannot_dial() {
+    let link = OneWayLink::start().await;
+    let watch = Running::printing(raftlock(["watch", "elected", "--endpoints", &link.endpoints()]));
+    let next = || watch.line(|line| Some(line.split_once("Z ")?.1.to_owned()));
+    assert_eq!(next(), "elected  free");
+
+    let (_holder, guard) = link.block("elected").await;
+    let state = next();
+    assert!(state.contains(&format!("token {}", guard.token())), "{state}");
 }
 
 #[test]

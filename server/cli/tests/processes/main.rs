@@ -51,6 +51,7 @@ mod languages;
 mod lifecycle;
 mod lost_quorum;
 mod mixed_versions;
+mod one_way_link;
 mod overload;
 mod performance;
 mod quotas;

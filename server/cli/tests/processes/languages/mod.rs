@@ -20,3 +20,4 @@ mod tokens;
 mod transfers;
 mod upgrade;
 mod uses;
+mod watches;

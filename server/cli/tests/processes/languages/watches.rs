@@ -1,0 +1,22 @@
+//! Watches do not stay on a server whose lock table is stale. The simulator's `watches::` scenarios check the time limit.
+
+use tokio::time::Instant;
+
+use super::driver::Driver;
+use crate::one_way_link::OneWayLink;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn watches_leave_a_follower_that_the_leader_cannot_dial() {
+    let link = OneWayLink::start().await;
+    let mut driver = Driver::start(&link.endpoints()).await;
+    driver.ask("one", "watch elected", "state 0 -").await;
+    driver.tell("all", "watchall elect");
+
+    let blocked = Instant::now();
+    let (_holder, guard) = link.block("elected").await;
+    driver.says("one", &format!("state 0 {}", guard.token())).await;
+    driver.says("all", &format!("change elected {}", guard.token())).await;
+    println!("the watches resumed on another server after {:?}", blocked.elapsed());
+    driver.end().await;
+}
