@@ -4,7 +4,7 @@
 const { now } = require("./clock.js");
 const { timing } = require("./timing.js");
 const { within } = require("./waiting.js");
-const { isPassing, unavailable } = require("./wire.js");
+const { SILENCE, isPassing } = require("./wire.js");
 
 /** The response is awaited in steps: a blocked event loop uses up only one, so it does not look like a silent server. */
 const STEPS = 5;
@@ -108,7 +108,7 @@ class Prober {
         continue;
       }
       route.link.reconnect(route.connection);
-      this.#endpoints.leave(route.server, failure.message);
+      this.#endpoints.leave(route.server, failure);
       for (const { move } of health.pending) move();
       health.pending.clear();
     }
@@ -145,7 +145,7 @@ class Prober {
       if (response) return response.failure;
     }
     isOver = true;
-    return unavailable("timed out waiting for a response");
+    return SILENCE;
   }
 }
 

@@ -6,7 +6,7 @@ const { now } = require("./clock.js");
 const { Connection, afterRead, cancel } = require("./connection.js");
 const { Link } = require("./link.js");
 const { Gate } = require("./waiting.js");
-const { MESSAGE_MAX, PORT_HINT, fromException, parse, toFailure, unavailable } = require("./wire.js");
+const { MESSAGE_MAX, PORT_HINT, SILENCE, fromException, parse, toFailure, unavailable } = require("./wire.js");
 
 /** Unary renewals and releases in flight, per connection. At a round trip of 100 ms, that is enough for 25,000 locks of the default TTL. */
 const LEASE_CALLS_MAX = 256;
@@ -72,6 +72,11 @@ class Server {
   }
 
   copy = () => new Server(this.endpoint, this.#address, this.#credentials, this.#onDial);
+
+  /** Whether the last attempt on this server timed out. */
+  get hasTimedOut() {
+    return this.trouble === SILENCE.message;
+  }
 
   /** @param {string} method */
   linkFor(method) {

@@ -8,6 +8,8 @@ const timing = {
   staggerDelay: 250,
   /** The timeout for one attempt of a request that does not wait. */
   attemptLimit: 2000,
+  /** How long a failover skips a server that has timed out: about one election. */
+  avoidFrozen: 1000,
   /** How long a watch may be silent before it is reopened. A server sends a line every 5 s. */
   watchSilence: 12_000,
 };

@@ -10,6 +10,8 @@ const PORT_HINT = "check that this is the client port (50051 by default) and tha
 const NEEDS_VERSION_3 = "the cluster needs state machine version 3 (`rules` in `raftlock status`); the lock is still held";
 /** Caps the retry delay that a server asks for, because a queue position is kept for only 10 s. */
 const RETRY_DELAY_MAX = 5000;
+/** The failure of an attempt or a probe that has timed out. */
+const SILENCE = unavailable("timed out waiting for a response");
 const REFUSALS = new Map([
   ["invalid_argument", InvalidArgument],
   ["permission_denied", PermissionDenied],
@@ -71,6 +73,14 @@ function fromException(error) {
  */
 function isPassing({ code, reason }) {
   return ["unavailable", "deadline_exceeded", "aborted", "canceled"].includes(code) || reason === "RATE_LIMITED";
+}
+
+/**
+ * Whether a server sent this error. Failures that the client creates have no `retryDelay`.
+ * @param {Failure} failure
+ */
+function isFromServer({ retryDelay }) {
+  return retryDelay !== undefined;
 }
 
 /**
@@ -160,6 +170,6 @@ function isFree({ holders, waiterCount }) {
 }
 
 module.exports = {
-  MESSAGE_MAX, NEEDS_VERSION_3, PORT_HINT, fromBatchError, fromException, isFree, isPassing, isRefusal, parse, refusalOf, toError,
-  toFailure, toLockInfo, toLockSummary, toRevocation, unavailable,
+  MESSAGE_MAX, NEEDS_VERSION_3, PORT_HINT, SILENCE, fromBatchError, fromException, isFree, isFromServer, isPassing, isRefusal, parse,
+  refusalOf, toError, toFailure, toLockInfo, toLockSummary, toRevocation, unavailable,
 };
