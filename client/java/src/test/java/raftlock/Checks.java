@@ -63,7 +63,7 @@ final class Checks {
         var suites = new ArrayList<Class<?>>(List.of(
             CallChecks.class, ConnectChecks.class, ConventionChecks.class, EventChecks.class, FailoverChecks.class,
             GuardChecks.class, Ipv6Checks.class, JobChecks.class, LeaseChecks.class, QueryChecks.class, ReleaseChecks.class,
-            ServerOrderChecks.class, SettingsChecks.class, TestSupportChecks.class));
+            ServerOrderChecks.class, LeaderChecks.class, SettingsChecks.class, TestSupportChecks.class));
         if (Boolean.getBoolean("unary")) {
             return suites;
         }

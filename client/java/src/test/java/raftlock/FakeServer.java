@@ -31,6 +31,8 @@ final class FakeServer {
     static final String SPLIT = "split";
     /** Separates the HTTP chunks of a scripted response. */
     static final String FLUSH = "~";
+    /** Ends a scripted response that stays open, like that of a real Watch. */
+    static final String STAY_OPEN = FLUSH + " ";
 
     interface Script {
         /**
@@ -131,6 +133,9 @@ final class FakeServer {
                 boolean hasStatus = text.matches("(?s)\\d{3} .*");
                 respond(exchange, hasStatus ? Integer.parseInt(text.substring(0, 3)) : text.startsWith("{'code'") ? 400 : 200);
                 for (var piece : text.substring(hasStatus ? 4 : 0).split(FLUSH)) write(exchange, piece);
+                if (text.endsWith(STAY_OPEN)) {
+                    never();
+                }
             }
         } catch (InterruptedException error) {
             throw new IOException(error);
