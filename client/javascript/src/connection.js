@@ -59,6 +59,11 @@ class Connection {
     return !this.end && !this.#session.closed && !this.#session.destroyed;
   }
 
+  /** Whether the TCP connect is pending. The TLS and HTTP/2 handshakes follow it. */
+  get isConnecting() {
+    return this.#socket.connecting;
+  }
+
   /**
    * @param {import("node:http2").OutgoingHttpHeaders} headers
    * @param {string} body

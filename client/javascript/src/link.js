@@ -53,6 +53,11 @@ class Link {
     return this.#dials.at(0)?.began;
   }
 
+  /** Whether a running dial has not completed its TCP connect. */
+  get isConnecting() {
+    return this.#dials.some((connection) => connection.isConnecting);
+  }
+
   get isFull() {
     return this.#pool.length >= CONNECTIONS_MAX && !this.#pool.some(hasRoom);
   }

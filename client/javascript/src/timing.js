@@ -10,6 +10,8 @@ const timing = {
   attemptLimit: 2000,
   /** How long a failover skips a server that has timed out: about one election. */
   avoidFrozen: 1000,
+  /** How long a search for the leader waits for a TCP connect, during which Node cannot exit. */
+  searchConnectLimit: 500,
   /** How long a watch may be silent before it is reopened. A server sends a line every 5 s. */
   watchSilence: 12_000,
 };
