@@ -120,6 +120,28 @@ async fn a_move_affects_no_lock_waiter_or_watch() {
     driver.end().await;
 }
 
+/// A watch on the leader would not notice the freeze until long after the election.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a client: tests/conformance/run"]
+async fn a_new_watch_opens_on_the_earlier_server_and_survives_a_frozen_leader() {
+    let cluster = Processes::start(3, PATIENT).await;
+    let [leader, first, second] = roles(&cluster).await;
+    let mut driver = Driver::start(&endpoints(&cluster, &[first, second, leader])).await;
+    moves(&mut driver, &cluster, leader, FIRST_MOVE).await;
+    has_no_connections(&cluster, first).await;
+
+    // No metric counts watches, but nothing else connects to the earlier server now.
+    driver.ask("watch", "watch elected", "state 0 -").await;
+    let connections = metric(&cluster, first, CONNECTIONS).await;
+    assert!(connections > 0, "the watch did not open on the earlier server");
+
+    let sdk = Client::connect(endpoints(&cluster, &[first, second])).await.expect("it serves");
+    cluster.signal(leader, libc::SIGSTOP);
+    let elected = sdk.lock("elected").await.expect("free");
+    driver.eventually_says("watch", &format!("state 0 {}", elected.token())).await;
+    driver.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_principal_with_one_prefix_follows_a_transfer_over_mtls() {
