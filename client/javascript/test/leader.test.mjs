@@ -124,7 +124,7 @@ async function blackHole(test) {
  * Its connections have no timeout, so it never exits if it waits for one.
  * @param {Test} test
  * @param {string} endpoint
- * @param {Partial<typeof timing>} timeouts
+ * @param {Record<string, number>} timeouts
  */
 async function exitsDuringSearch(test, endpoint, timeouts) {
   const follower = await fake(test, { probe: () => NOT_LEADER });
