@@ -58,6 +58,14 @@ adoption, which --atomic does by itself, must not delete the running cluster.
 {{- range until (int .Values.replicas) }}{{ if . }},{{ end }}raftlock-{{ . }}.raftlock-peers.{{ $.Release.Namespace }}.svc:50051{{ end }}
 {{- end }}
 
+{{/*
+The endpoints for a long-running client. The pod names let it avoid a lost node, which stays in the Service for a while. The Service
+works while a DNS cache still has the addresses of replaced pods.
+*/}}
+{{- define "raftlock.clientEndpoints" -}}
+{{- if gt (int .Values.replicas) 1 }}{{ include "raftlock.endpoints" . }},{{ end }}raftlock.{{ .Release.Namespace }}.svc:50051
+{{- end }}
+
 {{/* The ConfigMap with the trusted CAs and its key, or nothing if they come from the servers' Secret. */}}
 {{- define "raftlock.caBundle" -}}
 {{- with (.Values.tls.caBundle).configMap }}{name: {{ quote . }}, key: {{ $.Values.tls.caBundle.key | default "ca.crt" | quote }}}{{ end }}

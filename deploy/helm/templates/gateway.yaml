@@ -32,7 +32,7 @@ spec:
             - --listen=[::]:6380
             - {{ if $gateway.insecure }}--insecure{{ else }}--listen-tls=/etc/raftlock/listen-tls{{ end }}
             - --tls=/etc/raftlock/ca
-            - --endpoints={{ include "raftlock.endpoints" . }}
+            - --endpoints={{ include "raftlock.clientEndpoints" . }}
             {{- range $gateway.extraArgs }}
             - {{ quote . }}
             {{- end }}

@@ -9,7 +9,7 @@ from pathlib import Path
 from .api import NAMESPACE
 from .support import PATIENCE, Failed, check, in_background
 
-#: The only endpoint that clients know.
+#: The only endpoint that clients know, unless a scenario gives them others.
 SERVICE = f"raftlock.{NAMESPACE}.svc:50051"
 
 

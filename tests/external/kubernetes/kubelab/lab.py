@@ -12,7 +12,7 @@ from pathlib import Path
 from . import api
 from .api import IN_NAMESPACE, NAMESPACE
 from .control_plane import ControlPlane
-from .driver import Driver
+from .driver import SERVICE, Driver
 from .kubelet import Kubelet
 from .network import DOMAIN, Network
 from .support import Json, check, mentions, refused, run, same, until
@@ -166,9 +166,10 @@ class Lab:
         check(len(ids) == 1 and "" not in ids, f"the servers should form one cluster, got the IDs {ids}")
         return str(ids.pop())
 
-    def connect(self, client: str, *wrapper: str) -> Driver:
+    def connect(self, client: str, *wrapper: str, endpoints: str = SERVICE) -> Driver:
         command = [*wrapper, *self.programs.clients[client]]
-        return Driver(command, {"RAFTLOCK_TLS": str(self.certs / "app")}, self.directory / f"{client}.log")
+        env = {"RAFTLOCK_ENDPOINTS": endpoints, "RAFTLOCK_TLS": str(self.certs / "app")}
+        return Driver(command, env, self.directory / f"{client}.log")
 
     def hold_lock(self) -> None:
         """The TTL is shorter than any scenario, so the lock survives only if the client keeps renewing it."""
@@ -192,6 +193,17 @@ class Lab:
         self.kubelet.node.down.remove(name)
         self.await_rollout()
         until(f"{name} is alive", lambda: all(member["state"] == "alive" for member in self.members()))
+
+    @contextmanager
+    def unreachable(self, name: str) -> Iterator[None]:
+        """Drops all packets of a pod, as if its node were lost. No kubelet probes the pod, so the Service still routes to it."""
+        nft = [*self.kubelet.pods[name].sandbox.wrap, "nft", "-f", "-"]
+        chains = (f"chain {hook} {{ type filter hook {hook} priority 0; policy drop; }}\n" for hook in ("input", "output"))
+        self.kubelet.node.unreachable.add(name)
+        run(*nft, stdin=f"table inet lost {{\n{''.join(chains)}}}\n")
+        yield
+        run(*nft, stdin="delete table inet lost\n")
+        self.kubelet.node.unreachable.remove(name)
 
     @contextmanager
     def stops(self, expected: list[str], voters: int = 3) -> Iterator[None]:

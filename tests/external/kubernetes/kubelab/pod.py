@@ -37,6 +37,8 @@ class Node:
     on_stop: Callable[[str], None]
     #: Pods whose containers are killed and do not start.
     down: set[str] = field(default_factory=set)
+    #: Pods on a lost node, whose status no kubelet updates.
+    unreachable: set[str] = field(default_factory=set)
     #: Pods whose containers ignored SIGTERM for the whole grace period.
     killed: list[str] = field(default_factory=list)
     #: The user and group ID that every pod gets, as on OpenShift.
@@ -95,6 +97,8 @@ class Pod:
         api.call(f"{IN_NAMESPACE}/pods/{self.name}", "DELETE", {"gracePeriodSeconds": 0, "preconditions": {"uid": self._uid}})
 
     def _tend_containers(self) -> None:
+        if self.name in self._node.unreachable:
+            return
         if self.name in self._node.down:
             self._signal(signal.SIGKILL)
             return

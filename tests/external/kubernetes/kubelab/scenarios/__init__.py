@@ -4,13 +4,14 @@ from collections.abc import Callable
 from functools import partial
 
 from ..lab import Lab
-from . import adoption, authority, availability, monitoring, platforms, recovery, scaling, tokens, upgrade
+from . import adoption, authority, availability, lost_nodes, monitoring, platforms, recovery, scaling, tokens, upgrade
 
 #: These have a bound in real time, so the other scenarios start only after them.
 TIMED: dict[str, Callable[[Lab], None]] = {
     "rollouts": availability.during_rollouts,
     "drains": availability.during_drains,
     "new-disks": availability.while_replacing_every_disk,
+    "lost-nodes": lost_nodes.with_the_manuals_endpoints,
 }
 
 SCENARIOS: dict[str, Callable[[Lab], None]] = {

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 
@@ -10,6 +10,7 @@ from raftlock_harness import until
 
 from .. import api
 from ..container import CPU_REQUEST
+from ..driver import Driver
 from ..lab import Lab, kubectl, servers
 from ..support import PATIENCE, check, in_background, same
 from ..tools import NEWEST_RELEASE
@@ -77,32 +78,47 @@ def replace_disk(lab: Lab, name: str) -> None:
 
 
 @contextmanager
-def stays_available(lab: Lab) -> Iterator[None]:
-    """Each client keeps one lock throughout, and acquires and releases another without an error or a long pause."""
-    # Like an application in its own pod, a client does not compete with Helm and the control plane for the CPU.
-    drivers = {client: lab.connect(client, *CPU_REQUEST) for client in lab.programs.clients}
-    tokens = {client: driver.ask(f"held lock held:{client} ttl={TTL_MS}", "held") for client, driver in drivers.items()}
-    pauses, done = dict.fromkeys(drivers, 0.0), threading.Event()
+def stays_available(lab: Lab, connect: Callable[[str], Driver] | None = None) -> Iterator[None]:
+    """
+    Each client keeps one lock throughout, and acquires and releases another without an error or a long pause.
 
-    def keep_acquiring(client: str) -> None:
+    Without `connect`, the clients know only the Service.
+    """
+    # Like an application in its own pod, a client does not compete with Helm and the control plane for the CPU.
+    drivers = {client: connect(client) if connect else lab.connect(client, *CPU_REQUEST) for client in lab.programs.clients}
+    tokens = {client: driver.ask(f"held lock held:{client} ttl={TTL_MS}", "held") for client, driver in drivers.items()}
+
+    def acquire_and_release(client: str) -> None:
+        drivers[client].ask(f"other lock other:{client} ttl={TTL_MS}", "held")
+        drivers[client].ask("other release", "released")
+
+    with measures_pauses(lab, {client: partial(acquire_and_release, client) for client in drivers}):
+        yield
+    for client, driver in drivers.items():
+        driver.ask(f"query holds held:{client} {tokens[client]}", "holds true")
+        driver.ask("held check", "valid")
+        driver.close()
+
+
+@contextmanager
+def measures_pauses(lab: Lab, calls: Mapping[str, Callable[[], None]]) -> Iterator[None]:
+    """Repeats each client's call in the background, and checks the longest time between two successes."""
+    pauses, done = dict.fromkeys(calls, 0.0), threading.Event()
+
+    def repeat(client: str) -> None:
         previous, is_last = time.monotonic(), False
         while not is_last:
             is_last = done.wait(GRANT_INTERVAL_SECONDS)
-            drivers[client].ask(f"other lock other:{client} ttl={TTL_MS}", "held")
+            calls[client]()
             now = time.monotonic()
             if now - previous > PAUSE_SECONDS_MAX / 4:
                 lab.step(f"{client} had no grant for {now - previous:.2f} s")
             pauses[client], previous = max(pauses[client], now - previous), now
-            drivers[client].ask("other release", "released")
 
-    threads = [in_background(partial(keep_acquiring, client)) for client in drivers]
+    threads = [in_background(partial(repeat, client)) for client in calls]
     yield
     done.set()
     for thread in threads:
         thread.join()
     lab.step("longest pause between grants: " + ", ".join(f"{client} {pause:.2f} s" for client, pause in pauses.items()))
     check(max(pauses.values()) <= PAUSE_SECONDS_MAX, f"grants should pause for at most {PAUSE_SECONDS_MAX} s")
-    for client, driver in drivers.items():
-        driver.ask(f"query holds held:{client} {tokens[client]}", "holds true")
-        driver.ask("held check", "valid")
-        driver.close()
