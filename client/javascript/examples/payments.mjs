@@ -40,7 +40,8 @@ export class TooOld extends Error {}
  * @returns {Promise<string>}
  */
 export async function pay({ locks, pool, charge }, id) {
-  if (!("totalCount" in pool)) throw new TypeError("pay needs a Pool, because a client could be inside a transaction");
+  if (!("totalCount" in pool))
+    throw new TypeError("pay needs a Pool, because a client could be inside a transaction");
   // The maximum hold time frees the lock if the database connection goes silent.
   return locks.using(`payment:${id}`, { wait: 5000, maxHold: 30_000 }, async (_signal, lock) => {
     const [claim] = (await pool.query(CLAIM, [id, lock.token, RETRY_WINDOW])).rows;
@@ -49,13 +50,17 @@ export async function pay({ locks, pool, charge }, id) {
       // An error leaves the payment "charging": the outcome is unknown.
       const approved = await charge(claim.key, Number(claim.cents), AbortSignal.timeout(10_000));
       if (typeof approved !== "boolean") throw new TypeError("charge must return true or false");
-      const [recorded] = (await pool.query(RECORD, [id, lock.token, approved ? "charged" : "declined"])).rows;
+      const [recorded] = (
+        await pool.query(RECORD, [id, lock.token, approved ? "charged" : "declined"])
+      ).rows;
       if (recorded) return recorded.state;
     }
     const [row] = (await pool.query(STATE, [id, RETRY_WINDOW])).rows;
     if (!row) throw new NoSuchPayment(`no such payment: ${id}`);
-    if (row.state === "too old") throw new TooOld(`payment ${id} is too old to retry: check its status with the provider`);
-    if (row.state === "open" || row.state === "charging") throw new Error(`payment ${id} has a newer holder`);
+    if (row.state === "too old")
+      throw new TooOld(`payment ${id} is too old to retry: check its status with the provider`);
+    if (row.state === "open" || row.state === "charging")
+      throw new Error(`payment ${id} has a newer holder`);
     return row.state;
   });
 }

@@ -9,7 +9,9 @@ await client.using("document:42", { wait: 5000 }, async (signal, lock) => {
   console.log(`saved document 42 with fencing token ${lock.token}`);
 });
 
-const ranHere = await client.every("report", { period: 86_400_000 }, () => console.log("sent the report"));
+const ranHere = await client.every("report", { period: 86_400_000 }, () =>
+  console.log("sent the report"),
+);
 if (!ranHere) console.log("the report was already sent");
 
 await client.lead("scheduler", { ttl: 10_000 }, async (signal, lock) => {

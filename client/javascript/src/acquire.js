@@ -26,21 +26,35 @@ const [DEADLOCK_TIMEOUT_MIN, DEADLOCK_TIMEOUT_MAX] = [200, 10_000];
  * @param {import("./options.js").Terms} terms
  * @param {number} began When the wait began.
  */
-async function acquire(cluster, { names, wait, fields, lockDelay, signal, scheduled, marksDone, candidate }, began) {
+async function acquire(
+  cluster,
+  { names, wait, fields, lockDelay, signal, scheduled, marksDone, candidate },
+  began,
+) {
   const end = began + wait;
   await cluster.endpoints.awaitAddress(signal);
-  const bounds = { signal, until: Math.max(wait > 0 ? end + timing.attemptLimit : 0, now() + cluster.connectTimeout) };
+  const bounds = {
+    signal,
+    until: Math.max(wait > 0 ? end + timing.attemptLimit : 0, now() + cluster.connectTimeout),
+  };
   // All clients sort by UTF-8 bytes, so that those that want the same locks wait in the same queues.
-  const sorted = [...names].sort((one, other) => Buffer.compare(Buffer.from(one), Buffer.from(other)));
+  const sorted = [...names].sort((one, other) =>
+    Buffer.compare(Buffer.from(one), Buffer.from(other)),
+  );
   let [first] = sorted;
   for (let round = 1; ; round++) {
     const isOrdered = round % 2 === 0 && names.length > 1 && wait > 0;
     const order = isOrdered ? sorted : [first, ...names.filter((name) => name !== first)];
-    const claims = order.map((name) => new Claim(cluster, name, { fields, lockDelay, scheduled, marksDone }));
+    const claims = order.map(
+      (name) => new Claim(cluster, name, { fields, lockDelay, scheduled, marksDone }),
+    );
     let answers;
     try {
-      answers = await (isOrdered ? askInOrder(claims, end, round / 2 - 1, bounds) : ask(claims, wait > 0 ? end : undefined, bounds));
-      if (answers.every((answer) => answer?.success) && await confirm(claims, bounds)) return claims;
+      answers = await (isOrdered
+        ? askInOrder(claims, end, round / 2 - 1, bounds)
+        : ask(claims, wait > 0 ? end : undefined, bounds));
+      if (answers.every((answer) => answer?.success) && (await confirm(claims, bounds)))
+        return claims;
     } catch (error) {
       for (const claim of claims) claim.abandon();
       if (!candidate || !isOutOfCapacity(error) || now() >= end) throw error;
@@ -52,17 +66,23 @@ async function acquire(cluster, { names, wait, fields, lockDelay, signal, schedu
     // Wait for the releases, or the next round could be blocked by this client's own grant.
     if (hasGrant) await within(timing.attemptLimit, signal, abandoned);
 
-    const obstacle = answers.find((answer) => answer?.done) ?? answers.find((answer) => answer && !answer.success);
+    const obstacle =
+      answers.find((answer) => answer?.done) ?? answers.find((answer) => answer && !answer.success);
     if (obstacle) first = claims[answers.indexOf(obstacle)].name;
     if (obstacle && (obstacle.done || now() >= end)) {
       const Kind = obstacle.done ? AlreadyDone : NotAcquired;
       const message = obstacle.queued ? "Lock not acquired in time" : obstacle.message;
       const waited = wait > 0 && !obstacle.done ? ` (waited ${wait} ms)` : "";
-      const lastRun = scheduled && obstacle.done ? { sinceLastRun: Number(obstacle.lastRunMs ?? 0) } : {};
-      throw Object.assign(new Kind(`${first}: ${message}${waited}`, { holder: obstacle.holder }), lastRun);
+      const lastRun =
+        scheduled && obstacle.done ? { sinceLastRun: Number(obstacle.lastRunMs ?? 0) } : {};
+      throw Object.assign(
+        new Kind(`${first}: ${message}${waited}`, { holder: obstacle.holder }),
+        lastRun,
+      );
     }
     await within(backoff(round, PAUSE_MAX), signal);
-    if (now() >= bounds.until) throw new Unavailable(`${first}: timed out before a grant was confirmed`);
+    if (now() >= bounds.until)
+      throw new Unavailable(`${first}: timed out before a grant was confirmed`);
   }
 }
 
@@ -74,7 +94,9 @@ async function acquire(cluster, { names, wait, fields, lockDelay, signal, schedu
  */
 async function ask([first, ...others], waitEnd, bounds) {
   const answer = await first.ask(waitEnd, bounds);
-  return answer?.success ? [answer, ...await all(others.map((claim) => claim.ask(undefined, bounds)))] : [answer];
+  return answer?.success
+    ? [answer, ...(await all(others.map((claim) => claim.ask(undefined, bounds))))]
+    : [answer];
 }
 
 /**
@@ -88,7 +110,8 @@ async function askInOrder([first, ...others], waitEnd, earlier, bounds) {
   const began = now();
   const answers = [await first.ask(waitEnd, bounds)];
   const limit = Math.min(DEADLOCK_TIMEOUT_MAX, first.ttl / 3);
-  const least = Math.min(1.5 * DEADLOCK_TIMEOUT_MIN * 2 ** earlier, limit) * (1 - Math.random() / 3);
+  const least =
+    Math.min(1.5 * DEADLOCK_TIMEOUT_MIN * 2 ** earlier, limit) * (1 - Math.random() / 3);
   // The other queues are probably about as long as the first.
   const timeout = Math.min(Math.max(least, 1.5 * (now() - began)), limit);
   const end = Math.min(waitEnd, now() + timeout);
@@ -107,10 +130,14 @@ async function askInOrder([first, ...others], waitEnd, earlier, bounds) {
 async function confirm(claims, { signal, until }) {
   const [{ since, ttl }] = claims;
   if (claims.length === 1 && now() - since <= ttl / 3) return true;
-  const renewals = await Promise.allSettled(claims.map((claim) => claim.renew({ signal, until: Math.min(until, now() + ttl) })));
+  const renewals = await Promise.allSettled(
+    claims.map((claim) => claim.renew({ signal, until: Math.min(until, now() + ttl) })),
+  );
   signal?.throwIfAborted();
-  return renewals.every((renewal) => renewal.status === "fulfilled" && renewal.value.answer.success)
-    && claims.every((claim) => now() < leaseEnd(claim.since, claim.length));
+  return (
+    renewals.every((renewal) => renewal.status === "fulfilled" && renewal.value.answer.success) &&
+    claims.every((claim) => now() < leaseEnd(claim.since, claim.length))
+  );
 }
 
 /**

@@ -1,7 +1,15 @@
 // One Batch call. It sends several operations, and delivers each result as soon as its line of the response arrives.
 "use strict";
 const { cancel } = require("./connection.js");
-const { MESSAGE_MAX, PORT_HINT, fromBatchError, fromException, parse, toFailure, unavailable } = require("./wire.js");
+const {
+  MESSAGE_MAX,
+  PORT_HINT,
+  fromBatchError,
+  fromException,
+  parse,
+  toFailure,
+  unavailable,
+} = require("./wire.js");
 
 const HUNG_UP = unavailable("connection closed by the server");
 
@@ -55,7 +63,10 @@ class BatchCall {
     const operations = /** @type {Operation[]} */ (this.#operations);
     try {
       if (connection.end) throw new Error(connection.end.why);
-      this.#stream = connection.request(headers(), `{"operations":[${operations.map(({ json }) => json).join(",")}]}`);
+      this.#stream = connection.request(
+        headers(),
+        `{"operations":[${operations.map(({ json }) => json).join(",")}]}`,
+      );
     } catch (error) {
       this.#fail(fromException(error));
       return;
@@ -138,7 +149,11 @@ class BatchCall {
     const [status, body] = [this.#status, parse(this.#text)];
     const failure = typeof body?.code === "string" ? toFailure(body) : undefined;
     // A 403 or 405 without a RaftLock error body comes from a proxy that blocks unknown paths.
-    if (status === 404 || failure?.code === "unimplemented" || (!failure && (status === 403 || status === 405))) {
+    if (
+      status === 404 ||
+      failure?.code === "unimplemented" ||
+      (!failure && (status === 403 || status === 405))
+    ) {
       this.#owner.unsupported();
       this.resendSingly();
     } else if (status === 400 || status === 413) {

@@ -69,8 +69,13 @@ class Batcher {
    */
   send(route, request, onOrphan) {
     // An operation in a Batch cannot be canceled on its own, so a wait may join one only if it uses long polling.
-    if ((request.waitMs && !request.answerMs) || this.#isRefused) return this.#transport.sendUnary(route, request);
-    const operation = new Operation(route, request, `{"${this.#member}":${JSON.stringify(request)}}`);
+    if ((request.waitMs && !request.answerMs) || this.#isRefused)
+      return this.#transport.sendUnary(route, request);
+    const operation = new Operation(
+      route,
+      request,
+      `{"${this.#member}":${JSON.stringify(request)}}`,
+    );
     if (operation.bytes > BYTES_MAX) return this.#transport.sendUnary(route, request);
     operation.onOrphan = onOrphan;
     operation.onCancel = this.#dequeue;
@@ -112,7 +117,8 @@ class Batcher {
     this.#isScheduled = false;
     while (this.#queue.size > 0 && (this.#member === "lock" || this.#inFlight < LEASE_CALLS_MAX)) {
       const time = now();
-      for (const [call, sent] of this.#fresh) if (time - sent >= FRESH_TIME) this.#fresh.delete(call);
+      for (const [call, sent] of this.#fresh)
+        if (time - sent >= FRESH_TIME) this.#fresh.delete(call);
       if (this.#fresh.size >= FRESH_MAX && this.#queue.size < OPERATIONS_MAX) {
         if (!this.#timer) this.#timer = setTimeout(this.#wake, FRESH_TIME / 2);
         return;
@@ -156,7 +162,8 @@ class Batcher {
         this.#schedule();
       },
       unsupported: () => (this.#connection.refusesBatchUntil = now() + REFUSAL_MEMORY),
-      resend: (operation) => operation.follow(this.#transport.sendUnary(operation.route, operation.request)),
+      resend: (operation) =>
+        operation.follow(this.#transport.sendUnary(operation.route, operation.request)),
     });
     this.#inFlight++;
     this.#fresh.set(call, time);

@@ -24,7 +24,10 @@ class Candidate {
   async pause(name, rejection, { end, signal }) {
     if (now() >= this.#quietUntil) {
       this.#quietUntil = now() + REPORT_INTERVAL;
-      process.emitWarning(`cannot join the election for ${name}: ${refusalOf(rejection).message}; retrying`, "RaftLockWarning");
+      process.emitWarning(
+        `cannot join the election for ${name}: ${refusalOf(rejection).message}; retrying`,
+        "RaftLockWarning",
+      );
     }
     await within(Math.min(PAUSE * (0.5 + Math.random()), end - now()), signal);
   }

@@ -104,8 +104,18 @@ class Claim {
     const { turn, leave } = this.#cluster.tries.enter();
     try {
       // Wait in steps, because the deadline may be infinite and a timer's delay cannot be.
-      while (turn && !await within(Math.min(bounds.until - now(), CALL_LIMIT), bounds.signal, turn.then(() => true))) {
-        if (now() >= bounds.until) throw new Unavailable(`timed out waiting for earlier calls: ${this.#cluster.endpoints.report()}`);
+      while (
+        turn &&
+        !(await within(
+          Math.min(bounds.until - now(), CALL_LIMIT),
+          bounds.signal,
+          turn.then(() => true),
+        ))
+      ) {
+        if (now() >= bounds.until)
+          throw new Unavailable(
+            `timed out waiting for earlier calls: ${this.#cluster.endpoints.report()}`,
+          );
       }
       return await this.#request(undefined, bounds);
     } finally {
@@ -142,7 +152,12 @@ class Claim {
         });
         if (answer.success || answer.queued || (waitEnd && !answer.done)) this.#mayExist = true;
         if (this.#undone.includes(cluster)) return undefined;
-        if (answer.success) [this.token, this.since, this.#version] = [BigInt(answer.fencingToken), sent, versionOf(answer)];
+        if (answer.success)
+          [this.token, this.since, this.#version] = [
+            BigInt(answer.fencingToken),
+            sent,
+            versionOf(answer),
+          ];
         if (answer.success) this.#cluster.granted(this.name);
         if (!answer.queued || sent >= (waitEnd ?? 0)) return answer;
       }
@@ -170,7 +185,9 @@ class Claim {
   /** @param {Bounds & { isUnary?: boolean }} call */
   async renew(call) {
     // The request has no TTL, which would be rejected if the `ttl_ms_max` limit has been lowered since the grant.
-    return this.#record(await this.#callAsHolder({ ...call, method: "Renew", isPersistent: true }, () => ({})));
+    return this.#record(
+      await this.#callAsHolder({ ...call, method: "Renew", isPersistent: true }, () => ({})),
+    );
   }
 
   /**
@@ -182,13 +199,20 @@ class Claim {
     let isKnown = true;
     /** @type {import("./cluster.js").Call["adapt"]} */
     const adapt = (request, { code, message }) => {
-      const isUnknown = "atLeastMs" in request && code === "invalid_argument" && message.includes("unrecognized field name");
+      const isUnknown =
+        "atLeastMs" in request &&
+        code === "invalid_argument" &&
+        message.includes("unrecognized field name");
       isKnown &&= !isUnknown;
       return isUnknown;
     };
     const fields = () => (isKnown ? { atLeastMs: ttl + this.#lockDelay } : {});
-    const outcome = await this.#callAsHolder({ ...bounds, method: "Renew", isUnary: true, adapt }, fields);
-    if (outcome.answer.success && this.usable(outcome.answer) >= ttl) this.ttl = Math.max(this.ttl, ttl);
+    const outcome = await this.#callAsHolder(
+      { ...bounds, method: "Renew", isUnary: true, adapt },
+      fields,
+    );
+    if (outcome.answer.success && this.usable(outcome.answer) >= ttl)
+      this.ttl = Math.max(this.ttl, ttl);
     return this.#record(outcome);
   }
 
@@ -201,7 +225,9 @@ class Claim {
     // An in-flight renewal can make the lease version stale. The response then contains the current version.
     for (let attempt = 0; attempt < 2 && this.#version; attempt++) {
       const fields = { ttlMs, leaseVersion: String(this.#version) };
-      const outcome = await this.#callAsHolder({ method: "Renew", until }, () => fields).catch(() => undefined);
+      const outcome = await this.#callAsHolder({ method: "Renew", until }, () => fields).catch(
+        () => undefined,
+      );
       if (!outcome?.answer.success || Number(outcome.answer.remainingMs) <= ttlMs) return;
       this.#record(outcome);
     }
@@ -214,10 +240,15 @@ class Claim {
   async annotate(metadata, bounds) {
     const sequence = ++this.#sequence;
     try {
-      return await this.#callAsHolder({ ...bounds, method: "Annotate" }, () => ({ metadata, sequence }));
+      return await this.#callAsHolder({ ...bounds, method: "Annotate" }, () => ({
+        metadata,
+        sequence,
+      }));
     } catch (error) {
       if (refusalOf(error).code !== "unimplemented") throw error;
-      throw new InvalidArgument(`cannot update the metadata of ${this.name}: ${NEEDS_VERSION_3}`, { cause: refusalOf(error) });
+      throw new InvalidArgument(`cannot update the metadata of ${this.name}: ${NEEDS_VERSION_3}`, {
+        cause: refusalOf(error),
+      });
     }
   }
 
@@ -226,10 +257,21 @@ class Claim {
    * @param {() => object} fields
    */
   #callAsHolder(call, fields) {
-    const key = { resourceId: this.name, clientId: this.#key.clientId, fencingToken: String(this.token) };
+    const key = {
+      resourceId: this.name,
+      clientId: this.#key.clientId,
+      fencingToken: String(this.token),
+    };
     // Scale the timeout and backoff to the lease, so that neither a frozen server nor the pauses between attempts use it up.
-    const [limit, pauseMax] = [Math.min(timing.attemptLimit, this.length / 6), Math.min(PAUSE_MAX, this.length / 20)];
-    return this.#cluster.call({ ...call, pauseMax, prepare: () => ({ request: { ...key, ...fields() }, limit }) });
+    const [limit, pauseMax] = [
+      Math.min(timing.attemptLimit, this.length / 6),
+      Math.min(PAUSE_MAX, this.length / 20),
+    ];
+    return this.#cluster.call({
+      ...call,
+      pauseMax,
+      prepare: () => ({ request: { ...key, ...fields() }, limit }),
+    });
   }
 
   /**
@@ -240,7 +282,8 @@ class Claim {
     const { answer, sent } = outcome;
     const version = versionOf(answer);
     const isOlder = version && this.#version ? version < this.#version : sent < this.since;
-    if (answer.success && !isOlder) [this.since, this.#granted, this.#version] = [sent, this.usable(answer), version];
+    if (answer.success && !isOlder)
+      [this.since, this.#granted, this.#version] = [sent, this.usable(answer), version];
     return outcome;
   }
 
@@ -253,10 +296,21 @@ class Claim {
   async unlock(until, keepMs) {
     this.#isOver = true;
     const { resourceId, clientId, requestId } = this.#key;
-    const request = { resourceId, clientId, requestId, fencingToken: this.token ? String(this.token) : undefined, keepMs };
+    const request = {
+      resourceId,
+      clientId,
+      requestId,
+      fencingToken: this.token ? String(this.token) : undefined,
+      keepMs,
+    };
     const limit = Math.min(timing.attemptLimit, this.ttl / 3);
     let isSure = true;
-    const call = this.#cluster.call({ method: "Unlock", prepare: () => ({ request, limit }), until, onUnsure: () => (isSure = false) });
+    const call = this.#cluster.call({
+      method: "Unlock",
+      prepare: () => ({ request, limit }),
+      until,
+      onUnsure: () => (isSure = false),
+    });
     const { success, message } = (await this.#cluster.track(call)).answer;
     return { success, message, wasGone: !success && isSure };
   }
@@ -274,7 +328,9 @@ class Claim {
    */
   #undo(route, request) {
     const attempt = route.server.send(route, "Unlock", request);
-    this.#cluster.track(within(timing.attemptLimit, undefined, attempt.outcome).finally(attempt.cancel));
+    this.#cluster.track(
+      within(timing.attemptLimit, undefined, attempt.outcome).finally(attempt.cancel),
+    );
   }
 
   /**
@@ -283,7 +339,9 @@ class Claim {
    * @param {import("./wire.js").Message[string]} token
    */
   #isOrphan(token) {
-    return this.#isOver ? String(token) !== String(this.token) : this.token > 0n && token > this.token;
+    return this.#isOver
+      ? String(token) !== String(this.token)
+      : this.token > 0n && token > this.token;
   }
 
   /**
@@ -298,7 +356,8 @@ class Claim {
     if (waitEnd === undefined) return { request };
     // Never send 0, which would leave the waiter from an earlier poll in the queue.
     request.waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
-    if (now() < server.refusesPartsUntil) return { request, limit: request.waitMs + timing.attemptLimit };
+    if (now() < server.refusesPartsUntil)
+      return { request, limit: request.waitMs + timing.attemptLimit };
     // The next poll must arrive before the wait expires.
     request.answerMs = Math.min(PART, Math.floor(server.waitMax / 2));
     return { request, limit: Math.min(request.waitMs, PART) + timing.attemptLimit };
@@ -312,7 +371,9 @@ function versionOf({ leaseVersion = 0 }) {
 
 /** A UUID that ends in the clock's low 48 bits, because processes that are restored from one snapshot draw the same random numbers. */
 function newRequestId() {
-  return randomUUID().slice(0, -12) + process.hrtime.bigint().toString(16).padStart(12, "0").slice(-12);
+  return (
+    randomUUID().slice(0, -12) + process.hrtime.bigint().toString(16).padStart(12, "0").slice(-12)
+  );
 }
 
 module.exports = { Claim };

@@ -9,7 +9,16 @@ const { AlreadyDone, ClientClosed, LockLost, NotAcquired } = require("./errors.j
 const { Reporter } = require("./events.js");
 const { Hold } = require("./hold.js");
 const {
-  clientDefaults, clientSettings, demand, everyTerms, fencingToken, knownOptions, lockName, lockTerms, namePrefix, onceTerms,
+  clientDefaults,
+  clientSettings,
+  demand,
+  everyTerms,
+  fencingToken,
+  knownOptions,
+  lockName,
+  lockTerms,
+  namePrefix,
+  onceTerms,
 } = require("./options.js");
 const { asker, get, holds, list } = require("./queries.js");
 const { Releases } = require("./releases.js");
@@ -49,10 +58,18 @@ class Client {
    * @param {import("../types.js").ClientOptions} [options]
    * @param {(context: import("./cluster.js").Context) => Cluster} [connect] Not public: the stub replaces the cluster.
    */
-  constructor(endpoints, options = {}, connect = (context) => new Cluster(clientSettings(endpoints, options), context)) {
+  constructor(
+    endpoints,
+    options = {},
+    connect = (context) => new Cluster(clientSettings(endpoints, options), context),
+  ) {
     this.#defaults = clientDefaults(options);
     this.#reporter = new Reporter(options);
-    this.#cluster = connect({ holds: this.#holds, reporter: this.#reporter, connectTimeout: this.#defaults.connectTimeout });
+    this.#cluster = connect({
+      holds: this.#holds,
+      reporter: this.#reporter,
+      connectTimeout: this.#defaults.connectTimeout,
+    });
     this.#releases = new Releases(this.#cluster);
   }
 
@@ -61,7 +78,9 @@ class Client {
    * @param {LockOptions} [options]
    */
   async lock(names, options = {}) {
-    const hold = await this.#cluster.track(this.#hold({ ...lockTerms(names, options, this.#defaults), isUnscoped: true }));
+    const hold = await this.#cluster.track(
+      this.#hold({ ...lockTerms(names, options, this.#defaults), isUnscoped: true }),
+    );
     return hold.lock;
   }
 
@@ -87,12 +106,14 @@ class Client {
    */
   async using(names, options, last) {
     const { terms, work } = this.#scope(names, options, last);
-    return this.#cluster.track(this.#hold(terms).then(async (hold) => {
-      const result = await run(hold, work);
-      const loss = await hold.release();
-      if (loss) throw loss;
-      return result;
-    }));
+    return this.#cluster.track(
+      this.#hold(terms).then(async (hold) => {
+        const result = await run(hold, work);
+        const loss = await hold.release();
+        if (loss) throw loss;
+        return result;
+      }),
+    );
   }
 
   /**
@@ -177,7 +198,12 @@ class Client {
     knownOptions(options, ["reason", "signal"]);
     const { reason = "", signal } = options;
     demand(typeof reason === "string", "reason must be a string");
-    const request = { resourceId: lockName(name), fencingToken: String(fencingToken(token)), clientId: this.#cluster.owner, reason };
+    const request = {
+      resourceId: lockName(name),
+      fencingToken: String(fencingToken(token)),
+      clientId: this.#cluster.owner,
+      reason,
+    };
     return this.#query({ signal }, async (ask) => Boolean((await ask("Revoke", request)).success));
   }
 
@@ -185,7 +211,7 @@ class Client {
    * @param {string} name
    * @param {CallOptions} [options]
    */
-  async* watch(name, options = {}) {
+  async *watch(name, options = {}) {
     yield* this.#watch({ resourceId: lockName(name) }, options);
   }
 
@@ -193,7 +219,7 @@ class Client {
    * @param {string} [prefix]
    * @param {CallOptions} [options]
    */
-  async* watchAll(prefix = "", options = {}) {
+  async *watchAll(prefix = "", options = {}) {
     yield* this.#watch({ prefix: namePrefix(prefix) }, options);
   }
 
@@ -214,23 +240,31 @@ class Client {
    */
   #runUnlessDone(terms, work, keep) {
     demand(typeof work === "function", "the last argument must be a function");
-    return this.#cluster.track(this.#hold({ ...terms, marksDone: true }).then(async (hold) => {
-      hold.beginJob();
-      await run(hold, work);
-      await hold.finishJob(keep());
-      return true;
-    }, (error) => {
-      if (!(error instanceof AlreadyDone)) throw error;
-      this.#reporter.emit(() => ({ type: "skipped", name: terms.names[0] }));
-      const { sinceLastRun, holder } = Object(error);
-      if (terms.scheduled?.isUnexpectedSkip(sinceLastRun)) {
-        const why = `its last run, by ${holder}, started ${sinceLastRun} ms ago, which is over half a period`;
-        const timers = "all hosts must fire at the same time; for an interval, run a loop inside lead";
-        this.#reporter.warn(`skipped ${terms.names[0]}, although ${why}; ${timers}; if scheduled runs start late, lower minGap`);
-      }
-      terms.onSkip?.(sinceLastRun);
-      return false;
-    }));
+    return this.#cluster.track(
+      this.#hold({ ...terms, marksDone: true }).then(
+        async (hold) => {
+          hold.beginJob();
+          await run(hold, work);
+          await hold.finishJob(keep());
+          return true;
+        },
+        (error) => {
+          if (!(error instanceof AlreadyDone)) throw error;
+          this.#reporter.emit(() => ({ type: "skipped", name: terms.names[0] }));
+          const { sinceLastRun, holder } = Object(error);
+          if (terms.scheduled?.isUnexpectedSkip(sinceLastRun)) {
+            const why = `its last run, by ${holder}, started ${sinceLastRun} ms ago, which is over half a period`;
+            const timers =
+              "all hosts must fire at the same time; for an interval, run a loop inside lead";
+            this.#reporter.warn(
+              `skipped ${terms.names[0]}, although ${why}; ${timers}; if scheduled runs start late, lower minGap`,
+            );
+          }
+          terms.onSkip?.(sinceLastRun);
+          return false;
+        },
+      ),
+    );
   }
 
   /** @param {Terms} terms */
@@ -262,10 +296,23 @@ class Client {
    * @param {number} began
    */
   #keep(claims, terms, began) {
-    if (this.#holds.size === 0) this.#sweeper = setInterval(() => this.#holds.forEach((held) => held.check()), SWEEP_INTERVAL);
-    const hold = new Hold(claims, terms, { releases: this.#releases, reporter: this.#reporter, ended: this.#forget });
+    if (this.#holds.size === 0)
+      this.#sweeper = setInterval(
+        () => this.#holds.forEach((held) => held.check()),
+        SWEEP_INTERVAL,
+      );
+    const hold = new Hold(claims, terms, {
+      releases: this.#releases,
+      reporter: this.#reporter,
+      ended: this.#forget,
+    });
     this.#holds.add(hold);
-    this.#reporter.emit(() => ({ type: "acquired", names: hold.lock.names, token: hold.lock.token, waitTime: Math.floor(now() - began) }));
+    this.#reporter.emit(() => ({
+      type: "acquired",
+      names: hold.lock.names,
+      token: hold.lock.token,
+      waitTime: Math.floor(now() - began),
+    }));
     return hold;
   }
 
@@ -283,7 +330,11 @@ class Client {
   #scope(names, options, last) {
     const work = last ?? options;
     demand(typeof work === "function", "the last argument must be a function");
-    const terms = lockTerms(names, typeof options === "function" ? {} : options ?? {}, this.#defaults);
+    const terms = lockTerms(
+      names,
+      typeof options === "function" ? {} : (options ?? {}),
+      this.#defaults,
+    );
     return { terms, work: /** @type {Work<T>} */ (work) };
   }
 
@@ -307,7 +358,7 @@ class Client {
    * @param {import("./watch.js").Target} target
    * @param {CallOptions} options
    */
-  async* #watch(target, options) {
+  async *#watch(target, options) {
     knownOptions(options, ["signal"]);
     this.#closed.signal.throwIfAborted();
     const { signal, detach } = either(this.#closed.signal, options.signal);
@@ -332,7 +383,8 @@ async function run(hold, work) {
   try {
     lock.check();
     const result = await work(lock.signal, lock);
-    if (types.isGeneratorObject(result)) hold.warn("the callback returned a generator, which will run without the lock");
+    if (types.isGeneratorObject(result))
+      hold.warn("the callback returned a generator, which will run without the lock");
     return result;
   } catch (error) {
     hold.keepIfCanceled(error);
@@ -340,7 +392,9 @@ async function run(hold, work) {
     // Node's own functions wrap the reason of a signal in an AbortError.
     const { name, cause } = Object(error);
     const own = name === "AbortError" && cause === lock.signal.reason ? cause : error;
-    throw hold.loss && own !== hold.loss ? new LockLost(hold.loss.message, { cause: own, reason: hold.loss.reason }) : own;
+    throw hold.loss && own !== hold.loss
+      ? new LockLost(hold.loss.message, { cause: own, reason: hold.loss.reason })
+      : own;
   }
 }
 

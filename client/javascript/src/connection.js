@@ -46,7 +46,11 @@ class Connection {
   constructor(origin, socket, onChange) {
     this.#onChange = onChange;
     this.#socket = socket;
-    this.#session = connect(origin, { createConnection: () => socket, maxSessionMemory: MEMORY_MAX, settings: { enablePush: false } })
+    this.#session = connect(origin, {
+      createConnection: () => socket,
+      maxSessionMemory: MEMORY_MAX,
+      settings: { enablePush: false },
+    })
       .on("connect", () => (this.#hasConnected = true))
       .on("remoteSettings", this.#heard)
       .on("error", (error) => this.#fail(error.reason ?? error.message))
@@ -100,7 +104,8 @@ class Connection {
 
   /** @param {string} why */
   #fail(why) {
-    const hint = "check the client and server TLS settings; a proxy must support HTTP/2 and have a healthy backend";
+    const hint =
+      "check the client and server TLS settings; a proxy must support HTTP/2 and have a healthy backend";
     this.close(this.#hasConnected && !this.isGreeted ? `${why} (${hint})` : why);
   }
 
@@ -112,7 +117,8 @@ class Connection {
   };
 
   #tick() {
-    const isIdle = this.#idleTicks++ > 0 && this.isGreeted && this.streams === 0 && this.#silentTicks === 0;
+    const isIdle =
+      this.#idleTicks++ > 0 && this.isGreeted && this.streams === 0 && this.#silentTicks === 0;
     if (this.streams === 0 && (this.isRetired || !this.isOpen)) {
       this.close("connection replaced");
     } else if (!this.isOpen) {
@@ -132,7 +138,8 @@ class Connection {
  * @param {import("node:http2").ClientHttp2Stream} stream
  */
 function cancel(stream) {
-  if (stream.pending) stream.destroy(); // `close` would still send the request once the connection is established
+  if (stream.pending)
+    stream.destroy(); // `close` would still send the request once the connection is established
   else afterRead(() => stream.resume().close(constants.NGHTTP2_CANCEL)); // a stream with unread data would stay open
 }
 

@@ -70,7 +70,11 @@ function wrongName(certificate, host) {
   const fits = isIP(host)
     ? certificate.checkIP(host.split("%")[0])
     : certificate.checkHost(host.replace(/\.$/, ""), { subject: "never", partialWildcards: false });
-  return fits ? undefined : new Error(`server certificate is valid for ${certificate.subjectAltName ?? "no hosts"}, not ${host}`);
+  return fits
+    ? undefined
+    : new Error(
+        `server certificate is valid for ${certificate.subjectAltName ?? "no hosts"}, not ${host}`,
+      );
 }
 
 /**
@@ -98,18 +102,22 @@ function current(read) {
  */
 function contextFromFiles(folder, needed) {
   const names = ["ca.crt", "tls.crt", "tls.key", "crl.pem"];
-  const texts = names.map((name) => about(join(folder, name), () => {
-    try {
-      return tidy(readFileSync(join(folder, name), "utf8"));
-    } catch (error) {
-      if (Object(error).code === "ENOENT" && !needed.has(name)) return undefined;
-      throw error;
-    }
-  }));
+  const texts = names.map((name) =>
+    about(join(folder, name), () => {
+      try {
+        return tidy(readFileSync(join(folder, name), "utf8"));
+      } catch (error) {
+        if (Object(error).code === "ENOENT" && !needed.has(name)) return undefined;
+        throw error;
+      }
+    }),
+  );
   const [ca, cert, key, lists] = texts;
   const context = about(`certificate directory ${folder}`, () => {
     // Node reads only the first revocation list in a PEM string, so the lists are passed separately.
-    const crl = lists?.split(/(?=-----BEGIN )/).filter((item) => item.startsWith("-----BEGIN X509 CRL"));
+    const crl = lists
+      ?.split(/(?=-----BEGIN )/)
+      .filter((item) => item.startsWith("-----BEGIN X509 CRL"));
     demand(crl?.length !== 0, "crl.pem contains no PEM revocation list");
     return checkedContext({ ca, cert, key, crl }, names);
   });
@@ -119,7 +127,9 @@ function contextFromFiles(folder, needed) {
 
 /** @param {import("../types.js").TlsPem} pem */
 function contextFromMemory(pem) {
-  const [ca, cert, key] = [pem.ca, pem.cert, pem.key].map((value) => (value === undefined ? value : tidy(Buffer.from(value).toString())));
+  const [ca, cert, key] = [pem.ca, pem.cert, pem.key].map((value) =>
+    value === undefined ? value : tidy(Buffer.from(value).toString()),
+  );
   return about("tlsPem", () => checkedContext({ ca, cert, key }, ["ca", "cert", "key"]));
 }
 
@@ -131,7 +141,10 @@ function checkedContext({ ca, cert, key, crl }, [caLabel, certLabel, keyLabel]) 
   if (ca !== undefined) about(`${caLabel} is not a PEM certificate`, () => new X509Certificate(ca));
   demand(!cert === !key, `${cert ? keyLabel : certLabel} is missing`);
   if (cert && key) {
-    demand(!key.includes("ENCRYPTED"), `${keyLabel} is encrypted; decrypt it with \`openssl pkey -in tls.key\``);
+    demand(
+      !key.includes("ENCRYPTED"),
+      `${keyLabel} is encrypted; decrypt it with \`openssl pkey -in tls.key\``,
+    );
     const own = about(`${certLabel} is not a PEM certificate`, () => new X509Certificate(cert));
     const secret = about(`${keyLabel} is not a PEM private key`, () => createPrivateKey(key));
     demand(own.checkPrivateKey(secret), `${keyLabel} does not match ${certLabel}`);
@@ -160,7 +173,10 @@ function readToken(file) {
 function bearer(text) {
   const token = text.trim();
   demand(/^[!-~]+$/.test(token), "the auth token must be non-empty printable ASCII without spaces");
-  demand(token.length <= TOKEN_BYTES_MAX, `the auth token is too long: ${token.length} bytes do not fit in a request header`);
+  demand(
+    token.length <= TOKEN_BYTES_MAX,
+    `the auth token is too long: ${token.length} bytes do not fit in a request header`,
+  );
   return `Bearer ${token}`;
 }
 

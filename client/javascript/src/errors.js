@@ -84,6 +84,14 @@ class ClientClosed extends RaftLockError {
 }
 
 module.exports = {
-  AlreadyDone, ClientClosed, InvalidArgument, LimitReached, LockLost, MayRunAgain, NotAcquired, PermissionDenied, RaftLockError,
+  AlreadyDone,
+  ClientClosed,
+  InvalidArgument,
+  LimitReached,
+  LockLost,
+  MayRunAgain,
+  NotAcquired,
+  PermissionDenied,
+  RaftLockError,
   Unavailable,
 };

@@ -47,7 +47,10 @@ class Reporter {
    * @param {T} value
    */
   notify(name, callback, value) {
-    if (callback) attempt(() => callback(value)).catch((error) => this.#log("warn", `${name} failed: ${inspect(error)}`));
+    if (callback)
+      attempt(() => callback(value)).catch((error) =>
+        this.#log("warn", `${name} failed: ${inspect(error)}`),
+      );
   }
 
   /**
@@ -73,11 +76,20 @@ async function attempt(action) {
  * @returns {[keyof import("../types.js").Logger, string]}
  */
 function describe(event) {
-  if (event.type === "failover") return ["info", `failing over from ${event.endpoint}: ${event.message}`];
-  if (event.type === "skipped") return ["debug", `skipped ${event.name}: the job is done or not due`];
-  if (event.type === "lost") return ["warn", `${event.message} (${event.reason}, fencing token ${event.token}, held ${event.holdTime} ms)`];
+  if (event.type === "failover")
+    return ["info", `failing over from ${event.endpoint}: ${event.message}`];
+  if (event.type === "skipped")
+    return ["debug", `skipped ${event.name}: the job is done or not due`];
+  if (event.type === "lost")
+    return [
+      "warn",
+      `${event.message} (${event.reason}, fencing token ${event.token}, held ${event.holdTime} ms)`,
+    ];
   const time = event.type === "acquired" ? `waited ${event.waitTime}` : `held ${event.holdTime}`;
-  return ["debug", `${event.type} ${event.names.join(", ")} (fencing token ${event.token}, ${time} ms)`];
+  return [
+    "debug",
+    `${event.type} ${event.names.join(", ")} (fencing token ${event.token}, ${time} ms)`,
+  ];
 }
 
 module.exports = { Reporter };

@@ -25,13 +25,31 @@ async function startServer() {
   const program = process.env.RAFTLOCK_PROGRAM || "raftlock";
   const anyPort = await loopback();
   const directory = mkdtempSync(join(tmpdir(), "raftlock-"));
-  const child = spawn(program, [
-    "serve", "--data-dir", join(directory, "data"), "--allow-volatile-data", "--ballast", "0", "--log-format", "json",
-    "--listen", anyPort, "--peer-listen", anyPort, "--http-listen", anyPort,
-  ], { env: environment(), stdio: ["ignore", "ignore", "pipe"] });
+  const child = spawn(
+    program,
+    [
+      "serve",
+      "--data-dir",
+      join(directory, "data"),
+      "--allow-volatile-data",
+      "--ballast",
+      "0",
+      "--log-format",
+      "json",
+      "--listen",
+      anyPort,
+      "--peer-listen",
+      anyPort,
+      "--http-listen",
+      anyPort,
+    ],
+    { env: environment(), stdio: ["ignore", "ignore", "pipe"] },
+  );
   /** @type {Promise<string>} */
   const exited = new Promise((resolve) => {
-    child.on("error", ({ message }) => resolve(`${message}; add the raftlock binary to PATH, or set RAFTLOCK_PROGRAM to its path`));
+    child.on("error", ({ message }) =>
+      resolve(`${message}; add the raftlock binary to PATH, or set RAFTLOCK_PROGRAM to its path`),
+    );
     child.on("close", (code, signal) => resolve(`it exited with ${signal ?? `code ${code}`}`));
   });
   const cleanUp = () => {
@@ -48,13 +66,18 @@ async function startServer() {
 
   const log = readLog(child.stderr);
   try {
-    const endpoint = await Promise.race([untilServing(log.endpoint, exited), exited.then((why) => Promise.reject(new Error(why)))]);
+    const endpoint = await Promise.race([
+      untilServing(log.endpoint, exited),
+      exited.then((why) => Promise.reject(new Error(why))),
+    ]);
     // A server that a test forgets to stop must not keep Node running.
     for (const handle of [child, Object(child.stderr)]) handle.unref();
     return { endpoint, stop, [Symbol.asyncDispose]: stop };
   } catch (error) {
     await stop();
-    throw new RaftLockError([`cannot start ${program}: ${Object(error).message}`, ...log.tail].join("\n"));
+    throw new RaftLockError(
+      [`cannot start ${program}: ${Object(error).message}`, ...log.tail].join("\n"),
+    );
   }
 }
 
@@ -63,17 +86,25 @@ async function loopback() {
   for (const host of LOOPBACKS) {
     const server = createServer();
     const listens = await new Promise((resolve) => {
-      server.on("error", () => resolve(false)).listen({ host, port: 0, exclusive: true }, () => resolve(true));
+      server
+        .on("error", () => resolve(false))
+        .listen({ host, port: 0, exclusive: true }, () => resolve(true));
     });
     server.close();
     if (listens) return isIPv6(host) ? `[${host}]:0` : `${host}:0`;
   }
-  throw new RaftLockError(`cannot start a server: this host cannot listen on ${LOOPBACKS.join(" or ")}`);
+  throw new RaftLockError(
+    `cannot start a server: this host cannot listen on ${LOOPBACKS.join(" or ")}`,
+  );
 }
 
 /** The server's environment. It omits the application's RaftLock settings, which are meant for another cluster. */
 function environment() {
-  return Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("RAFTLOCK_") && name !== "RUST_LOG"));
+  return Object.fromEntries(
+    Object.entries(process.env).filter(
+      ([name]) => !name.startsWith("RAFTLOCK_") && name !== "RUST_LOG",
+    ),
+  );
 }
 
 /**
@@ -84,11 +115,13 @@ function readLog(input) {
   /** @type {string[]} */
   const tail = [];
   /** @type {Promise<string>} */
-  const endpoint = new Promise((resolve) => createInterface({ input }).on("line", (line) => {
-    if (tail.push(line) > LOG_LINES_MAX) tail.shift();
-    const address = /"listen":"([^"]+)"/.exec(line)?.[1];
-    if (address) resolve(address);
-  }));
+  const endpoint = new Promise((resolve) =>
+    createInterface({ input }).on("line", (line) => {
+      if (tail.push(line) > LOG_LINES_MAX) tail.shift();
+      const address = /"listen":"([^"]+)"/.exec(line)?.[1];
+      if (address) resolve(address);
+    }),
+  );
   return { tail, endpoint };
 }
 
@@ -97,7 +130,12 @@ function readLog(input) {
  * @param {Promise<unknown>} exited
  */
 async function untilServing(listening, exited) {
-  const endpoint = await within(START_LIMIT, undefined, listening, exited.then(() => ""));
+  const endpoint = await within(
+    START_LIMIT,
+    undefined,
+    listening,
+    exited.then(() => ""),
+  );
   if (!endpoint) throw new Error(`it did not listen within ${START_LIMIT} ms`);
   // The empty strings override the environment.
   const client = new Client(endpoint, { tls: "", authToken: "", connectTimeout: START_LIMIT });

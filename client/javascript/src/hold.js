@@ -51,20 +51,27 @@ class Hold {
     this.terms = terms;
     this.#owner = owner;
     /** @type {Lease[]} */
-    this.leases = claims.map((claim) => new Lease(claim, terms.autoRenew, {
-      lost: (loss) => {
-        this.#checkLimit(); // after a process pause, the maximum hold time may have been reached first
-        this.#end();
-        this.#lose(loss);
-      },
-      revoked: (revocation) => {
-        if (this.revocation) return;
-        this.revocation = revocation;
-        owner.reporter.notify("onRevoked", terms.onRevoked, revocation);
-      },
-    }));
-    if (terms.maxHold <= TIMER_MAX) this.#limitTimer = setTimeout(() => this.#checkLimit(this.#limit), terms.maxHold);
-    const token = claims.reduce((highest, claim) => (claim.token > highest ? claim.token : highest), 0n);
+    this.leases = claims.map(
+      (claim) =>
+        new Lease(claim, terms.autoRenew, {
+          lost: (loss) => {
+            this.#checkLimit(); // after a process pause, the maximum hold time may have been reached first
+            this.#end();
+            this.#lose(loss);
+          },
+          revoked: (revocation) => {
+            if (this.revocation) return;
+            this.revocation = revocation;
+            owner.reporter.notify("onRevoked", terms.onRevoked, revocation);
+          },
+        }),
+    );
+    if (terms.maxHold <= TIMER_MAX)
+      this.#limitTimer = setTimeout(() => this.#checkLimit(this.#limit), terms.maxHold);
+    const token = claims.reduce(
+      (highest, claim) => (claim.token > highest ? claim.token : highest),
+      0n,
+    );
     /** @type {Lock} */
     this.lock = new Lock(this, { names: [...terms.names], token });
   }
@@ -88,7 +95,8 @@ class Hold {
   /** Starts tracking whether the work observes an abort, through its signal or through `check`. */
   beginJob() {
     const { signal } = this;
-    const isAborted = () => (this.#hasSeenStop ||= Reflect.get(Object.getPrototypeOf(signal), "aborted", signal));
+    const isAborted = () =>
+      (this.#hasSeenStop ||= Reflect.get(Object.getPrototypeOf(signal), "aborted", signal));
     const throwIfAborted = () => {
       if (isAborted()) throw signal.reason;
     };
@@ -117,7 +125,10 @@ class Hold {
 
   remaining() {
     if (!this.check() || this.loss) return 0;
-    return Math.max(0, Math.floor(Math.min(this.#limit, ...this.leases.map(({ end }) => end)) - now()));
+    return Math.max(
+      0,
+      Math.floor(Math.min(this.#limit, ...this.leases.map(({ end }) => end)) - now()),
+    );
   }
 
   /**
@@ -145,7 +156,8 @@ class Hold {
    */
   keepIfCanceled(error) {
     const { lockDelay, signal, candidate } = this.terms;
-    const isCanceled = this.#told || signal?.aborted || ["AbortError", "TimeoutError"].includes(Object(error).name);
+    const isCanceled =
+      this.#told || signal?.aborted || ["AbortError", "TimeoutError"].includes(Object(error).name);
     // A leader that stops hands over immediately.
     if (!isCanceled || lockDelay === 0 || candidate || !this.check() || this.loss) return;
     for (const { claim } of this.leases) this.#owner.releases.add(claim.shortenToDelay());
@@ -162,7 +174,9 @@ class Hold {
       if (!this.loss || lockDelay === 0) {
         const { releases } = this.#owner;
         const unlocked = this.#conclude(() => this.#unlock());
-        this.#released = backgroundRelease ? releases.addBackground(names, unlocked) : releases.add(unlocked);
+        this.#released = backgroundRelease
+          ? releases.addBackground(names, unlocked)
+          : releases.add(unlocked);
       }
       this.#end();
       this.#tell(undefined);
@@ -173,7 +187,7 @@ class Hold {
 
   /** Like `release`, but always waits for the servers. */
   async releaseAndConfirm() {
-    return await this.release() ?? this.#unlocked;
+    return (await this.release()) ?? this.#unlocked;
   }
 
   /**
@@ -191,21 +205,34 @@ class Hold {
     /** @type {Error | undefined} */
     let failure;
     if (this.check() && !this.loss) {
-      this.#released = this.#owner.releases.add(this.#conclude(async () => {
-        failure = await claim.unlock(end, keep).then((it) => (it.success ? undefined : notHolder(it.message)), (error) => error);
-        if (!failure) return undefined;
-        if (failure instanceof Unavailable) return new LockLost(`lock ${claim.name} was lost: ${failure.message}`, { reason: "expired" });
-        const gone = await this.#unlock();
-        return failure instanceof LockLost ? notHolder(`lock ${claim.name} was lost: ${failure.message}`) : gone;
-      }));
+      this.#released = this.#owner.releases.add(
+        this.#conclude(async () => {
+          failure = await claim.unlock(end, keep).then(
+            (it) => (it.success ? undefined : notHolder(it.message)),
+            (error) => error,
+          );
+          if (!failure) return undefined;
+          if (failure instanceof Unavailable)
+            return new LockLost(`lock ${claim.name} was lost: ${failure.message}`, {
+              reason: "expired",
+            });
+          const gone = await this.#unlock();
+          return failure instanceof LockLost
+            ? notHolder(`lock ${claim.name} was lost: ${failure.message}`)
+            : gone;
+        }),
+      );
       this.#end();
       this.#tell(undefined);
     } else {
       failure = this.loss ?? notHolder("the lock was released early");
     }
-    const { reason = "not_holder" } = await this.releaseAndConfirm() ?? {};
+    const { reason = "not_holder" } = (await this.releaseAndConfirm()) ?? {};
     if (!failure) return;
-    throw new MayRunAgain(`the work for ${claim.name} completed but may run again: ${failure.message}`, { cause: failure, reason });
+    throw new MayRunAgain(
+      `the work for ${claim.name} completed but may run again: ${failure.message}`,
+      { cause: failure, reason },
+    );
   }
 
   /**
@@ -215,24 +242,31 @@ class Hold {
   #conclude(unlock) {
     const time = now();
     // Deferred, so that the signal's abort listeners run before anything is sent.
-    this.#unlocked = Promise.resolve().then(unlock).then((gone) => {
-      if (!this.loss) this.#report(time, gone);
-      return gone;
-    });
+    this.#unlocked = Promise.resolve()
+      .then(unlock)
+      .then((gone) => {
+        if (!this.loss) this.#report(time, gone);
+        return gone;
+      });
     return this.#unlocked;
   }
 
   async #unlock() {
-    const losses = await Promise.all(this.leases.map(async ({ claim, end }) => {
-      // If no server responds, the lock becomes free when its lease expires.
-      const answer = await claim.unlock(Math.min(end, now() + CALL_LIMIT)).catch(() => undefined);
-      return answer?.wasGone ? notHolder(`lock ${claim.name} was lost: ${answer.message}`) : undefined;
-    }));
+    const losses = await Promise.all(
+      this.leases.map(async ({ claim, end }) => {
+        // If no server responds, the lock becomes free when its lease expires.
+        const answer = await claim.unlock(Math.min(end, now() + CALL_LIMIT)).catch(() => undefined);
+        return answer?.wasGone
+          ? notHolder(`lock ${claim.name} was lost: ${answer.message}`)
+          : undefined;
+      }),
+    );
     return losses.find(Boolean);
   }
 
   #demandHeld() {
-    if (!this.check() || this.loss) throw this.loss ?? notHolder(`lock ${this.terms.names.join(", ")} was already released`);
+    if (!this.check() || this.loss)
+      throw this.loss ?? notHolder(`lock ${this.terms.names.join(", ")} was already released`);
   }
 
   get #limit() {
@@ -272,8 +306,14 @@ class Hold {
    */
   #report(time, loss) {
     this.#owner.reporter.emit(() => {
-      const held = { names: this.lock.names, token: this.lock.token, holdTime: Math.floor(time - this.#began) };
-      return loss ? { type: "lost", ...held, reason: loss.reason, message: loss.message } : { type: "released", ...held };
+      const held = {
+        names: this.lock.names,
+        token: this.lock.token,
+        holdTime: Math.floor(time - this.#began),
+      };
+      return loss
+        ? { type: "lost", ...held, reason: loss.reason, message: loss.message }
+        : { type: "released", ...held };
     });
   }
 

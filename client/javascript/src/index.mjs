@@ -5,6 +5,15 @@ import shared from "./index.js";
 
 export default shared;
 export const {
-  Client, AlreadyDone, ClientClosed, InvalidArgument, LimitReached, LockLost, MayRunAgain, NotAcquired,
-  PermissionDenied, RaftLockError, Unavailable,
+  Client,
+  AlreadyDone,
+  ClientClosed,
+  InvalidArgument,
+  LimitReached,
+  LockLost,
+  MayRunAgain,
+  NotAcquired,
+  PermissionDenied,
+  RaftLockError,
+  Unavailable,
 } = shared;

@@ -22,11 +22,13 @@ class LateAttempts {
     const timer = setTimeout(attempt.cancel, Math.max(rest, 0) + LATE_LIMIT).unref();
     const entry = {
       /** @type {Promise<Outcome>} */
-      answer: new Promise((resolve) => outcome.then((late) => {
-        clearTimeout(timer);
-        if (late) resolve(late);
-        else this.#open.delete(entry);
-      })),
+      answer: new Promise((resolve) =>
+        outcome.then((late) => {
+          clearTimeout(timer);
+          if (late) resolve(late);
+          else this.#open.delete(entry);
+        }),
+      ),
       cancel: attempt.cancel,
     };
     this.#open.add(entry);

@@ -74,11 +74,18 @@ class Lease {
    * @param {number} ttl
    */
   async extend(ttl) {
-    const outcome = this.#revocation ? undefined : await this.claim.extend(ttl, this.#boundsOfChange());
+    const outcome = this.#revocation
+      ? undefined
+      : await this.claim.extend(ttl, this.#boundsOfChange());
     if (outcome) this.#accept(outcome);
-    if (this.#revocation) throw new LockLost(`cannot extend ${this.claim.name}: ${describe(this.#revocation)}`, { reason: "revoked" });
+    if (this.#revocation)
+      throw new LockLost(`cannot extend ${this.claim.name}: ${describe(this.#revocation)}`, {
+        reason: "revoked",
+      });
     if (outcome?.answer.success && this.claim.usable(outcome.answer) < ttl) {
-      throw new InvalidArgument(`cannot extend ${this.claim.name} to ${ttl} ms: ${NEEDS_VERSION_3}`);
+      throw new InvalidArgument(
+        `cannot extend ${this.claim.name} to ${ttl} ms: ${NEEDS_VERSION_3}`,
+      );
     }
   }
 
@@ -164,7 +171,9 @@ class Lease {
     [this.#isRenewing, this.#isBlocked] = [true, false];
     this.#setTimer();
     // Only the signal ends this call, at the latest when the loss is reported.
-    const outcome = await this.claim.renew({ until: Infinity, signal: this.#signal, isUnary }).catch(() => undefined);
+    const outcome = await this.claim
+      .renew({ until: Infinity, signal: this.#signal, isUnary })
+      .catch(() => undefined);
     if (isUnary) unaryCount--;
     if (!outcome || !this.check()) return;
     this.#isRenewing = false;
@@ -194,8 +203,13 @@ class Lease {
     if (this.#isStopped) return;
     if (this.#revocation) this.lose("revoked", describe(this.#revocation));
     else if (!this.#renews) this.lose("expired", "the lease expired, and auto-renewal is off");
-    else if (this.#isRenewing) this.lose("expired", `the lease was not renewed in time: ${this.claim.serverErrors()}`);
-    else this.lose("expired", "the lease was not renewed in time: the process was paused, or its event loop was blocked");
+    else if (this.#isRenewing)
+      this.lose("expired", `the lease was not renewed in time: ${this.claim.serverErrors()}`);
+    else
+      this.lose(
+        "expired",
+        "the lease was not renewed in time: the process was paused, or its event loop was blocked",
+      );
   }
 }
 

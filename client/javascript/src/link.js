@@ -45,7 +45,9 @@ class Link {
 
   /** A connection that has served a call and has spare capacity. Does not dial. */
   get proven() {
-    return this.#pool.find((connection) => connection.isOpen && connection.hasServed && hasRoom(connection));
+    return this.#pool.find(
+      (connection) => connection.isOpen && connection.hasServed && hasRoom(connection),
+    );
   }
 
   /** When the oldest running dial began. */
@@ -113,7 +115,8 @@ class Link {
   #changed(connection) {
     if (connection.end) {
       this.#all.delete(connection);
-      if (!connection.hasResponded && [...this.#dials, ...this.#pool].includes(connection)) this.#fail(connection);
+      if (!connection.hasResponded && [...this.#dials, ...this.#pool].includes(connection))
+        this.#fail(connection);
       return;
     }
     for (const other of this.#dials.splice(0)) if (other !== connection) other.retire();

@@ -35,7 +35,10 @@ class Lock {
   /** @param {string} name */
   tokenOf(name) {
     const lease = this.#hold.leases.find(({ claim }) => claim.name === name);
-    demand(lease !== undefined, `tokenOf needs one of the lock's names, got ${JSON.stringify(name)}`);
+    demand(
+      lease !== undefined,
+      `tokenOf needs one of the lock's names, got ${JSON.stringify(name)}`,
+    );
     return lease.claim.token;
   }
 
@@ -64,7 +67,10 @@ class Lock {
   /** @param {number} keep */
   async finish(keep) {
     const { names, fields } = this.#hold.terms;
-    demand(names.length === 1 && !("mode" in fields), "only a single, exclusive lock can be marked done");
+    demand(
+      names.length === 1 && !("mode" in fields),
+      "only a single, exclusive lock can be marked done",
+    );
     await this.#hold.finish(retention(keep));
   }
 

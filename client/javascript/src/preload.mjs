@@ -15,4 +15,18 @@ import tls from "node:tls";
 import util from "node:util";
 import { imported } from "./imported.js";
 
-Object.assign(imported, { childProcess, crypto, diagnosticsChannel, dns, fs, http2, net, os, path, perfHooks, readline, tls, util });
+Object.assign(imported, {
+  childProcess,
+  crypto,
+  diagnosticsChannel,
+  dns,
+  fs,
+  http2,
+  net,
+  os,
+  path,
+  perfHooks,
+  readline,
+  tls,
+  util,
+});

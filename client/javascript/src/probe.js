@@ -68,7 +68,13 @@ class Prober {
   /** @param {import("./connection.js").Connection} connection */
   #newHealth(connection) {
     /** @type {Health} */
-    const health = { pending: new Set(), silentSince: 0, heard: -Infinity, isWaiting: false, isMonitored: false };
+    const health = {
+      pending: new Set(),
+      silentSince: 0,
+      heard: -Infinity,
+      isWaiting: false,
+      isMonitored: false,
+    };
     this.#healths.set(connection, health);
     return health;
   }
@@ -96,7 +102,9 @@ class Prober {
     while (health.pending.size > 0) {
       const rest = health.silentSince + this.#silenceMax(health) - now();
       if (rest > 0) {
-        await new Promise((resolve) => setTimeout(resolve, Math.ceil(Math.min(rest, timing.graceMin))).unref());
+        await new Promise((resolve) =>
+          setTimeout(resolve, Math.ceil(Math.min(rest, timing.graceMin))).unref(),
+        );
         continue;
       }
       const [sent, [{ name }]] = [now(), health.pending];

@@ -14,7 +14,8 @@ const PAGE_SIZE = 1000;
  * @returns {Ask}
  */
 function asker(cluster, signal, until) {
-  return async (method, request) => (await cluster.call({ method, signal, until: until(), prepare: () => ({ request }) })).answer;
+  return async (method, request) =>
+    (await cluster.call({ method, signal, until: until(), prepare: () => ({ request }) })).answer;
 }
 
 /**

@@ -41,7 +41,8 @@ class Releases {
         if (pending?.size === 0) this.#background.delete(name);
       }
     });
-    for (const name of names) this.#background.set(name, (this.#background.get(name) ?? new Set()).add(ended));
+    for (const name of names)
+      this.#background.set(name, (this.#background.get(name) ?? new Set()).add(ended));
     if (++this.#count > BACKGROUND_MAX) await ended;
     return undefined;
   }
@@ -52,7 +53,8 @@ class Releases {
    * @param {AbortSignal} signal
    */
   after(names, signal) {
-    const pending = this.#count === 0 ? [] : names.flatMap((name) => [...this.#background.get(name) ?? []]);
+    const pending =
+      this.#count === 0 ? [] : names.flatMap((name) => [...(this.#background.get(name) ?? [])]);
     return pending.length === 0 ? undefined : within(2 * CALL_LIMIT, signal, Promise.all(pending));
   }
 }

@@ -24,7 +24,13 @@ class ScheduledRun {
   /** The fields for an attempt that is sent now. */
   fields() {
     if (this.#isUnsupported) return {};
-    return { schedule: { periodMs: this.#period, minGapMs: this.#minGap, elapsedMs: Math.floor(now() - this.#began) } };
+    return {
+      schedule: {
+        periodMs: this.#period,
+        minGapMs: this.#minGap,
+        elapsedMs: Math.floor(now() - this.#began),
+      },
+    };
   }
 
   /**
@@ -33,7 +39,8 @@ class ScheduledRun {
    * @param {import("./wire.js").Failure} failure
    */
   adapt(request, { code, message }) {
-    const isUnknown = "schedule" in request && code === "invalid_argument" && message.includes(UNKNOWN_FIELD);
+    const isUnknown =
+      "schedule" in request && code === "invalid_argument" && message.includes(UNKNOWN_FIELD);
     this.#isUnsupported ||= isUnknown;
     return isUnknown;
   }
@@ -48,7 +55,7 @@ class ScheduledRun {
 
   /** The retention period for a run that finishes now. Older servers and clients, which do not support schedules, rely on it alone. */
   keep() {
-    const rest = (this.#minGap ?? this.#period * 5 / 6) - (now() - this.#began);
+    const rest = (this.#minGap ?? (this.#period * 5) / 6) - (now() - this.#began);
     return Math.floor(Math.max(rest, this.#period / 12, 1000));
   }
 }

@@ -6,7 +6,15 @@ const { now } = require("./clock.js");
 const { Connection, afterRead, cancel } = require("./connection.js");
 const { Link } = require("./link.js");
 const { Gate } = require("./waiting.js");
-const { MESSAGE_MAX, PORT_HINT, SILENCE, fromException, parse, toFailure, unavailable } = require("./wire.js");
+const {
+  MESSAGE_MAX,
+  PORT_HINT,
+  SILENCE,
+  fromException,
+  parse,
+  toFailure,
+  unavailable,
+} = require("./wire.js");
 
 /** Unary renewals and releases in flight, per connection. At a round trip of 100 ms, that is enough for 25,000 locks of the default TTL. */
 const LEASE_CALLS_MAX = 256;
@@ -48,7 +56,10 @@ class Server {
   #credentials;
   #address;
   /** Renew and Unlock have their own connection, so that waits cannot hold them up. */
-  #links = { leases: new Link((onChange) => this.#dial(onChange)), others: new Link((onChange) => this.#dial(onChange)) };
+  #links = {
+    leases: new Link((onChange) => this.#dial(onChange)),
+    others: new Link((onChange) => this.#dial(onChange)),
+  };
   /** @type {WeakMap<Connection, Gate>} */
   #leaseCalls = new WeakMap();
   /** @type {WeakMap<Connection, Record<string, Batcher | undefined>>} Each connection's batchers, by method. */
@@ -99,7 +110,10 @@ class Server {
    * @returns {Attempt}
    */
   send(route, method, request, onOrphan) {
-    return this.#batchers.get(route.connection)?.[method]?.send(route, request, onOrphan) ?? this.sendUnary(route, method, request);
+    return (
+      this.#batchers.get(route.connection)?.[method]?.send(route, request, onOrphan) ??
+      this.sendUnary(route, method, request)
+    );
   }
 
   /**
@@ -122,10 +136,14 @@ class Server {
       sent = now();
       const empty = { route, sent, answer: {} };
       try {
-        if (isCancelled) return { ...empty, failure: unavailable("timed out waiting for a response") };
+        if (isCancelled)
+          return { ...empty, failure: unavailable("timed out waiting for a response") };
         if (connection.end) return { ...empty, failure: unavailable(connection.end.why) };
-        stream = connection.request(Object.assign(this.#headers(method), headers), JSON.stringify(request));
-        return { ...empty, ...await read(stream, method) };
+        stream = connection.request(
+          Object.assign(this.#headers(method), headers),
+          JSON.stringify(request),
+        );
+        return { ...empty, ...(await read(stream, method)) };
       } catch (error) {
         return { ...empty, failure: fromException(error) };
       } finally {
@@ -153,7 +171,8 @@ class Server {
     if (code !== "invalid_argument") return false;
     const allowed = Number(/wait_ms.* at most (\d+) /.exec(message)?.[1]);
     if (allowed > 0 && allowed < request.waitMs) this.waitMax = allowed;
-    else if ("answerMs" in request && message.includes("answerMs")) this.refusesPartsUntil = now() + REFUSAL_MEMORY;
+    else if ("answerMs" in request && message.includes("answerMs"))
+      this.refusesPartsUntil = now() + REFUSAL_MEMORY;
     else return false;
     return true;
   }
@@ -181,18 +200,27 @@ class Server {
   /** @param {(connection: Connection) => void} onChange */
   #dial(onChange) {
     const socket = this.#credentials.dial(this.endpoint, this.#address);
-    const connection = new Connection(`${this.#credentials.scheme}://${this.authority}`, socket, ({ end, isGreeted, isRetired }) => {
-      onChange(connection);
-      if (end && (isGreeted || isRetired)) return;
-      if (end) [this.trouble, this.cluster] = [end.why, undefined];
-      this.#onDial(this, Boolean(end));
-    });
+    const connection = new Connection(
+      `${this.#credentials.scheme}://${this.authority}`,
+      socket,
+      ({ end, isGreeted, isRetired }) => {
+        onChange(connection);
+        if (end && (isGreeted || isRetired)) return;
+        if (end) [this.trouble, this.cluster] = [end.why, undefined];
+        this.#onDial(this, Boolean(end));
+      },
+    );
     this.#leaseCalls.set(connection, new Gate(LEASE_CALLS_MAX));
-    const batcher = (/** @type {string} */ method) => new Batcher(connection, method, {
-      headers: () => this.#headers("Batch"),
-      sendUnary: (route, request) => this.sendUnary(route, method, request),
+    const batcher = (/** @type {string} */ method) =>
+      new Batcher(connection, method, {
+        headers: () => this.#headers("Batch"),
+        sendUnary: (route, request) => this.sendUnary(route, method, request),
+      });
+    this.#batchers.set(connection, {
+      Lock: batcher("Lock"),
+      Renew: batcher("Renew"),
+      Unlock: batcher("Unlock"),
     });
-    this.#batchers.set(connection, { Lock: batcher("Lock"), Renew: batcher("Renew"), Unlock: batcher("Unlock") });
     return connection;
   }
 }
@@ -218,19 +246,27 @@ function read(stream, method) {
         return;
       }
       if (status === 404 && method === "Annotate") {
-        resolve({ cluster, failure: { code: "unimplemented", message: "the server does not know Annotate" } });
+        resolve({
+          cluster,
+          failure: { code: "unimplemented", message: "the server does not know Annotate" },
+        });
         return;
       }
       let text = "";
       stream.on("data", (part) => {
         text += part;
-        if (text.length > MESSAGE_MAX) afterRead(() => stream.destroy(new Error("response too large")));
+        if (text.length > MESSAGE_MAX)
+          afterRead(() => stream.destroy(new Error("response too large")));
       });
       stream.on("end", () => {
         const answer = parse(text);
         if (answer && status === 200) resolve({ cluster, answer });
         else if (typeof answer?.code === "string") resolve({ cluster, failure: toFailure(answer) });
-        else resolve({ cluster, failure: unavailable(`not a RaftLock response (HTTP ${status}): ${PORT_HINT}`) });
+        else
+          resolve({
+            cluster,
+            failure: unavailable(`not a RaftLock response (HTTP ${status}): ${PORT_HINT}`),
+          });
       });
     });
   });

@@ -78,7 +78,10 @@ class StubCluster extends Cluster {
    */
   async call(call) {
     call.signal?.throwIfAborted();
-    const answer = await this.#answer(call, call.prepare({ waitMax: Infinity, refusesPartsUntil: 0 }).request);
+    const answer = await this.#answer(
+      call,
+      call.prepare({ waitMax: Infinity, refusesPartsUntil: 0 }).request,
+    );
     return /** @type {import("./server.js").Outcome} */ ({ answer, sent: now() });
   }
 
@@ -89,39 +92,54 @@ class StubCluster extends Cluster {
    */
   async #answer({ method, until, signal }, { resourceId, prefix, fencingToken, waitMs }) {
     switch (method) {
-    case "Lock":
-      for (let denial; (denial = this.denied.get(resourceId));) {
-        // A test should not have to wait for a timeout.
-        if (until < Infinity || !signal) throw new NotAcquired(`${resourceId}: denied by the stub`, { holder: OWNER });
-        if (!waitMs) return { message: "denied by the stub", holder: OWNER };
-        await unlessAborted(signal, denial.lifted);
+      case "Lock":
+        for (let denial; (denial = this.denied.get(resourceId)); ) {
+          // A test should not have to wait for a timeout.
+          if (until < Infinity || !signal)
+            throw new NotAcquired(`${resourceId}: denied by the stub`, { holder: OWNER });
+          if (!waitMs) return { message: "denied by the stub", holder: OWNER };
+          await unlessAborted(signal, denial.lifted);
+        }
+        return { ...SUCCESS, fencingToken: ++this.#lastToken };
+      case "Revoke": {
+        const lease = this.leases(resourceId).find(
+          ({ claim }) => String(claim.token) === fencingToken,
+        );
+        lease?.lose("revoked", `revoked by ${OWNER}`);
+        return { success: Boolean(lease) };
       }
-      return { ...SUCCESS, fencingToken: ++this.#lastToken };
-    case "Revoke": {
-      const lease = this.leases(resourceId).find(({ claim }) => String(claim.token) === fencingToken);
-      lease?.lose("revoked", `revoked by ${OWNER}`);
-      return { success: Boolean(lease) };
-    }
-    case "GetLock": {
-      const holders = this.leases(resourceId).map(toHolder);
-      return { resourceId, holders, holderCount: holders.length };
-    }
-    case "ListLocks": {
-      const names = [...new Set(this.leases().map(({ claim }) => claim.name))].filter((name) => name.startsWith(prefix)).sort();
-      return { locks: names.map((name) => this.leases(name).map(toHolder)).map((all) => ({ ...all[0], holderCount: all.length })) };
-    }
-    case "Watch":
-      if (prefix !== undefined) throw new RaftLockError("the stub does not support watchAll: use startServer");
-      return {}; // without a stream, the client polls
-    default:
-      return SUCCESS;
+      case "GetLock": {
+        const holders = this.leases(resourceId).map(toHolder);
+        return { resourceId, holders, holderCount: holders.length };
+      }
+      case "ListLocks": {
+        const names = [...new Set(this.leases().map(({ claim }) => claim.name))]
+          .filter((name) => name.startsWith(prefix))
+          .sort();
+        return {
+          locks: names
+            .map((name) => this.leases(name).map(toHolder))
+            .map((all) => ({ ...all[0], holderCount: all.length })),
+        };
+      }
+      case "Watch":
+        if (prefix !== undefined)
+          throw new RaftLockError("the stub does not support watchAll: use startServer");
+        return {}; // without a stream, the client polls
+      default:
+        return SUCCESS;
     }
   }
 }
 
 /** @param {import("./lease.js").Lease} lease */
 function toHolder({ claim }) {
-  return { resourceId: claim.name, owner: OWNER, fencingToken: claim.token, remainingMs: claim.ttl };
+  return {
+    resourceId: claim.name,
+    owner: OWNER,
+    fencingToken: claim.token,
+    remainingMs: claim.ttl,
+  };
 }
 
 module.exports = { StubClient };

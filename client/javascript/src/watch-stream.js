@@ -46,7 +46,7 @@ class WatchStream {
   async next() {
     while (!(this.#isCurrent && this.#pending.size > 0) && !this.#isClosed) {
       const woken = new Promise((resolve) => (this.#wake = () => resolve(true)));
-      if (!await within(timing.watchSilence, this.#signal, woken)) this.close();
+      if (!(await within(timing.watchSilence, this.#signal, woken))) this.close();
     }
     this.#signal.throwIfAborted();
     const [state] = this.#isCurrent ? this.#pending.values() : [];
@@ -77,7 +77,8 @@ class WatchStream {
 
   /** @param {import("./wire.js").Message} message A WatchResponse. */
   #merge({ revision = 0, locks = [], complete }) {
-    if (BigInt(revision) >= this.revision) [this.revision, this.#isCurrent] = [BigInt(revision), true];
+    if (BigInt(revision) >= this.revision)
+      [this.revision, this.#isCurrent] = [BigInt(revision), true];
     for (const lock of locks) this.#add(toLockInfo(lock));
     if (complete) for (const resourceId of this.#unlisted) this.#add(toLockInfo({ resourceId }));
   }

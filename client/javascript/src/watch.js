@@ -26,8 +26,15 @@ async function* watch(cluster, target, signal) {
   /** @type {Map<string, unknown>} What the consumer last saw. A prefix watch forgets free locks, which bounds its memory. */
   const known = new Map();
   const isPrefix = "prefix" in target;
-  for await (const state of states(cluster, target, { signal, known: isPrefix ? known : undefined })) {
-    const holders = state.holders.map((holder) => ({ ...holder, metadata: { ...holder.metadata }, remaining: 0 }));
+  for await (const state of states(cluster, target, {
+    signal,
+    known: isPrefix ? known : undefined,
+  })) {
+    const holders = state.holders.map((holder) => ({
+      ...holder,
+      metadata: { ...holder.metadata },
+      remaining: 0,
+    }));
     const essence = { ...state, holders };
     if (isDeepStrictEqual(essence, known.get(state.name))) continue;
     if (!isPrefix || !isFree(state)) known.set(state.name, essence);
@@ -44,20 +51,32 @@ async function* watch(cluster, target, signal) {
 async function* states(cluster, request, { signal, known }) {
   let seen = { cluster: cluster.id, revision: 0n };
   for (let round = 1; ; round++) {
-    const opened = await cluster.call({ signal, until: Infinity, method: "Watch", prepare: () => ({ request }) }).catch((error) => {
-      if (refusalOf(error).code !== "unimplemented") throw error;
-    });
+    const opened = await cluster
+      .call({ signal, until: Infinity, method: "Watch", prepare: () => ({ request }) })
+      .catch((error) => {
+        if (refusalOf(error).code !== "unimplemented") throw error;
+      });
     if (!opened?.lines) {
-      if ("prefix" in request) throw new RaftLockError("this server cannot stream a prefix watch: upgrade the servers, or poll with list");
+      if ("prefix" in request)
+        throw new RaftLockError(
+          "this server cannot stream a prefix watch: upgrade the servers, or poll with list",
+        );
       for (let poll = 0; poll < POLLS; poll++) {
-        yield await get(asker(cluster, signal, () => Infinity), request.resourceId);
+        yield await get(
+          asker(cluster, signal, () => Infinity),
+          request.resourceId,
+        );
         await within(POLL_INTERVAL, signal);
       }
       continue;
     }
-    const stream = new WatchStream(opened.lines, { signal, known, revision: opened.cluster === seen.cluster ? seen.revision : 0n });
+    const stream = new WatchStream(opened.lines, {
+      signal,
+      known,
+      revision: opened.cluster === seen.cluster ? seen.revision : 0n,
+    });
     try {
-      for (let state; (state = await stream.next());) yield state;
+      for (let state; (state = await stream.next()); ) yield state;
     } finally {
       stream.close();
     }

@@ -6,8 +6,10 @@ const { withJSON } = require("./json.js");
 /** The maximum length of a message in characters. The largest is 384 KiB as protobuf, which JSON escaping can inflate sixfold. */
 const MESSAGE_MAX = 4 << 20;
 /** A hint for unrecognized responses, because the peer and metrics ports speak HTTP too. */
-const PORT_HINT = "check that this is the client port (50051 by default) and that any proxy has a healthy backend";
-const NEEDS_VERSION_3 = "the cluster needs state machine version 3 (`rules` in `raftlock status`); the lock is still held";
+const PORT_HINT =
+  "check that this is the client port (50051 by default) and that any proxy has a healthy backend";
+const NEEDS_VERSION_3 =
+  "the cluster needs state machine version 3 (`rules` in `raftlock status`); the lock is still held";
 /** Caps the retry delay that a server asks for, because a queue position is kept for only 10 s. */
 const RETRY_DELAY_MAX = 5000;
 /** The failure of an attempt or a probe that has timed out. */
@@ -48,8 +50,16 @@ function unavailable(message) {
  * @returns {Failure}
  */
 function toFailure({ code, message, details }) {
-  const { reason, retryDelay } = Object.assign({}, ...[details].flat().map((detail) => detail?.debug));
-  return { code, message: String(message ?? code), reason, retryDelay: Math.min(parseFloat(retryDelay) * 1000 || 0, RETRY_DELAY_MAX) };
+  const { reason, retryDelay } = Object.assign(
+    {},
+    ...[details].flat().map((detail) => detail?.debug),
+  );
+  return {
+    code,
+    message: String(message ?? code),
+    reason,
+    retryDelay: Math.min(parseFloat(retryDelay) * 1000 || 0, RETRY_DELAY_MAX),
+  };
 }
 
 /**
@@ -72,7 +82,10 @@ function fromException(error) {
  * @param {Failure} failure
  */
 function isPassing({ code, reason }) {
-  return ["unavailable", "deadline_exceeded", "aborted", "canceled"].includes(code) || reason === "RATE_LIMITED";
+  return (
+    ["unavailable", "deadline_exceeded", "aborted", "canceled"].includes(code) ||
+    reason === "RATE_LIMITED"
+  );
 }
 
 /**
@@ -112,7 +125,8 @@ function refusalOf(error) {
  */
 function toRevocation({ revokedBy, revokedReason = "", message }) {
   if (revokedBy) return { by: revokedBy, reason: revokedReason };
-  const [, by = "", reason = ""] = /revoked by (.*?)(?:: (.*))?; your hold ends in \d+ ms$/s.exec(message) ?? [];
+  const [, by = "", reason = ""] =
+    /revoked by (.*?)(?:: (.*))?; your hold ends in \d+ ms$/s.exec(message) ?? [];
   return { by, reason };
 }
 
@@ -121,7 +135,12 @@ function toRevocation({ revokedBy, revokedReason = "", message }) {
  * @returns {import("../types.js").LockInfo}
  */
 function toLockInfo({ resourceId, holders = [], holderCount = 0, queueLength = 0 }) {
-  return { name: resourceId, holders: holders.map(toHolder), holderCount, waiterCount: queueLength };
+  return {
+    name: resourceId,
+    holders: holders.map(toHolder),
+    holderCount,
+    waiterCount: queueLength,
+  };
 }
 
 /**
@@ -146,7 +165,15 @@ function toHolder(holder) {
  * @returns {import("../types.js").LockSummary}
  */
 function toLockSummary(summary) {
-  const { resourceId, owner = "", fencingToken = 0, mode, remainingMs = 0, holderCount = 0, queueLength = 0 } = summary;
+  const {
+    resourceId,
+    owner = "",
+    fencingToken = 0,
+    mode,
+    remainingMs = 0,
+    holderCount = 0,
+    queueLength = 0,
+  } = summary;
   return withJSON({
     name: resourceId,
     owner,
@@ -161,7 +188,9 @@ function toLockSummary(summary) {
 }
 
 function toMode(mode = "MODE_EXCLUSIVE") {
-  return /** @type {import("../types.js").Holder["mode"]} */ (mode.replace("MODE_", "").toLowerCase());
+  return /** @type {import("../types.js").Holder["mode"]} */ (
+    mode.replace("MODE_", "").toLowerCase()
+  );
 }
 
 /** @param {import("../types.js").LockInfo} lock */
@@ -170,6 +199,22 @@ function isFree({ holders, waiterCount }) {
 }
 
 module.exports = {
-  MESSAGE_MAX, NEEDS_VERSION_3, PORT_HINT, SILENCE, fromBatchError, fromException, isFree, isFromServer, isPassing, isRefusal, parse,
-  refusalOf, toError, toFailure, toLockInfo, toLockSummary, toRevocation, unavailable,
+  MESSAGE_MAX,
+  NEEDS_VERSION_3,
+  PORT_HINT,
+  SILENCE,
+  fromBatchError,
+  fromException,
+  isFree,
+  isFromServer,
+  isPassing,
+  isRefusal,
+  parse,
+  refusalOf,
+  toError,
+  toFailure,
+  toLockInfo,
+  toLockSummary,
+  toRevocation,
+  unavailable,
 };

@@ -23,13 +23,15 @@ async function nextTimerPhase() {
 /** @param {{ endpoint: string, name: string }} task */
 async function work({ endpoint, name }) {
   const { client, summary } = observed({ after() {} }, [{ endpoint }]);
-  await client.using("one", { ttl }, () => client.using("two", { ttl }, async (_, lock) => {
-    for (let step = 0; step < 2 * 6; step++) {
-      lock.check();
-      block(ttl / 6);
-      await YIELDS[name]();
-    }
-  }));
+  await client.using("one", { ttl }, () =>
+    client.using("two", { ttl }, async (_, lock) => {
+      for (let step = 0; step < 2 * 6; step++) {
+        lock.check();
+        block(ttl / 6);
+        await YIELDS[name]();
+      }
+    }),
+  );
   await client.close();
   assert.deepEqual(summary(), ["acquired", "acquired", "released", "released"]);
 }
@@ -41,7 +43,13 @@ if (isMainThread) {
       it(`keeps its locks for two TTLs through steps of a sixth of the TTL, with ${name} between them`, async (t) => {
         const { endpoint, stop } = await startServer();
         t.after(stop);
-        assert.deepEqual(await once(new Worker(new URL(import.meta.url), { workerData: { endpoint, name } }), "exit"), [0]);
+        assert.deepEqual(
+          await once(
+            new Worker(new URL(import.meta.url), { workerData: { endpoint, name } }),
+            "exit",
+          ),
+          [0],
+        );
       });
     }
   });

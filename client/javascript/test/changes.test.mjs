@@ -3,11 +3,27 @@ import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { InvalidArgument, LimitReached, MayRunAgain } from "raftlock";
-import { GONE, GRANT, NEVER, SHORT_TTL as ttl, TOGETHER, TOKEN, aborted, block, deferred, fake, refusal } from "./fake.mjs";
+import {
+  GONE,
+  GRANT,
+  NEVER,
+  SHORT_TTL as ttl,
+  TOGETHER,
+  TOKEN,
+  aborted,
+  block,
+  deferred,
+  fake,
+  refusal,
+} from "./fake.mjs";
 
 const HOUR = 3_600_000;
 const lost = (/** @type {string} */ reason) => ({ name: "LockLost", reason });
-const renewed = (/** @type {number} */ remainingMs, leaseVersion = 0) => ({ success: true, remainingMs, leaseVersion });
+const renewed = (/** @type {number} */ remainingMs, leaseVersion = 0) => ({
+  success: true,
+  remainingMs,
+  leaseVersion,
+});
 const needsVersion3 = { name: "InvalidArgument", message: /state machine version 3/ };
 
 describe("extend", TOGETHER, () => {
@@ -18,23 +34,33 @@ describe("extend", TOGETHER, () => {
     assert.equal(await lock.extend(1000), lock);
     assert.ok(lock.remaining() > 0.89 * HOUR && lock.remaining() <= 0.9 * HOUR);
     const { atLeastMs, ttlMs, fencingToken, headers } = calls.Renew[3];
-    assert.deepEqual([atLeastMs, ttlMs, fencingToken, calls.Lock.length], [HOUR + 5000, undefined, String(TOKEN), 2]);
+    assert.deepEqual(
+      [atLeastMs, ttlMs, fencingToken, calls.Lock.length],
+      [HOUR + 5000, undefined, String(TOKEN), 2],
+    );
     assert.match(headers[":path"], /Renew$/);
   });
 
   it("fails on an old cluster or a rejection, and keeps the lock", async (t) => {
     const unknown = { code: "invalid_argument", message: "unrecognized field name 'atLeastMs'" };
-    const { client, calls } = await fake(t, { Renew: (_, count) => [unknown, renewed(30_000), refusal("resource_exhausted")][count - 1] });
+    const { client, calls } = await fake(t, {
+      Renew: (_, count) => [unknown, renewed(30_000), refusal("resource_exhausted")][count - 1],
+    });
     const lock = await client.lock("a");
     await assert.rejects(lock.extend(HOUR), needsVersion3);
     await assert.rejects(lock.extend(HOUR), LimitReached);
-    assert.deepEqual(calls.Renew.map(({ atLeastMs }) => atLeastMs), [HOUR, undefined, HOUR]);
+    assert.deepEqual(
+      calls.Renew.map(({ atLeastMs }) => atLeastMs),
+      [HOUR, undefined, HOUR],
+    );
     assert.ok(lock.remaining() > 0 && lock.remaining() <= 27_000);
   });
 
   it("follows the newest lease version in either direction", async (t) => {
     const answers = [renewed(HOUR, 5), renewed(60_000, 4), renewed(60_000, 6)];
-    const lock = await (await fake(t, { Renew: (_, count) => answers[count - 1] })).client.lock("a");
+    const lock = await (
+      await fake(t, { Renew: (_, count) => answers[count - 1] })
+    ).client.lock("a");
     await lock.extend(HOUR);
     await lock.extend(60_000);
     assert.ok(lock.remaining() > 60_000);
@@ -45,7 +71,9 @@ describe("extend", TOGETHER, () => {
   it("leaves a revoked lock its grace period, which no late response raises", async (t) => {
     const slow = deferred();
     const revoked = { revokedBy: "ann", remainingMs: 70_000 };
-    const { client, called } = await fake(t, { Renew: ({ atLeastMs }) => (atLeastMs > HOUR ? slow.answer : revoked) });
+    const { client, called } = await fake(t, {
+      Renew: ({ atLeastMs }) => (atLeastMs > HOUR ? slow.answer : revoked),
+    });
     const lock = await client.lock("a", { lockDelay: 60_000 });
     const overtaken = lock.extend(HOUR);
     await called("Renew");
@@ -71,14 +99,20 @@ describe("annotate, finish and releaseOrThrow", TOGETHER, () => {
     await assert.rejects(lock.annotate({}), needsVersion3);
     lock.check();
     await assert.rejects(lock.annotate({}), lost("not_holder"));
-    assert.deepEqual(calls.Annotate.map(({ sequence }) => sequence), [1, 1, 2, 3]);
+    assert.deepEqual(
+      calls.Annotate.map(({ sequence }) => sequence),
+      [1, 1, 2, 3],
+    );
     assert.deepEqual([calls.Annotate[1].metadata, lock.signal.aborted], [{ step: "1" }, true]);
   });
 
   it("marks only a single, exclusive lock done, and only once", async (t) => {
     const { client, calls } = await fake(t);
     await client.once("a", { keep: 5000 }, (_, lock) => lock.finish(7000));
-    assert.deepEqual(calls.Unlock.map(({ keepMs }) => keepMs), [7000]);
+    assert.deepEqual(
+      calls.Unlock.map(({ keepMs }) => keepMs),
+      [7000],
+    );
     for (const lock of [await client.lock("a", { shared: true }), await client.lock(["a", "b"])]) {
       await assert.rejects(lock.finish(5000), InvalidArgument);
       lock.check();
@@ -86,7 +120,9 @@ describe("annotate, finish and releaseOrThrow", TOGETHER, () => {
   });
 
   it("reports the loss that release hides", async (t) => {
-    const { client } = await fake(t, { Unlock: ({ resourceId }) => (resourceId === "gone" ? GONE : GRANT) });
+    const { client } = await fake(t, {
+      Unlock: ({ resourceId }) => (resourceId === "gone" ? GONE : GRANT),
+    });
     await (await client.lock("a")).releaseOrThrow();
     const lock = await client.lock("gone", { backgroundRelease: true });
     await lock.release();
@@ -103,16 +139,25 @@ describe("autoRenew, lockDelay and maxHold", TOGETHER, () => {
     assert.match((await aborted(lock.signal)).message, /auto-renewal is off/);
     await assert.rejects(lock.extend(HOUR), lost("expired"));
     await lock.release();
-    assert.deepEqual([calls.Lock[0].ttlMs, calls.Renew.length, calls.Unlock.length], [ttl + 60_000, 0, 0]);
+    assert.deepEqual(
+      [calls.Lock[0].ttlMs, calls.Renew.length, calls.Unlock.length],
+      [ttl + 60_000, 0, 0],
+    );
   });
 
   it("sends nothing at the maximum hold time, and keeps renewing other locks", async (t) => {
     const { client, calls, called } = await fake(t);
-    const [limited, other] = [await client.lock("limited", { ttl, maxHold: 1 }), await client.lock("other", { ttl })];
+    const [limited, other] = [
+      await client.lock("limited", { ttl, maxHold: 1 }),
+      await client.lock("other", { ttl }),
+    ];
     assert.equal((await aborted(limited.signal)).reason, "max_hold");
     await called("Renew", 2);
     other.check();
-    assert.deepEqual([calls.Renew.map(({ resourceId }) => resourceId), calls.Unlock], [["other", "other"], []]);
+    assert.deepEqual(
+      [calls.Renew.map(({ resourceId }) => resourceId), calls.Unlock],
+      [["other", "other"], []],
+    );
   });
 
   it("frees such a lock at its release or at close, unless it has a lock delay or running work", async (t) => {
@@ -126,14 +171,21 @@ describe("autoRenew, lockDelay and maxHold", TOGETHER, () => {
     await (await overstay("delayed", 1000)).release();
     await overstay("closed");
     await overstay("delayed and closed", 1000);
-    await assert.rejects(client.using("scoped", { maxHold: 500 }, async (signal) => {
-      await aborted(signal);
-      client.close();
-      await sleep(200);
-      assert.ok(calls.Unlock.every(({ resourceId }) => resourceId !== "scoped"));
-    }), (error) => Object(error).reason === "max_hold" && !Object(error).cause);
+    await assert.rejects(
+      client.using("scoped", { maxHold: 500 }, async (signal) => {
+        await aborted(signal);
+        client.close();
+        await sleep(200);
+        assert.ok(calls.Unlock.every(({ resourceId }) => resourceId !== "scoped"));
+      }),
+      (error) => Object(error).reason === "max_hold" && !Object(error).cause,
+    );
     await client.close();
-    assert.deepEqual(calls.Unlock.map(({ resourceId }) => resourceId).sort(), ["closed", "released", "scoped"]);
+    assert.deepEqual(calls.Unlock.map(({ resourceId }) => resourceId).sort(), [
+      "closed",
+      "released",
+      "scoped",
+    ]);
   });
 
   it("sets no done mark, and ends a leader's term", async (t) => {
@@ -141,14 +193,19 @@ describe("autoRenew, lockDelay and maxHold", TOGETHER, () => {
     await assert.rejects(client.once("a", { keep: 5000, maxHold: 500 }, aborted), MayRunAgain);
     let terms = 0;
     await client.lead("a", { maxHold: 500 }, (signal) => ++terms === 1 && aborted(signal));
-    assert.deepEqual(calls.Unlock.map(({ keepMs }) => keepMs), [undefined, undefined, undefined]);
+    assert.deepEqual(
+      calls.Unlock.map(({ keepMs }) => keepMs),
+      [undefined, undefined, undefined],
+    );
   });
 });
 
 // These tests run on their own, because they would delay the timers of concurrent tests.
 it("reports whichever came first after a blocked event loop", async (t) => {
   const { client } = await fake(t);
-  const [limited, expired] = await Promise.all([500, 950].map((maxHold) => client.lock("a", { ttl: 1000, maxHold })));
+  const [limited, expired] = await Promise.all(
+    [500, 950].map((maxHold) => client.lock("a", { ttl: 1000, maxHold })),
+  );
   block(1000);
   assert.throws(() => limited.check(), lost("max_hold"));
   assert.throws(() => expired.check(), { ...lost("expired"), message: /event loop was blocked/ });
@@ -156,9 +213,13 @@ it("reports whichever came first after a blocked event loop", async (t) => {
 
 it("batches most early renewals when many locks notice a blocked event loop", async (t) => {
   const { client, calls, called } = await fake(t);
-  await Promise.all(Array.from({ length: 200 }, (_, index) => client.lock(`lock${index}`, { ttl })));
+  await Promise.all(
+    Array.from({ length: 200 }, (_, index) => client.lock(`lock${index}`, { ttl })),
+  );
   block(ttl / 6);
   await called("Renew", 200);
-  const unary = calls.Renew.slice(0, 200).filter(({ headers }) => headers[":path"].endsWith("Renew"));
+  const unary = calls.Renew.slice(0, 200).filter(({ headers }) =>
+    headers[":path"].endsWith("Renew"),
+  );
   assert.ok(unary.length < 100, `${unary.length} unary renewals`);
 });

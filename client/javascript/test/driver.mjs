@@ -4,13 +4,27 @@ import { appendFileSync, readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
-  AlreadyDone, Client, ClientClosed, InvalidArgument, LimitReached, LockLost, NotAcquired, PermissionDenied, Unavailable,
+  AlreadyDone,
+  Client,
+  ClientClosed,
+  InvalidArgument,
+  LimitReached,
+  LockLost,
+  NotAcquired,
+  PermissionDenied,
+  Unavailable,
 } from "raftlock";
 import { StubClient, startServer } from "raftlock/testing";
 
 const FAILED = new Error("the work has failed");
 const STOPPED = new Error("the suite has ended this task");
-const ERROR_KINDS = { invalid: InvalidArgument, denied: PermissionDenied, unavailable: Unavailable, limit: LimitReached, lost: LockLost };
+const ERROR_KINDS = {
+  invalid: InvalidArgument,
+  denied: PermissionDenied,
+  unavailable: Unavailable,
+  limit: LimitReached,
+  lost: LockLost,
+};
 /** The commands that take arguments but apply to an existing task's lock. */
 const CHANGES = ["extend", "annotate", "mark"];
 const { env } = process;
@@ -26,12 +40,15 @@ class Task {
 
   /** @param {string} id */
   constructor(id) {
-    this.say = (/** @type {string} */ text) => process.stdout.write(`${id} ${text.replaceAll("\n", " ")}\n`);
+    this.say = (/** @type {string} */ text) =>
+      process.stdout.write(`${id} ${text.replaceAll("\n", " ")}\n`);
   }
 
   /** @param {unknown} error */
   report(error) {
-    this.say(`error ${Object.entries(ERROR_KINDS).find(([, kind]) => error instanceof kind)?.[0] ?? "other"} ${Object(error).message}`);
+    this.say(
+      `error ${Object.entries(ERROR_KINDS).find(([, kind]) => error instanceof kind)?.[0] ?? "other"} ${Object(error).message}`,
+    );
   }
 
   get held() {
@@ -49,11 +66,11 @@ class Task {
 const commands = {
   async lock(task, [names, ...words]) {
     try {
-      const { token, signal } = task.lock = await client.lock(names.split(","), {
+      const { token, signal } = (task.lock = await client.lock(names.split(","), {
         ...options(words),
         signal: task.stop.signal,
         onRevoked: ({ by, reason }) => task.say(`revoked ${by} ${reason}`),
-      });
+      }));
       task.say(`held ${token}`);
       signal.addEventListener("abort", () => task.reportLoss(signal));
     } catch (error) {
@@ -82,26 +99,35 @@ const commands = {
     task.say("released");
   },
   extend: (task, [ms]) => task.held.extend(Number(ms)).then(() => task.say("extended")),
-  annotate: (task, [entry]) => task.held.annotate(metadata(entry)).then(() => task.say("annotated")),
+  annotate: (task, [entry]) =>
+    task.held.annotate(metadata(entry)).then(() => task.say("annotated")),
   mark: (task, [ms]) => task.held.finish(Number(ms)).then(() => task.say("marked")),
   remaining: (task) => task.say(`remaining ${task.held.remaining()}`),
-  block: (task, [names, ...words]) => job(task, words, (given, work) => client.using(names.split(","), given, work).then(() => true)),
+  block: (task, [names, ...words]) =>
+    job(task, words, (given, work) => client.using(names.split(","), given, work).then(() => true)),
   async once(task, [name, ...words]) {
-    if (await job(task, words, (given, work) => client.once(name, { keep: 0, ...given }, work)) === false) task.say("done");
+    if (
+      (await job(task, words, (given, work) => client.once(name, { keep: 0, ...given }, work))) ===
+      false
+    )
+      task.say("done");
   },
   async every(task, [name, ...words]) {
-    await job(task, words, (given, work) => client.every(name, { period: 0, ...given, onSkip: (ms) => task.say(`done ${ms}`) }, work));
+    await job(task, words, (given, work) =>
+      client.every(name, { period: 0, ...given, onSkip: (ms) => task.say(`done ${ms}`) }, work),
+    );
   },
-  lead: (task, [name, ...words]) => job(task, words, async (given, work) => {
-    await client.lead(name, given, async (signal, lock) => {
-      try {
-        await work(signal, lock);
-      } finally {
-        task.reportLoss(signal);
-      }
-    });
-    return true;
-  }),
+  lead: (task, [name, ...words]) =>
+    job(task, words, async (given, work) => {
+      await client.lead(name, given, async (signal, lock) => {
+        try {
+          await work(signal, lock);
+        } finally {
+          task.reportLoss(signal);
+        }
+      });
+      return true;
+    }),
   async client(task, [order]) {
     if (order === "exit") process.exit(0);
     await client.close();
@@ -110,13 +136,19 @@ const commands = {
   async work(task, [names, file, ...words]) {
     const { signal } = task.stop;
     while (!signal.aborted) {
-      await client.using(names.split(","), { ...options(words), signal }, async (_, { token }) => {
-        appendFileSync(file, `in ${token}\n`);
-        await sleep(2);
-        appendFileSync(file, `out ${token}\n`);
-      }).catch((error) => {
-        if (error !== STOPPED && ![LockLost, Unavailable, NotAcquired].some((kind) => error instanceof kind)) throw error;
-      });
+      await client
+        .using(names.split(","), { ...options(words), signal }, async (_, { token }) => {
+          appendFileSync(file, `in ${token}\n`);
+          await sleep(2);
+          appendFileSync(file, `out ${token}\n`);
+        })
+        .catch((error) => {
+          if (
+            error !== STOPPED &&
+            ![LockLost, Unavailable, NotAcquired].some((kind) => error instanceof kind)
+          )
+            throw error;
+        });
     }
     task.say("ran");
   },
@@ -125,15 +157,21 @@ const commands = {
     for await (const lock of client.watch(name)) task.say(state(lock));
   },
   async watchall(task, [prefix]) {
-    for await (const lock of client.watchAll(prefix)) task.say(`change ${lock.name} ${tokens(lock)}`);
+    for await (const lock of client.watchAll(prefix))
+      task.say(`change ${lock.name} ${tokens(lock)}`);
   },
   async list(task, [prefix]) {
-    task.say(`locks ${(await client.list(prefix)).map(({ name, token }) => `${name}=${token}`).join(",") || "-"}`);
+    task.say(
+      `locks ${(await client.list(prefix)).map(({ name, token }) => `${name}=${token}`).join(",") || "-"}`,
+    );
   },
   async revoke(task, [name, token, ...reason]) {
-    task.say(`revocation ${await client.revoke(name, BigInt(token), { reason: reason.join(" ") })}`);
+    task.say(
+      `revocation ${await client.revoke(name, BigInt(token), { reason: reason.join(" ") })}`,
+    );
   },
-  holds: async (task, [name, token]) => task.say(`holds ${await client.holds(name, BigInt(token))}`),
+  holds: async (task, [name, token]) =>
+    task.say(`holds ${await client.holds(name, BigInt(token))}`),
   starve(task, [ms]) {
     task.say("starving");
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, Number(ms));
@@ -157,7 +195,7 @@ async function job(task, words, call) {
     const ranHere = await call({ ...given, signal: task.canceled.signal }, async (signal, lock) => {
       task.lock = lock;
       task.say(`working ${lock.token}`);
-      await aborted(task.stop.signal, ...stubborn ? [] : [signal]);
+      await aborted(task.stop.signal, ...(stubborn ? [] : [signal]));
       if (!stubborn) signal.throwIfAborted();
       task.canceled.signal.throwIfAborted();
       if (task.stop.signal.reason === FAILED) throw FAILED;
@@ -206,7 +244,8 @@ function tokens({ holders }) {
 /** @param {AbortSignal[]} signals */
 function aborted(...signals) {
   return new Promise((resolve) => {
-    const end = () => resolve(signals.forEach((signal) => signal.removeEventListener("abort", end)));
+    const end = () =>
+      resolve(signals.forEach((signal) => signal.removeEventListener("abort", end)));
     for (const signal of signals) signal.addEventListener("abort", end);
     if (signals.some((signal) => signal.aborted)) end();
   });
@@ -223,19 +262,29 @@ function onEvent(event) {
 
 /** @returns {import("raftlock").ClientOptions} */
 function clientOptions() {
-  const [ttl, maxHold, connectTimeout] = ["TTL", "MAX_HOLD", "CONNECT_TIMEOUT"].map((name) => Number(env[`DRIVER_${name}`]) || undefined);
+  const [ttl, maxHold, connectTimeout] = ["TTL", "MAX_HOLD", "CONNECT_TIMEOUT"].map(
+    (name) => Number(env[`DRIVER_${name}`]) || undefined,
+  );
   const pem = (/** @type {string} */ file) => readFileSync(`${env.DRIVER_TLS_PEM}/${file}`);
   return {
-    ttl, maxHold, connectTimeout,
-    tlsPem: env.DRIVER_TLS_PEM ? { ca: pem("ca.crt"), cert: pem("tls.crt"), key: pem("tls.key") } : undefined,
+    ttl,
+    maxHold,
+    connectTimeout,
+    tlsPem: env.DRIVER_TLS_PEM
+      ? { ca: pem("ca.crt"), cert: pem("tls.crt"), key: pem("tls.key") }
+      : undefined,
     tlsSystemRoots: env.DRIVER_TLS_SYSTEM === "1",
-    ...(env.DRIVER_EVENTS ? { onEvent, logger: { debug() {}, info() {}, warn: new Task("log").say } } : {}),
+    ...(env.DRIVER_EVENTS
+      ? { onEvent, logger: { debug() {}, info() {}, warn: new Task("log").say } }
+      : {}),
   };
 }
 
 function newClient() {
   try {
-    return env.DRIVER_STUB ? new StubClient(clientOptions()) : new Client(server?.endpoint, clientOptions());
+    return env.DRIVER_STUB
+      ? new StubClient(clientOptions())
+      : new Client(server?.endpoint, clientOptions());
   } catch (error) {
     new Task("-").report(error);
     return process.exit(1);
@@ -252,7 +301,9 @@ for await (const line of createInterface({ input: process.stdin })) {
   // A command with a lock name starts a new task. Other commands refer to an existing task.
   const task = ((words.length === 0 || CHANGES.includes(command)) && tasks.get(id)) || new Task(id);
   tasks.set(id, task);
-  (async () => commands[command](task, words))().catch((error) => error instanceof ClientClosed || task.report(error));
+  (async () => commands[command](task, words))().catch(
+    (error) => error instanceof ClientClosed || task.report(error),
+  );
 }
 const closed = client.close();
 for (const task of tasks.values()) task.stop.abort(FAILED);

@@ -8,7 +8,20 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Connection, cancel } from "../src/connection.js";
 import { timing } from "../src/timing.js";
 import {
-  BUSY, GRANT, HANG_UP, LONG, NEVER, REAL_TIMING, TOGETHER, TOKEN, aborted, clientOf, fake, listen, observed, refusal,
+  BUSY,
+  GRANT,
+  HANG_UP,
+  LONG,
+  NEVER,
+  REAL_TIMING,
+  TOGETHER,
+  TOKEN,
+  aborted,
+  clientOf,
+  fake,
+  listen,
+  observed,
+  refusal,
 } from "./fake.mjs";
 
 /** @typedef {import("./fake.mjs").Test} Test */
@@ -27,7 +40,12 @@ const STATE = [{ locks: [{}] }];
  * @param {unknown} response
  */
 function always(test, response) {
-  return fake(test, Object.fromEntries(["Lock", "Renew", "Unlock", "Watch", "probe"].map((method) => [method, () => response])));
+  return fake(
+    test,
+    Object.fromEntries(
+      ["Lock", "Renew", "Unlock", "Watch", "probe"].map((method) => [method, () => response]),
+    ),
+  );
 }
 
 /**
@@ -36,7 +54,9 @@ function always(test, response) {
  */
 function to({ endpoint }) {
   return (near) => {
-    const far = connect(Number(endpoint.split(":")[1]), "127.0.0.1").unref().on("error", () => near.destroy());
+    const far = connect(Number(endpoint.split(":")[1]), "127.0.0.1")
+      .unref()
+      .on("error", () => near.destroy());
     near.pipe(far).pipe(near);
   };
 }
@@ -52,11 +72,13 @@ const blackHole = (near) => {
  */
 async function balancer(...backends) {
   const state = { endpoint: "", dials: 0, open: 0 };
-  state.endpoint = await listen(createServer((near) => {
-    state.open++;
-    near.on("close", () => state.open--);
-    backends[Math.min(state.dials++, backends.length - 1)](near);
-  }));
+  state.endpoint = await listen(
+    createServer((near) => {
+      state.open++;
+      near.on("close", () => state.open--);
+      backends[Math.min(state.dials++, backends.length - 1)](near);
+    }),
+  );
   return state;
 }
 
@@ -65,20 +87,30 @@ describe("failover", TOGETHER, () => {
     Object.assign(dns, { lookup: () => sleep(11_000, [{ address: "127.0.0.1" }]) });
     const name = { endpoint: (await fake(t)).endpoint.replace("127.0.0.1", "slow.test") };
     const broken = await balancer((near) => near.destroy());
-    const slow = (/** @type {{ endpoint: string }[]} */ ...servers) => observed(t, servers, { connectTimeout: 10_000 }).client;
+    const slow = (/** @type {{ endpoint: string }[]} */ ...servers) =>
+      observed(t, servers, { connectTimeout: 10_000 }).client;
     await Promise.all([slow(name).tryLock("a"), slow(name).get("a"), slow(broken, name).lock("a")]);
   });
 
   for (const [fault, response] of Object.entries({ leaderless: NO_LEADER, frozen: NEVER })) {
     it(`moves a wait and a watch off a ${fault} server behind one address`, async (t) => {
-      const [bad, good] = [to(await always(t, response)), to(await fake(t, { Watch: () => STATE }))];
-      const [waiter, watcher] = [clientOf(t, await balancer(bad, good)), clientOf(t, await balancer(bad, good))];
+      const [bad, good] = [
+        to(await always(t, response)),
+        to(await fake(t, { Watch: () => STATE })),
+      ];
+      const [waiter, watcher] = [
+        clientOf(t, await balancer(bad, good)),
+        clientOf(t, await balancer(bad, good)),
+      ];
       await Promise.all([waiter.lock("a"), watcher.watch("a").next()]);
     });
 
     it(`moves renewals off a ${fault} server behind one address`, async (t) => {
       const good = await fake(t);
-      const lock = await clientOf(t, await balancer(to(good), to(await always(t, response)), to(good))).lock("a", { ttl: 18_000 });
+      const lock = await clientOf(
+        t,
+        await balancer(to(good), to(await always(t, response)), to(good)),
+      ).lock("a", { ttl: 18_000 });
       // Wait for the second renewal, because the first reuses the connection on which the lock was acquired.
       await Promise.race([good.called("Renew", 2), aborted(lock.signal)]);
       lock.check();
@@ -96,7 +128,9 @@ describe("failover", TOGETHER, () => {
   it("finds the frozen server of a watch by pings", async (t) => {
     let isFrozen = false;
     const a = await fake(t, { Watch: () => STATE });
-    const b = await fake(t, { Watch: () => (isFrozen ? [{ locks: [{ queueLength: 1 }] }] : NO_LEADER) });
+    const b = await fake(t, {
+      Watch: () => (isFrozen ? [{ locks: [{ queueLength: 1 }] }] : NO_LEADER),
+    });
     /** @type {import("node:net").Socket[]} */
     const sockets = [];
     const address = await balancer((near) => {
@@ -128,7 +162,11 @@ describe("failover", TOGETHER, () => {
   it("counts a late grant from its own attempt", async (t) => {
     const b = await fake(t, { Lock: () => NEVER, Renew: () => NEVER });
     const grant = () => b.called("Lock").then(() => GRANT);
-    const a = await fake(t, { Lock: (_, count) => (count === 1 ? grant() : NEVER), Renew: () => NEVER, probe: () => NEVER });
+    const a = await fake(t, {
+      Lock: (_, count) => (count === 1 ? grant() : NEVER),
+      Renew: () => NEVER,
+      probe: () => NEVER,
+    });
     const lock = await clientOf(t, a, b).lock("a", { ttl: 1_000_000 });
     assert.equal(lock.token, TOKEN);
     const elapsed = performance.now() - a.calls.Lock[0].at;
@@ -144,25 +182,34 @@ describe("failover", TOGETHER, () => {
   });
 
   it("shares probes between waiters, and sends none when idle", async (t) => {
-    const { client, calls, called } = await fake(t, { Lock: () => NEVER, probe: () => refusal("permission_denied") });
+    const { client, calls, called } = await fake(t, {
+      Lock: () => NEVER,
+      probe: () => refusal("permission_denied"),
+    });
     const [stop, began] = [new AbortController(), performance.now()];
-    const waits = Promise.allSettled(Array.from({ length: 20 }, () => client.lock("a", { signal: stop.signal })));
+    const waits = Promise.allSettled(
+      Array.from({ length: 20 }, () => client.lock("a", { signal: stop.signal })),
+    );
     assert.equal((await called("probe", 2)).resourceId, "a");
     stop.abort();
     await waits;
     assert.ok(calls.probe.length <= 1 + (performance.now() - began) / 500);
-    for (let before = 0; before < calls.probe.length; await sleep(1500, 0, t)) before = calls.probe.length;
+    for (let before = 0; before < calls.probe.length; await sleep(1500, 0, t))
+      before = calls.probe.length;
   });
 
   it("adapts its probes to a slow network", async (t) => {
     // A watch is canceled when a probe fails, so it starts only once the probe timeout has adapted.
-    await (await fake(t, { Watch: () => sleep(1500, STATE), probe: () => sleep(1500, {}) })).client.watch("a").next();
+    await (await fake(t, { Watch: () => sleep(1500, STATE), probe: () => sleep(1500, {}) })).client
+      .watch("a")
+      .next();
   });
 
   it("keeps a read open after a failed probe", async (t) => {
     /** @type {Awaited<ReturnType<typeof fake>>} */
     const server = await fake(t, {
-      GetLock: (_, count) => (count === 1 ? server.called("GetLock", 2).then(() => ({ queueLength: 7 })) : NEVER),
+      GetLock: (_, count) =>
+        count === 1 ? server.called("GetLock", 2).then(() => ({ queueLength: 7 })) : NEVER,
       probe: () => NEVER,
     });
     assert.equal((await server.client.get("a")).waiterCount, 7);
@@ -170,8 +217,15 @@ describe("failover", TOGETHER, () => {
 
   it("resets no stream inside a callback of HTTP/2, which would corrupt Node's heap", async (t) => {
     const { endpoint } = await fake(t, { Watch: () => STATE });
-    const connection = new Connection(`http://${endpoint}`, connect(Number(endpoint.split(":")[1]), "127.0.0.1"), () => {});
-    const stream = connection.request({ ":method": "POST", ":path": "/raftlock.v1.RaftLock/Watch" }, "{}");
+    const connection = new Connection(
+      `http://${endpoint}`,
+      connect(Number(endpoint.split(":")[1]), "127.0.0.1"),
+      () => {},
+    );
+    const stream = connection.request(
+      { ":method": "POST", ":path": "/raftlock.v1.RaftLock/Watch" },
+      "{}",
+    );
     const keepAlive = setInterval(() => {}, 1000);
     t.after(() => clearInterval(keepAlive));
     await once(stream, "response");
@@ -182,7 +236,9 @@ describe("failover", TOGETHER, () => {
   });
 
   it("keeps a watch open after a GOAWAY", async (t) => {
-    const { client, called } = await fake(t, { Watch: (_, count) => (count === 1 ? STATE : HANG_UP) });
+    const { client, called } = await fake(t, {
+      Watch: (_, count) => (count === 1 ? STATE : HANG_UP),
+    });
     await client.watch("a").next();
     const { session, stream } = await called("Watch");
     session.goaway();
@@ -206,7 +262,10 @@ describe("dials", TOGETHER, () => {
     assert.equal(openAtRedial, 2);
   });
 
-  for (const [fault, broken] of Object.entries({ fail: /** @type {Backend} */ ((near) => near.destroy()), hang: blackHole })) {
+  for (const [fault, broken] of Object.entries({
+    fail: /** @type {Backend} */ ((near) => near.destroy()),
+    hang: blackHole,
+  })) {
     it(`keeps the old connection through an outage in which new ones ${fault}`, async (t) => {
       const server = await fake(t, { Lock: () => (address.dials < 3 ? NO_LEADER : GRANT) });
       /** @type {Awaited<ReturnType<typeof balancer>>} */
@@ -218,6 +277,9 @@ describe("dials", TOGETHER, () => {
   it("passes over a black-holed first endpoint while its dial still hangs", async (t) => {
     const hole = await balancer(blackHole);
     await clientOf(t, hole, await fake(t)).lock("a");
-    assert.ok(hole.dials > 0 && hole.open === hole.dials, `${hole.open} of ${hole.dials} dials are open`);
+    assert.ok(
+      hole.dials > 0 && hole.open === hole.dials,
+      `${hole.open} of ${hole.dials} dials are open`,
+    );
   });
 });

@@ -5,7 +5,8 @@ import { Client } from "raftlock";
 import { timing } from "../src/timing.js";
 
 // Tests must not pick up settings from the environment.
-for (const name of Object.keys(process.env)) if (name.startsWith("RAFTLOCK_")) delete process.env[name];
+for (const name of Object.keys(process.env))
+  if (name.startsWith("RAFTLOCK_")) delete process.env[name];
 
 /** The production timeouts, which failover tests restore. Other tests count calls, so even a long stall must not cause a retry. */
 export const REAL_TIMING = { ...timing };
@@ -45,7 +46,18 @@ export async function fake(test, script = {}, cluster = "ours") {
     cluster,
     endpoint: "",
     /** @type {Record<string, Json[]>} The requests so far, with `at`, `headers`, `stream` and `session`. */
-    calls: { Lock: [], Renew: [], Unlock: [], GetLock: [], Watch: [], Annotate: [], ListLocks: [], Revoke: [], probe: [], Batch: [] },
+    calls: {
+      Lock: [],
+      Renew: [],
+      Unlock: [],
+      GetLock: [],
+      Watch: [],
+      Annotate: [],
+      ListLocks: [],
+      Revoke: [],
+      probe: [],
+      Batch: [],
+    },
     /** Waits for a request. */
     async called(/** @type {string} */ method, count = 1) {
       while (state.calls[method].length < count) await once(events, method);
@@ -70,12 +82,23 @@ export async function fake(test, script = {}, cluster = "ours") {
     const own = await execute("Batch", batch);
     if (own?.status) respond(stream, own.status)?.end(JSON.stringify(own.body));
     if (own) return;
-    await Promise.all(operations.map(async (/** @type {Json} */ operation, /** @type {number} */ index) => {
-      const [[member, request]] = Object.entries(operation);
-      const answer = await execute(member[0].toUpperCase() + member.slice(1), { ...request, at, headers, stream, session }) ?? GRANT;
-      const result = answer.code ? { error: toBatchError(answer) } : { [member]: answer };
-      respond(stream, 200)?.write(`${JSON.stringify({ results: [{ index: index || undefined, ...result }] })}\n`);
-    }));
+    await Promise.all(
+      operations.map(async (/** @type {Json} */ operation, /** @type {number} */ index) => {
+        const [[member, request]] = Object.entries(operation);
+        const answer =
+          (await execute(member[0].toUpperCase() + member.slice(1), {
+            ...request,
+            at,
+            headers,
+            stream,
+            session,
+          })) ?? GRANT;
+        const result = answer.code ? { error: toBatchError(answer) } : { [member]: answer };
+        respond(stream, 200)?.write(
+          `${JSON.stringify({ results: [{ index: index || undefined, ...result }] })}\n`,
+        );
+      }),
+    );
     respond(stream, 200)?.end();
   }
 
@@ -86,26 +109,38 @@ export async function fake(test, script = {}, cluster = "ours") {
    */
   function respond(stream, status) {
     if (stream.destroyed || stream.closed) return undefined;
-    if (!stream.headersSent) stream.respond({ ":status": status, "raftlock-cluster-id": state.cluster || undefined });
+    if (!stream.headersSent)
+      stream.respond({ ":status": status, "raftlock-cluster-id": state.cluster || undefined });
     return stream;
   }
 
   const server = createServer().on("stream", (stream, headers) => {
     let body = "";
-    stream.setEncoding("utf8").on("error", () => {}).on("data", (part) => (body += part)).on("end", async () => {
-      if (!body) return;
-      const request = { ...JSON.parse(body), at: performance.now(), headers, stream, session: stream.session };
-      const named = String(headers[":path"]).split("/")[2];
-      const method = named === "GetLock" && request.fencingToken ? "probe" : named;
-      if (method === "Batch") {
-        await serveBatch(request);
-        return;
-      }
-      const answer = await execute(method, request) ?? GRANT;
-      if (!respond(stream, answer.code ? 400 : 200)) return;
-      if (Array.isArray(answer)) for await (const line of answer) stream.write(`${JSON.stringify(line)}\n`);
-      else stream.end(JSON.stringify(answer));
-    });
+    stream
+      .setEncoding("utf8")
+      .on("error", () => {})
+      .on("data", (part) => (body += part))
+      .on("end", async () => {
+        if (!body) return;
+        const request = {
+          ...JSON.parse(body),
+          at: performance.now(),
+          headers,
+          stream,
+          session: stream.session,
+        };
+        const named = String(headers[":path"]).split("/")[2];
+        const method = named === "GetLock" && request.fencingToken ? "probe" : named;
+        if (method === "Batch") {
+          await serveBatch(request);
+          return;
+        }
+        const answer = (await execute(method, request)) ?? GRANT;
+        if (!respond(stream, answer.code ? 400 : 200)) return;
+        if (Array.isArray(answer))
+          for await (const line of answer) stream.write(`${JSON.stringify(line)}\n`);
+        else stream.end(JSON.stringify(answer));
+      });
   });
   state.endpoint = await listen(server);
   const client = new Client(state.endpoint, { connectTimeout: LONG });
@@ -115,8 +150,16 @@ export async function fake(test, script = {}, cluster = "ours") {
 
 /** @param {Json} error An error in the format of a unary response. */
 function toBatchError({ code, message, details = [] }) {
-  const { reason, retryDelay } = Object.assign({}, ...details.map((/** @type {Json} */ detail) => detail.debug));
-  return { code, message, reason, retryAfterMs: retryDelay && String(parseFloat(retryDelay) * 1000) };
+  const { reason, retryDelay } = Object.assign(
+    {},
+    ...details.map((/** @type {Json} */ detail) => detail.debug),
+  );
+  return {
+    code,
+    message,
+    reason,
+    retryAfterMs: retryDelay && String(parseFloat(retryDelay) * 1000),
+  };
 }
 
 /**
@@ -135,7 +178,10 @@ export async function listen(server, host = "127.0.0.1") {
  * @param {{ endpoint: string }[]} servers
  */
 export function clientOf(test, ...servers) {
-  const client = new Client(servers.map(({ endpoint }) => endpoint), { connectTimeout: LONG });
+  const client = new Client(
+    servers.map(({ endpoint }) => endpoint),
+    { connectTimeout: LONG },
+  );
   test.after(() => client.close());
   return client;
 }
@@ -149,12 +195,27 @@ export function clientOf(test, ...servers) {
 export function observed(test, servers, options) {
   /** @type {{ events: Json[], warnings: string[] }} */
   const { events, warnings } = { events: [], warnings: [] };
-  const logger = { debug() {}, info() {}, warn: (/** @type {string} */ message) => warnings.push(message) };
-  const client = new Client(servers.map(({ endpoint }) => endpoint), {
-    connectTimeout: LONG, onEvent: (event) => events.push(event), logger, ...options,
-  });
+  const logger = {
+    debug() {},
+    info() {},
+    warn: (/** @type {string} */ message) => warnings.push(message),
+  };
+  const client = new Client(
+    servers.map(({ endpoint }) => endpoint),
+    {
+      connectTimeout: LONG,
+      onEvent: (event) => events.push(event),
+      logger,
+      ...options,
+    },
+  );
   test.after(() => client.close());
-  return { client, events, warnings, summary: () => events.map(({ type, reason }) => reason ?? type) };
+  return {
+    client,
+    events,
+    warnings,
+    summary: () => events.map(({ type, reason }) => reason ?? type),
+  };
 }
 
 /** A response that is held back until the test calls `give`. */

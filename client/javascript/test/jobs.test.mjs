@@ -7,7 +7,10 @@ import { GRANT, TOGETHER, fake, observed, refusal } from "./fake.mjs";
 
 const HOUR = 3_600_000;
 const noWork = () => {};
-const full = (/** @type {string} */ reason) => ({ ...refusal("resource_exhausted", reason), message: "no room" });
+const full = (/** @type {string} */ reason) => ({
+  ...refusal("resource_exhausted", reason),
+  message: "no room",
+});
 
 describe("a job whose client is closed", TOGETHER, () => {
   /** @type {Record<string, import("raftlock").HeldWork<unknown>>} */
@@ -19,23 +22,35 @@ describe("a job whose client is closed", TOGETHER, () => {
   for (const [name, observe] of Object.entries(observers)) {
     it(`is not done if it learned of that from ${name}`, async (t) => {
       const { client, calls } = await fake(t);
-      await assert.rejects(client.once("a", { keep: HOUR }, (signal, lock) => {
-        client.close();
-        observe(signal, lock);
-      }), MayRunAgain);
-      assert.deepEqual(calls.Unlock.map(({ keepMs }) => keepMs ?? 0), [0]);
+      await assert.rejects(
+        client.once("a", { keep: HOUR }, (signal, lock) => {
+          client.close();
+          observe(signal, lock);
+        }),
+        MayRunAgain,
+      );
+      assert.deepEqual(
+        calls.Unlock.map(({ keepMs }) => keepMs ?? 0),
+        [0],
+      );
     });
   }
 
   it("is done if it asked only before, or finishes anyway", async (t) => {
     for (const finishes of [false, true]) {
       const { client, calls } = await fake(t);
-      assert.equal(await client.once("a", { keep: HOUR }, async (signal, lock) => {
-        assert.equal(signal.aborted, false);
-        client.close();
-        if (finishes && signal.aborted) await lock.finish(HOUR);
-      }), true);
-      assert.deepEqual(calls.Unlock.map(({ keepMs }) => keepMs), [HOUR]);
+      assert.equal(
+        await client.once("a", { keep: HOUR }, async (signal, lock) => {
+          assert.equal(signal.aborted, false);
+          client.close();
+          if (finishes && signal.aborted) await lock.finish(HOUR);
+        }),
+        true,
+      );
+      assert.deepEqual(
+        calls.Unlock.map(({ keepMs }) => keepMs),
+        [HOUR],
+      );
     }
   });
 });
@@ -54,33 +69,57 @@ describe("every", TOGETHER, () => {
   it("keeps at least a twelfth of the period, and a second", async (t) => {
     const { client, calls } = await fake(t);
     for (const period of [HOUR, 2000]) await client.every("a", { period, minGap: 1 }, noWork);
-    assert.deepEqual(calls.Unlock.map(({ keepMs }) => keepMs), [300_000, 1000]);
+    assert.deepEqual(
+      calls.Unlock.map(({ keepMs }) => keepMs),
+      [300_000, 1000],
+    );
   });
 
   it("falls back only for one call and one error", async (t) => {
     const answers = [
-      { code: "invalid_argument", message: "the body is not the JSON of a LockRequest: unrecognized field name 'schedule' at line 1" },
+      {
+        code: "invalid_argument",
+        message:
+          "the body is not the JSON of a LockRequest: unrecognized field name 'schedule' at line 1",
+      },
       { queued: true },
       GRANT,
-      { code: "invalid_argument", message: "schedule: can only be used with a single, exclusive lock" },
+      {
+        code: "invalid_argument",
+        message: "schedule: can only be used with a single, exclusive lock",
+      },
     ];
     const { client, calls } = await fake(t, { Lock: (_, count) => answers[count - 1] });
     assert.equal(await client.every("a", { period: HOUR }, noWork), true);
     assert.equal(new Set(calls.Lock.map(({ requestId }) => requestId)).size, 1);
     assert.ok(calls.Unlock[0].keepMs > 2_900_000 && calls.Unlock[0].keepMs <= 3_000_000);
     await assert.rejects(client.every("a", { period: HOUR }, noWork), InvalidArgument);
-    assert.deepEqual(calls.Lock.map((call) => "schedule" in call), [true, false, false, true]);
+    assert.deepEqual(
+      calls.Lock.map((call) => "schedule" in call),
+      [true, false, false, true],
+    );
   });
 
   it("warns of a skip after half a period, also without a logger", async (t) => {
-    const server = await fake(t, { Lock: (_, count) => ({ done: true, holder: "ann", lastRunMs: count === 1 ? "1800000" : "1860000" }) });
+    const server = await fake(t, {
+      Lock: (_, count) => ({
+        done: true,
+        holder: "ann",
+        lastRunMs: count === 1 ? "1800000" : "1860000",
+      }),
+    });
     const { client, warnings } = observed(t, [server]);
     await client.every("late", { period: HOUR }, noWork);
     await client.once("late", { keep: HOUR }, noWork);
     await client.every("late", { period: HOUR }, noWork);
     assert.equal(warnings.length, 1);
-    assert.match(warnings[0], /skipped late.*by ann, started 1860000 ms ago.*run a loop inside lead.*lower minGap/);
-    const warned = new Promise((resolve) => process.on("warning", ({ message }) => message.includes("skipped late") && resolve(message)));
+    assert.match(
+      warnings[0],
+      /skipped late.*by ann, started 1860000 ms ago.*run a loop inside lead.*lower minGap/,
+    );
+    const warned = new Promise((resolve) =>
+      process.on("warning", ({ message }) => message.includes("skipped late") && resolve(message)),
+    );
     await server.client.every("late", { period: HOUR }, noWork);
     assert.equal(`raftlock: ${await warned}`, warnings[0]);
   });
@@ -88,12 +127,24 @@ describe("every", TOGETHER, () => {
   it("reports a skip, and rejects invalid values", async (t) => {
     const { client } = await fake(t, { Lock: () => ({ done: true, lastRunMs: "7000" }) });
     let since = 0;
-    assert.equal(await client.every("a", { period: HOUR, onSkip: (ms) => (since = ms) }, noWork), false);
+    assert.equal(
+      await client.every("a", { period: HOUR, onSkip: (ms) => (since = ms) }, noWork),
+      false,
+    );
     assert.equal(since, 7000);
-    await assert.rejects(client.every("a", { period: 15 }, noWork), { name: "InvalidArgument", message: /^period.*got 15$/ });
-    await assert.rejects(client.every("a", { period: HOUR, minGap: HOUR }, noWork), /minGap.*got 3600000$/);
+    await assert.rejects(client.every("a", { period: 15 }, noWork), {
+      name: "InvalidArgument",
+      message: /^period.*got 15$/,
+    });
+    await assert.rejects(
+      client.every("a", { period: HOUR, minGap: HOUR }, noWork),
+      /minGap.*got 3600000$/,
+    );
     await assert.rejects(client.every("a", { period: HOUR, minGap: 0 }, noWork), /minGap.*got 0$/);
-    await assert.rejects(client.every("a", Object({ period: HOUR, shared: true }), noWork), /unknown option shared/);
+    await assert.rejects(
+      client.every("a", Object({ period: HOUR, shared: true }), noWork),
+      /unknown option shared/,
+    );
   });
 });
 
@@ -102,7 +153,9 @@ describe("lead", TOGETHER, () => {
     /** @type {string[]} */
     const warnings = [];
     process.on("warning", ({ message }) => message.includes("patient") && warnings.push(message));
-    const { client, calls } = await fake(t, { Lock: (_, count) => ["LIMIT_REACHED", "QUEUE_FULL", "DISK_LOW"].map(full)[count - 1] });
+    const { client, calls } = await fake(t, {
+      Lock: (_, count) => ["LIMIT_REACHED", "QUEUE_FULL", "DISK_LOW"].map(full)[count - 1],
+    });
     assert.equal(await client.lead("patient", () => "led"), "led");
     assert.deepEqual(warnings, ["cannot join the election for patient: no room; retrying"]);
     assert.ok(calls.Lock[1].at - calls.Lock[0].at > 490);

@@ -98,14 +98,21 @@ describe("after a move to the leader", TOGETHER, () => {
  * @param {Test} test
  */
 async function blackHole(test) {
-  const listener = spawn(process.execPath, ["-e", `
+  const listener = spawn(
+    process.execPath,
+    [
+      "-e",
+      `
     const server = require("node:net").createServer();
     server.listen({ host: "127.0.0.1", port: 0, backlog: 1 }, () => {
       require("node:fs").writeSync(1, String(server.address().port));
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ${2 * LONG});
       process.exit();
     });
-  `], { stdio: ["ignore", "pipe", "inherit"] });
+  `,
+    ],
+    { stdio: ["ignore", "pipe", "inherit"] },
+  );
   test.after(() => listener.kill());
   const [output] = await once(listener.stdout, "data");
   const port = Number(output);
@@ -128,7 +135,11 @@ async function blackHole(test) {
  */
 async function exitsDuringSearch(test, endpoint, timeouts) {
   const follower = await fake(test, { probe: () => NOT_LEADER });
-  const script = spawn(process.execPath, ["-e", `
+  const script = spawn(
+    process.execPath,
+    [
+      "-e",
+      `
     const { Socket } = require("node:net");
     const { Client } = require("raftlock");
     Object.assign(require("./src/timing.js").timing, ${JSON.stringify({ ...timing, ...timeouts })});
@@ -145,7 +156,10 @@ async function exitsDuringSearch(test, endpoint, timeouts) {
     (async () => {
       while (!hasDialed) await client.using("a", () => {});
     })();
-  `], { cwd: new URL("..", import.meta.url), stdio: ["ignore", "inherit", "inherit"] });
+  `,
+    ],
+    { cwd: new URL("..", import.meta.url), stdio: ["ignore", "inherit", "inherit"] },
+  );
   test.after(() => script.kill());
 
   const [code] = await once(script, "exit");
@@ -167,12 +181,14 @@ describe("the search for the leader", TOGETHER, () => {
   it("waits for a handshake that takes longer than a TCP connect may", async (t) => {
     const follower = await fake(t, { probe: () => NOT_LEADER });
     const leader = await fake(t);
-    const endpoint = await listen(createServer(async (near) => {
-      await sleep(timing.searchConnectLimit * 1.5);
-      const far = connect(Number(leader.endpoint.split(":")[1]), "127.0.0.1").unref();
-      far.on("error", () => near.destroy());
-      near.pipe(far).pipe(near);
-    }));
+    const endpoint = await listen(
+      createServer(async (near) => {
+        await sleep(timing.searchConnectLimit * 1.5);
+        const far = connect(Number(leader.endpoint.split(":")[1]), "127.0.0.1").unref();
+        far.on("error", () => near.destroy());
+        near.pipe(far).pipe(near);
+      }),
+    );
 
     await moveTo(clientOf(t, follower, { endpoint }), leader, t.signal);
   });

@@ -14,7 +14,9 @@ import { LONG, NEVER, TOGETHER, aborted, fake, listen, observed } from "./fake.m
 
 const root = mkdtempSync(join(tmpdir(), "raftlock-"));
 for (const ca of ["ours", "theirs"]) {
-  execFileSync("raftlock", ["cert", join(root, ca), "--node", "n1", "--client", "me"], { stdio: "pipe" });
+  execFileSync("raftlock", ["cert", join(root, ca), "--node", "n1", "--client", "me"], {
+    stdio: "pipe",
+  });
 }
 const read = (/** @type {string} */ file) => readFileSync(join(root, file), "utf8");
 const invalid = (/** @type {RegExp} */ message) => ({ name: "InvalidArgument", message });
@@ -29,9 +31,13 @@ function folder(/** @type {string} */ ca) {
 /** Starts a server that requires a client certificate. */
 function secureServer() {
   const [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"].map((file) => read(`ours/n1/${file}`));
-  return listen(createSecureServer({ ca, cert, key, requestCert: true }, (request, response) => {
-    request.resume().on("end", () => response.writeHead(200, { "raftlock-cluster-id": "ours" }).end("{}"));
-  }));
+  return listen(
+    createSecureServer({ ca, cert, key, requestCert: true }, (request, response) => {
+      request
+        .resume()
+        .on("end", () => response.writeHead(200, { "raftlock-cluster-id": "ours" }).end("{}"));
+    }),
+  );
 }
 
 describe("options", TOGETHER, () => {
@@ -39,22 +45,49 @@ describe("options", TOGETHER, () => {
 
   it("reads endpoints as people type them", () => {
     const { endpoints } = clientSettings(["\uFEFF HTTP://N1:1/ , [::1]:2,\r\n", "n3:3"], {});
-    assert.deepEqual(endpoints.map(({ host, port }) => [host, port]), [["n1", 1], ["::1", 2], ["n3", 3]]);
-    for (const text of ["n1", "n1:0", "n1:70000", "ftp://n1:1", "a:b@n1:1"]) assert.throws(() => clientSettings(text, {}), /host:port/);
+    assert.deepEqual(
+      endpoints.map(({ host, port }) => [host, port]),
+      [
+        ["n1", 1],
+        ["::1", 2],
+        ["n3", 3],
+      ],
+    );
+    for (const text of ["n1", "n1:0", "n1:70000", "ftp://n1:1", "a:b@n1:1"])
+      assert.throws(() => clientSettings(text, {}), /host:port/);
     assert.throws(() => clientSettings(undefined, {}), invalid(/RAFTLOCK_ENDPOINTS/));
-    assert.throws(() => clientSettings("https://n1:1", {}), invalid(/requires TLS; set the tls option/));
-    assert.throws(() => clientSettings("n1:1", { authToken: "secret" }), invalid(/auth token requires TLS/));
+    assert.throws(
+      () => clientSettings("https://n1:1", {}),
+      invalid(/requires TLS; set the tls option/),
+    );
+    assert.throws(
+      () => clientSettings("n1:1", { authToken: "secret" }),
+      invalid(/auth token requires TLS/),
+    );
   });
 
   it("names a wrong option before it asks a server", async (t) => {
     const { client, calls } = await fake(t);
-    for (const [key, value] of Object.entries({ ttl: 30, wait: "5s", timeout: 1, permits: 2, metadata: { a: 1 }, signal: {} })) {
+    for (const [key, value] of Object.entries({
+      ttl: 30,
+      wait: "5s",
+      timeout: 1,
+      permits: 2,
+      metadata: { a: 1 },
+      signal: {},
+    })) {
       await assert.rejects(client.lock("a", { [key]: value }), invalid(new RegExp(key)));
     }
     await assert.rejects(client.lock(["a", "a"]), invalid(/duplicate/));
     await assert.rejects(client.lock([...Array(65).keys()].map(String)), invalid(/64/));
-    await assert.rejects(client.once("a", { keep: 5 }, () => {}), invalid(/keep/));
-    await assert.rejects(client.once("a", Object({ keep: 5000, shared: true }), () => {}), invalid(/shared/));
+    await assert.rejects(
+      client.once("a", { keep: 5 }, () => {}),
+      invalid(/keep/),
+    );
+    await assert.rejects(
+      client.once("a", Object({ keep: 5000, shared: true }), () => {}),
+      invalid(/shared/),
+    );
     assert.equal(calls.Lock.length, 0);
   });
 
@@ -67,19 +100,28 @@ describe("options", TOGETHER, () => {
     assert.equal(calls.GetLock[0].headers.authorization, "Bearer secret");
     assert.doesNotMatch(inspect(client, { depth: null, showHidden: true }), /secret/);
     writeFileSync(authTokenFile, "next");
-    while (calls.GetLock.at(-1)?.headers.authorization !== "Bearer next") await sleep(100, 0, t).then(() => client.get("a"));
+    while (calls.GetLock.at(-1)?.headers.authorization !== "Bearer next")
+      await sleep(100, 0, t).then(() => client.get("a"));
   });
 
   it("sends an auth token of up to 15 KiB", async (t) => {
     const [server, authToken] = [await fake(t), "x".repeat(15 * 1024)];
     await observed(t, [server], { authToken }).client.lock("a");
     assert.ok(server.calls.Lock[0].headers.authorization === `Bearer ${authToken}`);
-    assert.throws(() => new Client(server.endpoint, { authToken: `${authToken}x` }), invalid(/is too long: 15361 bytes/));
+    assert.throws(
+      () => new Client(server.endpoint, { authToken: `${authToken}x` }),
+      invalid(/is too long: 15361 bytes/),
+    );
   });
 
   it("names the TLS file that is wrong", async () => {
     const endpoint = await secureServer();
-    for (const [file, text] of Object.entries({ "ca.crt": "", "tls.crt": "x", "tls.key": read("theirs/me/tls.key"), "crl.pem": "" })) {
+    for (const [file, text] of Object.entries({
+      "ca.crt": "",
+      "tls.crt": "x",
+      "tls.key": read("theirs/me/tls.key"),
+      "crl.pem": "",
+    })) {
       const tls = folder("ours");
       writeFileSync(join(tls, file), text);
       assert.throws(() => new Client(endpoint, { tls }), invalid(new RegExp(`: ${file} `)));
@@ -87,32 +129,58 @@ describe("options", TOGETHER, () => {
   });
 
   it("takes certificates from memory, and verifies the server", async () => {
-    const [endpoint, cert, key] = [await secureServer(), read("ours/me/tls.crt"), Buffer.from(read("ours/me/tls.key"))];
-    await new Client(endpoint, { tlsPem: { ca: read("ours/me/ca.crt"), cert, key }, connectTimeout: LONG }).get("a");
-    const wrong = [{ tlsPem: { ca: read("theirs/me/ca.crt"), cert, key } }, { tlsPem: { cert, key }, tlsSystemRoots: true }];
+    const [endpoint, cert, key] = [
+      await secureServer(),
+      read("ours/me/tls.crt"),
+      Buffer.from(read("ours/me/tls.key")),
+    ];
+    await new Client(endpoint, {
+      tlsPem: { ca: read("ours/me/ca.crt"), cert, key },
+      connectTimeout: LONG,
+    }).get("a");
+    const wrong = [
+      { tlsPem: { ca: read("theirs/me/ca.crt"), cert, key } },
+      { tlsPem: { cert, key }, tlsSystemRoots: true },
+    ];
     const clients = wrong.map((trust) => new Client(endpoint, { ...trust, connectTimeout: 8000 }));
-    await Promise.all(clients.map((client) => assert.rejects(client.get("a"), { message: /certificate/ })));
+    await Promise.all(
+      clients.map((client) => assert.rejects(client.get("a"), { message: /certificate/ })),
+    );
   });
 
   it("rejects TLS settings that conflict or lack a CA", () => {
     const ca = read("ours/me/ca.crt");
-    assert.throws(() => new Client("n1:1", { tls: folder("ours"), tlsPem: { ca } }), invalid(/cannot be combined/));
-    assert.throws(() => new Client("n1:1", { tlsPem: { ca }, tlsSystemRoots: true }), invalid(/not both/));
+    assert.throws(
+      () => new Client("n1:1", { tls: folder("ours"), tlsPem: { ca } }),
+      invalid(/cannot be combined/),
+    );
+    assert.throws(
+      () => new Client("n1:1", { tlsPem: { ca }, tlsSystemRoots: true }),
+      invalid(/not both/),
+    );
     assert.throws(() => new Client("n1:1", { tlsPem: { ca: undefined } }), invalid(/tlsPem.ca/));
     assert.throws(() => new Client("n1:1", { tlsPem: { ca: "" } }), invalid(/ca is not a PEM/));
     assert.ok(clientSettings("https://n1:1", { tlsSystemRoots: true, authToken: "secret" }));
   });
 
   it("applies the client's defaults", async (t) => {
-    const { client, calls, endpoint } = await fake(t, { Lock: ({ resourceId }) => (resourceId === "slow" ? NEVER : undefined) });
+    const { client, calls, endpoint } = await fake(t, {
+      Lock: ({ resourceId }) => (resourceId === "slow" ? NEVER : undefined),
+    });
     const configured = observed(t, [{ endpoint }], { ttl: 70_000, maxHold: 1 }).client;
     const unlimited = await configured.lock("a", { ttl: 80_000, maxHold: Infinity });
     assert.equal((await aborted((await configured.lock("b")).signal)).reason, "max_hold");
     unlimited.check();
     await client.lock("c");
-    assert.deepEqual(calls.Lock.map(({ ttlMs }) => ttlMs), [80_000, 70_000, 30_000]);
+    assert.deepEqual(
+      calls.Lock.map(({ ttlMs }) => ttlMs),
+      [80_000, 70_000, 30_000],
+    );
     const began = performance.now();
-    await assert.rejects(observed(t, [{ endpoint }], { connectTimeout: 7000 }).client.tryLock("slow"), { name: "Unavailable" });
+    await assert.rejects(
+      observed(t, [{ endpoint }], { connectTimeout: 7000 }).client.tryLock("slow"),
+      { name: "Unavailable" },
+    );
     assert.ok(performance.now() - began > 6900);
   });
 

@@ -12,21 +12,32 @@ console.log(`runtime: ${process.versions.node}`);
 it("gives require and import the same exports", async () => {
   for (const name of ["raftlock", "raftlock/testing"]) {
     const imported = await import(name);
-    for (const [key, value] of Object.entries(require(name))) assert.equal(imported[key], value, key);
+    for (const [key, value] of Object.entries(require(name)))
+      assert.equal(imported[key], value, key);
   }
 });
 
 it("has the same manifest at the root, apart from the paths", () => {
   const relocate = (/** @type {string} */ key, /** @type {any} */ value) => {
     if (key === "scripts") return undefined;
-    if (key === "files") return value.map((/** @type {string} */ file) => `client/javascript/${file}`);
-    return typeof value === "string" && value !== "./package.json" ? value.replace(/^\.\//, "./client/javascript/") : value;
+    if (key === "files")
+      return value.map((/** @type {string} */ file) => `client/javascript/${file}`);
+    return typeof value === "string" && value !== "./package.json"
+      ? value.replace(/^\.\//, "./client/javascript/")
+      : value;
   };
-  assert.deepEqual(require("../../../package.json"), JSON.parse(JSON.stringify(require("../package.json"), relocate)));
+  assert.deepEqual(
+    require("../../../package.json"),
+    JSON.parse(JSON.stringify(require("../package.json"), relocate)),
+  );
 });
 
 it("loads without a require for built-in modules, as in an ES module bundle", () => {
-  execFileSync(process.execPath, ["-e", `
+  execFileSync(
+    process.execPath,
+    [
+      "-e",
+      `
     const { prototype } = require("node:module");
     const original = prototype.require;
     prototype.require = function (name) {
@@ -34,5 +45,8 @@ it("loads without a require for built-in modules, as in an ES module bundle", ()
       return original.call(this, name);
     };
     import("raftlock").then(() => import("raftlock/testing")).then(({ StubClient }) => new StubClient().using("a", () => {}));
-  `], { cwd: new URL("..", import.meta.url) });
+  `,
+    ],
+    { cwd: new URL("..", import.meta.url) },
+  );
 });

@@ -60,7 +60,10 @@ it("starts the README's periodic job only on the leader", { timeout: 3 * LONG },
   let revocations = 0;
   const replicas = [1, 2, 3].map(() => {
     const args = ["--input-type=module", "--eval", PRELUDE + periodicLoop(), server.endpoint];
-    const replica = spawn(process.execPath, args, { cwd: PACKAGE, stdio: ["ignore", "ignore", "inherit", "ipc"] });
+    const replica = spawn(process.execPath, args, {
+      cwd: PACKAGE,
+      stdio: ["ignore", "ignore", "inherit", "ipc"],
+    });
     t.after(() => replica.kill("SIGKILL"));
     return replica.on("message", (/** @type {any} */ message) => {
       if (message.isRevoked) revocations++;

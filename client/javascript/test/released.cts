@@ -3,11 +3,31 @@ import { Client, Holder, Lock, LockInfo, LockOptions, Names, OnceOptions, Work }
 
 const release = async () => {};
 const signal = new AbortController().signal;
-const lock: Lock = { names: ["a"], token: 1n, signal, revocation: undefined, check() {}, release, [Symbol.asyncDispose]: release };
-const holder: Holder = { owner: "ann", token: 1n, mode: "exclusive", metadata: {}, remaining: 1, done: false, revocation: undefined };
+const lock: Lock = {
+  names: ["a"],
+  token: 1n,
+  signal,
+  revocation: undefined,
+  check() {},
+  release,
+  [Symbol.asyncDispose]: release,
+};
+const holder: Holder = {
+  owner: "ann",
+  token: 1n,
+  mode: "exclusive",
+  metadata: {},
+  remaining: 1,
+  done: false,
+  revocation: undefined,
+};
 const info: LockInfo = { name: "a", holders: [holder], holderCount: 1, waiterCount: 0 };
 
-export const mock: Pick<Client, "lock" | "tryLock" | "get"> = { lock: async () => lock, tryLock: async () => lock, get: async () => info };
+export const mock: Pick<Client, "lock" | "tryLock" | "get"> = {
+  lock: async () => lock,
+  tryLock: async () => lock,
+  get: async () => info,
+};
 export const returned: Awaited<ReturnType<Client["lock"]>> = lock;
 
 export class Subclass extends Client {
@@ -26,5 +46,6 @@ export const run = (work: Work<number>): Promise<number> => new Client().using("
 export const untyped: Pick<Client, "lock" | "tryLock" | "once"> = {
   lock: async (names) => ({ ...lock, names: [names].flat() }),
   tryLock: async (_names, options) => (options?.wait ? lock : null),
-  once: async (name, options, work) => options.keep > name.length && Boolean(await work(signal, lock)),
+  once: async (name, options, work) =>
+    options.keep > name.length && Boolean(await work(signal, lock)),
 };

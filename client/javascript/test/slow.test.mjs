@@ -27,7 +27,11 @@ describe("a late denial", TOGETHER, () => {
   for (const [what, { wait, response, name }] of Object.entries({
     "a try": { wait: 0, response: BUSY, name: "NotAcquired" },
     "an expired wait": { wait: 1, response: BUSY, name: "NotAcquired" },
-    "a wait for a lock that is marked done": { wait: Infinity, response: { done: true }, name: "AlreadyDone" },
+    "a wait for a lock that is marked done": {
+      wait: Infinity,
+      response: { done: true },
+      name: "AlreadyDone",
+    },
   })) {
     it(`ends ${what}, and releases its retry`, async (t) => {
       const { client, calls, called } = await fake(t, { Lock: overdue(response) });
@@ -45,8 +49,12 @@ describe("a late denial", TOGETHER, () => {
 
   it("lets a wait in a burst join the queue", async (t) => {
     const deny = overdue(BUSY);
-    const { client } = await fake(t, { Lock: ({ resourceId, waitMs }) => (resourceId === "last" && !waitMs ? deny() : GRANT) });
-    await Promise.all([...Array(TRIES_MAX).keys(), "last"].map((name) => client.lock(String(name))));
+    const { client } = await fake(t, {
+      Lock: ({ resourceId, waitMs }) => (resourceId === "last" && !waitMs ? deny() : GRANT),
+    });
+    await Promise.all(
+      [...Array(TRIES_MAX).keys(), "last"].map((name) => client.lock(String(name))),
+    );
   });
 
   it("ends a revocation", async (t) => {

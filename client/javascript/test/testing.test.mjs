@@ -10,12 +10,18 @@ describe("the stub", TOGETHER, () => {
     /** @type {string[]} */
     const events = [];
     const stub = new StubClient({ onEvent: ({ type }) => events.push(type) });
-    await assert.rejects(stub.using("a", async (signal, lock) => {
-      await lock.extend(60_000);
-      assert.deepEqual([stub.isHeld("a"), await stub.holds("a", lock.token), (await stub.list())[0].name], [true, true, "a"]);
-      stub.lose("a", "revoked");
-      assert.deepEqual([stub.isHeld("a"), signal.aborted], [false, true]);
-    }), (error) => Object(error).reason === "revoked" && !Object(error).cause);
+    await assert.rejects(
+      stub.using("a", async (signal, lock) => {
+        await lock.extend(60_000);
+        assert.deepEqual(
+          [stub.isHeld("a"), await stub.holds("a", lock.token), (await stub.list())[0].name],
+          [true, true, "a"],
+        );
+        stub.lose("a", "revoked");
+        assert.deepEqual([stub.isHeld("a"), signal.aborted], [false, true]);
+      }),
+      (error) => Object(error).reason === "revoked" && !Object(error).cause,
+    );
     assert.equal(await stub.every("a", { period: 60_000 }, () => {}), true);
     assert.deepEqual(events, ["acquired", "lost", "acquired", "released"]);
   });
@@ -33,7 +39,10 @@ describe("the stub", TOGETHER, () => {
 
   it("elects a leader again, with a higher fencing token", async () => {
     const stub = new StubClient();
-    assert.equal(await stub.lead("a", (_, { token }) => (token === 1n ? stub.lose("a") : token)), 2n);
+    assert.equal(
+      await stub.lead("a", (_, { token }) => (token === 1n ? stub.lose("a") : token)),
+      2n,
+    );
   });
 });
 
@@ -43,7 +52,10 @@ describe("the fixture", { timeout: TOGETHER.timeout }, () => {
     const { client } = observed(t, [server]);
     await client.using("a", async () => assert.equal(await client.tryLock("a"), null));
     await server.stop();
-    await assert.rejects(observed(t, [server], { connectTimeout: 100 }).client.get("a"), Unavailable);
+    await assert.rejects(
+      observed(t, [server], { connectTimeout: 100 }).client.get("a"),
+      Unavailable,
+    );
   });
 
   it("says why the server did not start", async (t) => {

@@ -19,7 +19,11 @@ if (IN_TRANSACTION) {
   services.pool = await services.pool.connect();
   await services.pool.query("BEGIN");
 }
-const errors = new Map([[NotAcquired, "busy"], [NoSuchPayment, "no such payment"], [TooOld, "too old"]]);
+const errors = new Map([
+  [NotAcquired, "busy"],
+  [NoSuchPayment, "no such payment"],
+  [TooOld, "too old"],
+]);
 
 for await (const line of createInterface({ input: process.stdin })) {
   const [number, command] = line.split(" ");
