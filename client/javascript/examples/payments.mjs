@@ -40,8 +40,9 @@ export class TooOld extends Error {}
  * @returns {Promise<string>}
  */
 export async function pay({ locks, pool, charge }, id) {
-  if (!("totalCount" in pool))
+  if (!("totalCount" in pool)) {
     throw new TypeError("pay needs a Pool, because a client could be inside a transaction");
+  }
   // The maximum hold time frees the lock if the database connection goes silent.
   return locks.using(`payment:${id}`, { wait: 5000, maxHold: 30_000 }, async (_signal, lock) => {
     const [claim] = (await pool.query(CLAIM, [id, lock.token, RETRY_WINDOW])).rows;
@@ -57,10 +58,12 @@ export async function pay({ locks, pool, charge }, id) {
     }
     const [row] = (await pool.query(STATE, [id, RETRY_WINDOW])).rows;
     if (!row) throw new NoSuchPayment(`no such payment: ${id}`);
-    if (row.state === "too old")
+    if (row.state === "too old") {
       throw new TooOld(`payment ${id} is too old to retry: check its status with the provider`);
-    if (row.state === "open" || row.state === "charging")
+    }
+    if (row.state === "open" || row.state === "charging") {
       throw new Error(`payment ${id} has a newer holder`);
+    }
     return row.state;
   });
 }

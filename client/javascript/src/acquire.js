@@ -53,8 +53,9 @@ async function acquire(
       answers = await (isOrdered
         ? askInOrder(claims, end, round / 2 - 1, bounds)
         : ask(claims, wait > 0 ? end : undefined, bounds));
-      if (answers.every((answer) => answer?.success) && (await confirm(claims, bounds)))
+      if (answers.every((answer) => answer?.success) && (await confirm(claims, bounds))) {
         return claims;
+      }
     } catch (error) {
       for (const claim of claims) claim.abandon();
       if (!candidate || !isOutOfCapacity(error) || now() >= end) throw error;
@@ -81,8 +82,9 @@ async function acquire(
       );
     }
     await within(backoff(round, PAUSE_MAX), signal);
-    if (now() >= bounds.until)
+    if (now() >= bounds.until) {
       throw new Unavailable(`${first}: timed out before a grant was confirmed`);
+    }
   }
 }
 

@@ -69,8 +69,9 @@ class Batcher {
    */
   send(route, request, onOrphan) {
     // An operation in a Batch cannot be canceled on its own, so a wait may join one only if it uses long polling.
-    if ((request.waitMs && !request.answerMs) || this.#isRefused)
+    if ((request.waitMs && !request.answerMs) || this.#isRefused) {
       return this.#transport.sendUnary(route, request);
+    }
     const operation = new Operation(
       route,
       request,
@@ -117,8 +118,9 @@ class Batcher {
     this.#isScheduled = false;
     while (this.#queue.size > 0 && (this.#member === "lock" || this.#inFlight < LEASE_CALLS_MAX)) {
       const time = now();
-      for (const [call, sent] of this.#fresh)
+      for (const [call, sent] of this.#fresh) {
         if (time - sent >= FRESH_TIME) this.#fresh.delete(call);
+      }
       if (this.#fresh.size >= FRESH_MAX && this.#queue.size < OPERATIONS_MAX) {
         if (!this.#timer) this.#timer = setTimeout(this.#wake, FRESH_TIME / 2);
         return;

@@ -112,10 +112,11 @@ class Claim {
           turn.then(() => true),
         ))
       ) {
-        if (now() >= bounds.until)
+        if (now() >= bounds.until) {
           throw new Unavailable(
             `timed out waiting for earlier calls: ${this.#cluster.endpoints.report()}`,
           );
+        }
       }
       return await this.#request(undefined, bounds);
     } finally {
@@ -152,12 +153,13 @@ class Claim {
         });
         if (answer.success || answer.queued || (waitEnd && !answer.done)) this.#mayExist = true;
         if (this.#undone.includes(cluster)) return undefined;
-        if (answer.success)
+        if (answer.success) {
           [this.token, this.since, this.#version] = [
             BigInt(answer.fencingToken),
             sent,
             versionOf(answer),
           ];
+        }
         if (answer.success) this.#cluster.granted(this.name);
         if (!answer.queued || sent >= (waitEnd ?? 0)) return answer;
       }
@@ -211,8 +213,9 @@ class Claim {
       { ...bounds, method: "Renew", isUnary: true, adapt },
       fields,
     );
-    if (outcome.answer.success && this.usable(outcome.answer) >= ttl)
+    if (outcome.answer.success && this.usable(outcome.answer) >= ttl) {
       this.ttl = Math.max(this.ttl, ttl);
+    }
     return this.#record(outcome);
   }
 
@@ -282,8 +285,9 @@ class Claim {
     const { answer, sent } = outcome;
     const version = versionOf(answer);
     const isOlder = version && this.#version ? version < this.#version : sent < this.since;
-    if (answer.success && !isOlder)
+    if (answer.success && !isOlder) {
       [this.since, this.#granted, this.#version] = [sent, this.usable(answer), version];
+    }
     return outcome;
   }
 
@@ -356,8 +360,9 @@ class Claim {
     if (waitEnd === undefined) return { request };
     // Never send 0, which would leave the waiter from an earlier poll in the queue.
     request.waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
-    if (now() < server.refusesPartsUntil)
+    if (now() < server.refusesPartsUntil) {
       return { request, limit: request.waitMs + timing.attemptLimit };
+    }
     // The next poll must arrive before the wait expires.
     request.answerMs = Math.min(PART, Math.floor(server.waitMax / 2));
     return { request, limit: Math.min(request.waitMs, PART) + timing.attemptLimit };

@@ -296,11 +296,12 @@ class Client {
    * @param {number} began
    */
   #keep(claims, terms, began) {
-    if (this.#holds.size === 0)
+    if (this.#holds.size === 0) {
       this.#sweeper = setInterval(
         () => this.#holds.forEach((held) => held.check()),
         SWEEP_INTERVAL,
       );
+    }
     const hold = new Hold(claims, terms, {
       releases: this.#releases,
       reporter: this.#reporter,
@@ -383,8 +384,9 @@ async function run(hold, work) {
   try {
     lock.check();
     const result = await work(lock.signal, lock);
-    if (types.isGeneratorObject(result))
+    if (types.isGeneratorObject(result)) {
       hold.warn("the callback returned a generator, which will run without the lock");
+    }
     return result;
   } catch (error) {
     hold.keepIfCanceled(error);

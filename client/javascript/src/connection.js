@@ -138,9 +138,11 @@ class Connection {
  * @param {import("node:http2").ClientHttp2Stream} stream
  */
 function cancel(stream) {
-  if (stream.pending)
+  if (stream.pending) {
     stream.destroy(); // `close` would still send the request once the connection is established
-  else afterRead(() => stream.resume().close(constants.NGHTTP2_CANCEL)); // a stream with unread data would stay open
+  } else {
+    afterRead(() => stream.resume().close(constants.NGHTTP2_CANCEL)); // a stream with unread data would stay open
+  }
 }
 
 /**

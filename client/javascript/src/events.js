@@ -47,10 +47,11 @@ class Reporter {
    * @param {T} value
    */
   notify(name, callback, value) {
-    if (callback)
+    if (callback) {
       attempt(() => callback(value)).catch((error) =>
         this.#log("warn", `${name} failed: ${inspect(error)}`),
       );
+    }
   }
 
   /**
@@ -76,15 +77,18 @@ async function attempt(action) {
  * @returns {[keyof import("../types.js").Logger, string]}
  */
 function describe(event) {
-  if (event.type === "failover")
+  if (event.type === "failover") {
     return ["info", `failing over from ${event.endpoint}: ${event.message}`];
-  if (event.type === "skipped")
+  }
+  if (event.type === "skipped") {
     return ["debug", `skipped ${event.name}: the job is done or not due`];
-  if (event.type === "lost")
+  }
+  if (event.type === "lost") {
     return [
       "warn",
       `${event.message} (${event.reason}, fencing token ${event.token}, held ${event.holdTime} ms)`,
     ];
+  }
   const time = event.type === "acquired" ? `waited ${event.waitTime}` : `held ${event.holdTime}`;
   return [
     "debug",

@@ -66,8 +66,9 @@ class Hold {
           },
         }),
     );
-    if (terms.maxHold <= TIMER_MAX)
+    if (terms.maxHold <= TIMER_MAX) {
       this.#limitTimer = setTimeout(() => this.#checkLimit(this.#limit), terms.maxHold);
+    }
     const token = claims.reduce(
       (highest, claim) => (claim.token > highest ? claim.token : highest),
       0n,
@@ -212,10 +213,11 @@ class Hold {
             (error) => error,
           );
           if (!failure) return undefined;
-          if (failure instanceof Unavailable)
+          if (failure instanceof Unavailable) {
             return new LockLost(`lock ${claim.name} was lost: ${failure.message}`, {
               reason: "expired",
             });
+          }
           const gone = await this.#unlock();
           return failure instanceof LockLost
             ? notHolder(`lock ${claim.name} was lost: ${failure.message}`)
@@ -265,8 +267,9 @@ class Hold {
   }
 
   #demandHeld() {
-    if (!this.check() || this.loss)
+    if (!this.check() || this.loss) {
       throw this.loss ?? notHolder(`lock ${this.terms.names.join(", ")} was already released`);
+    }
   }
 
   get #limit() {

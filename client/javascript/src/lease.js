@@ -78,10 +78,11 @@ class Lease {
       ? undefined
       : await this.claim.extend(ttl, this.#boundsOfChange());
     if (outcome) this.#accept(outcome);
-    if (this.#revocation)
+    if (this.#revocation) {
       throw new LockLost(`cannot extend ${this.claim.name}: ${describe(this.#revocation)}`, {
         reason: "revoked",
       });
+    }
     if (outcome?.answer.success && this.claim.usable(outcome.answer) < ttl) {
       throw new InvalidArgument(
         `cannot extend ${this.claim.name} to ${ttl} ms: ${NEEDS_VERSION_3}`,
@@ -201,15 +202,18 @@ class Lease {
 
   #expire() {
     if (this.#isStopped) return;
-    if (this.#revocation) this.lose("revoked", describe(this.#revocation));
-    else if (!this.#renews) this.lose("expired", "the lease expired, and auto-renewal is off");
-    else if (this.#isRenewing)
+    if (this.#revocation) {
+      this.lose("revoked", describe(this.#revocation));
+    } else if (!this.#renews) {
+      this.lose("expired", "the lease expired, and auto-renewal is off");
+    } else if (this.#isRenewing) {
       this.lose("expired", `the lease was not renewed in time: ${this.claim.serverErrors()}`);
-    else
+    } else {
       this.lose(
         "expired",
         "the lease was not renewed in time: the process was paused, or its event loop was blocked",
       );
+    }
   }
 }
 

@@ -115,8 +115,9 @@ class Link {
   #changed(connection) {
     if (connection.end) {
       this.#all.delete(connection);
-      if (!connection.hasResponded && [...this.#dials, ...this.#pool].includes(connection))
+      if (!connection.hasResponded && [...this.#dials, ...this.#pool].includes(connection)) {
         this.#fail(connection);
+      }
       return;
     }
     for (const other of this.#dials.splice(0)) if (other !== connection) other.retire();

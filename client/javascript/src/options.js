@@ -67,11 +67,12 @@ function clientDefaults(options) {
  * @returns {Settings}
  */
 function clientSettings(list, options) {
-  for (const key of STRING_OPTIONS)
+  for (const key of STRING_OPTIONS) {
     demand(
       options[key] === undefined || typeof options[key] === "string",
       `${key} must be a string`,
     );
+  }
   const { env } = process;
   const tlsPem = pemOf(options);
   const { tls = tlsPem ? undefined : env.RAFTLOCK_TLS, owner = `${hostname()}:${process.pid}` } =
@@ -99,8 +100,9 @@ function clientSettings(list, options) {
   const isSecure = Boolean(tls || tlsPem);
   const endpoints = texts.map((text) => endpoint(text, isSecure));
   if ((authToken || authTokenFile) && !isSecure) {
-    for (const { name, host } of endpoints)
+    for (const { name, host } of endpoints) {
       demand(isThisMachine(host), `an auth token requires TLS: ${name} is not a loopback address`);
+    }
   }
   return { endpoints, tls, tlsPem, authToken, authTokenFile, owner };
 }
@@ -279,12 +281,14 @@ function lockName(name) {
  * @param {string[]} known
  */
 function knownOptions(options, known) {
-  if (!isRecord(options))
+  if (!isRecord(options)) {
     throw new InvalidArgument(`options must be an object; valid keys are ${known.join(", ")}`);
+  }
   for (const [key, value] of Object.entries(options)) {
     if (value === undefined) continue;
-    if (!known.includes(key))
+    if (!known.includes(key)) {
       throw new InvalidArgument(`unknown option ${key}; valid options are ${known.join(", ")}`);
+    }
     demand(
       key !== "signal" || typeof value?.aborted === "boolean",
       "signal must be an AbortSignal",
@@ -312,24 +316,26 @@ function endpoint(text, isSecure) {
     /^(?:(https?):\/\/)?((?:\[(.+)\]|([\w.-]+)):(\d+))\/?$/i.exec(text) ?? [];
   const isValid = Number(port) >= 1 && Number(port) <= 65_535 && (!v6 || isIPv6(v6));
   demand(isValid, `endpoint "${text}" must be host:port or [IPv6 address]:port`);
-  if (isSecure)
+  if (isSecure) {
     demand(
       scheme.toLowerCase() !== "http",
       `endpoint "${text}" uses http://, but TLS is configured; use https://`,
     );
-  else
+  } else {
     demand(
       scheme.toLowerCase() !== "https",
       `endpoint "${text}" requires TLS; set the tls option or RAFTLOCK_TLS`,
     );
+  }
   // The zone of an IPv6 address is case-sensitive.
   return { name, host: v6 ?? host.toLowerCase(), port: Number(port) };
 }
 
 /** @param {string} host */
 function isThisMachine(host) {
-  if (isIPv6(host))
+  if (isIPv6(host)) {
     return new SocketAddress({ address: host.split("%")[0], family: "ipv6" }).address === "::1";
+  }
   return host === "localhost" || (isIPv4(host) && host.startsWith("127."));
 }
 

@@ -41,8 +41,9 @@ class Releases {
         if (pending?.size === 0) this.#background.delete(name);
       }
     });
-    for (const name of names)
+    for (const name of names) {
       this.#background.set(name, (this.#background.get(name) ?? new Set()).add(ended));
+    }
     if (++this.#count > BACKGROUND_MAX) await ended;
     return undefined;
   }

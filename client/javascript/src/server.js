@@ -136,8 +136,9 @@ class Server {
       sent = now();
       const empty = { route, sent, answer: {} };
       try {
-        if (isCancelled)
+        if (isCancelled) {
           return { ...empty, failure: unavailable("timed out waiting for a response") };
+        }
         if (connection.end) return { ...empty, failure: unavailable(connection.end.why) };
         stream = connection.request(
           Object.assign(this.#headers(method), headers),
@@ -170,10 +171,13 @@ class Server {
   adapt(request, { code, message }) {
     if (code !== "invalid_argument") return false;
     const allowed = Number(/wait_ms.* at most (\d+) /.exec(message)?.[1]);
-    if (allowed > 0 && allowed < request.waitMs) this.waitMax = allowed;
-    else if ("answerMs" in request && message.includes("answerMs"))
+    if (allowed > 0 && allowed < request.waitMs) {
+      this.waitMax = allowed;
+    } else if ("answerMs" in request && message.includes("answerMs")) {
       this.refusesPartsUntil = now() + REFUSAL_MEMORY;
-    else return false;
+    } else {
+      return false;
+    }
     return true;
   }
 
@@ -255,18 +259,22 @@ function read(stream, method) {
       let text = "";
       stream.on("data", (part) => {
         text += part;
-        if (text.length > MESSAGE_MAX)
+        if (text.length > MESSAGE_MAX) {
           afterRead(() => stream.destroy(new Error("response too large")));
+        }
       });
       stream.on("end", () => {
         const answer = parse(text);
-        if (answer && status === 200) resolve({ cluster, answer });
-        else if (typeof answer?.code === "string") resolve({ cluster, failure: toFailure(answer) });
-        else
+        if (answer && status === 200) {
+          resolve({ cluster, answer });
+        } else if (typeof answer?.code === "string") {
+          resolve({ cluster, failure: toFailure(answer) });
+        } else {
           resolve({
             cluster,
             failure: unavailable(`not a RaftLock response (HTTP ${status}): ${PORT_HINT}`),
           });
+        }
       });
     });
   });

@@ -95,8 +95,9 @@ class StubCluster extends Cluster {
       case "Lock":
         for (let denial; (denial = this.denied.get(resourceId)); ) {
           // A test should not have to wait for a timeout.
-          if (until < Infinity || !signal)
+          if (until < Infinity || !signal) {
             throw new NotAcquired(`${resourceId}: denied by the stub`, { holder: OWNER });
+          }
           if (!waitMs) return { message: "denied by the stub", holder: OWNER };
           await unlessAborted(signal, denial.lifted);
         }
@@ -123,8 +124,9 @@ class StubCluster extends Cluster {
         };
       }
       case "Watch":
-        if (prefix !== undefined)
+        if (prefix !== undefined) {
           throw new RaftLockError("the stub does not support watchAll: use startServer");
+        }
         return {}; // without a stream, the client polls
       default:
         return SUCCESS;

@@ -91,8 +91,9 @@ async function within(ms, signal, ...promises) {
  */
 const patiently = async (ms, signal, ...promises) => {
   let result;
-  for (let step = 0; step < PATIENT_STEPS && !result; step++)
+  for (let step = 0; step < PATIENT_STEPS && !result; step++) {
     result = await within(ms / PATIENT_STEPS, signal, ...promises);
+  }
   return result;
 };
 

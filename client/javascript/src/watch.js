@@ -57,10 +57,11 @@ async function* states(cluster, request, { signal, known }) {
         if (refusalOf(error).code !== "unimplemented") throw error;
       });
     if (!opened?.lines) {
-      if ("prefix" in request)
+      if ("prefix" in request) {
         throw new RaftLockError(
           "this server cannot stream a prefix watch: upgrade the servers, or poll with list",
         );
+      }
       for (let poll = 0; poll < POLLS; poll++) {
         yield await get(
           asker(cluster, signal, () => Infinity),

@@ -234,8 +234,9 @@ describe("calls", TOGETHER, () => {
       GetLock: (_, count) => state(count < 3 ? 0 : 1),
     });
     const seen = [];
-    for await (const { waiterCount } of client.watch("a"))
+    for await (const { waiterCount } of client.watch("a")) {
       if (seen.push(waiterCount) === 2) await client.close();
+    }
     assert.deepEqual(seen, [0, 1]);
   });
 });

@@ -109,8 +109,9 @@ const commands = {
     if (
       (await job(task, words, (given, work) => client.once(name, { keep: 0, ...given }, work))) ===
       false
-    )
+    ) {
       task.say("done");
+    }
   },
   async every(task, [name, ...words]) {
     await job(task, words, (given, work) =>
@@ -146,8 +147,9 @@ const commands = {
           if (
             error !== STOPPED &&
             ![LockLost, Unavailable, NotAcquired].some((kind) => error instanceof kind)
-          )
+          ) {
             throw error;
+          }
         });
     }
     task.say("ran");
@@ -157,8 +159,9 @@ const commands = {
     for await (const lock of client.watch(name)) task.say(state(lock));
   },
   async watchall(task, [prefix]) {
-    for await (const lock of client.watchAll(prefix))
+    for await (const lock of client.watchAll(prefix)) {
       task.say(`change ${lock.name} ${tokens(lock)}`);
+    }
   },
   async list(task, [prefix]) {
     task.say(

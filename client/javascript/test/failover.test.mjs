@@ -194,8 +194,9 @@ describe("failover", TOGETHER, () => {
     stop.abort();
     await waits;
     assert.ok(calls.probe.length <= 1 + (performance.now() - began) / 500);
-    for (let before = 0; before < calls.probe.length; await sleep(1500, 0, t))
+    for (let before = 0; before < calls.probe.length; await sleep(1500, 0, t)) {
       before = calls.probe.length;
+    }
   });
 
   it("adapts its probes to a slow network", async (t) => {

@@ -5,8 +5,9 @@ import { Client } from "raftlock";
 import { timing } from "../src/timing.js";
 
 // Tests must not pick up settings from the environment.
-for (const name of Object.keys(process.env))
+for (const name of Object.keys(process.env)) {
   if (name.startsWith("RAFTLOCK_")) delete process.env[name];
+}
 
 /** The production timeouts, which failover tests restore. Other tests count calls, so even a long stall must not cause a retry. */
 export const REAL_TIMING = { ...timing };
@@ -109,8 +110,9 @@ export async function fake(test, script = {}, cluster = "ours") {
    */
   function respond(stream, status) {
     if (stream.destroyed || stream.closed) return undefined;
-    if (!stream.headersSent)
+    if (!stream.headersSent) {
       stream.respond({ ":status": status, "raftlock-cluster-id": state.cluster || undefined });
+    }
     return stream;
   }
 
@@ -137,9 +139,11 @@ export async function fake(test, script = {}, cluster = "ours") {
         }
         const answer = (await execute(method, request)) ?? GRANT;
         if (!respond(stream, answer.code ? 400 : 200)) return;
-        if (Array.isArray(answer))
+        if (Array.isArray(answer)) {
           for await (const line of answer) stream.write(`${JSON.stringify(line)}\n`);
-        else stream.end(JSON.stringify(answer));
+        } else {
+          stream.end(JSON.stringify(answer));
+        }
       });
   });
   state.endpoint = await listen(server);

@@ -42,8 +42,9 @@ const echoAuthority = (request, response) => {
 };
 
 it("sends an auth token without TLS only to the IPv6 loopback address, however it is written", () => {
-  for (const text of ["[::1]:1", "[0:0:0:0:0:0:0:1]:1"])
+  for (const text of ["[::1]:1", "[0:0:0:0:0:0:0:1]:1"]) {
     clientSettings(text, { authToken: "secret" });
+  }
   for (const text of ["[::]:1", "[1::1]:1", "[fe80::1%enP1]:1"]) {
     assert.throws(() => clientSettings(text, { authToken: "secret" }), /requires TLS/);
   }
@@ -51,8 +52,9 @@ it("sends an auth token without TLS only to the IPv6 loopback address, however i
 
 it("keeps the case of a zone, and says how to write an address", () => {
   assert.equal(clientSettings("[fe80::1%enP1]:1", {}).endpoints[0].host, "fe80::1%enP1");
-  for (const text of ["::1", "::1:1", "[::1]", "[fd00:1]:1"])
+  for (const text of ["::1", "::1:1", "[::1]", "[fd00:1]:1"]) {
     assert.throws(() => clientSettings(text, {}), /\[IPv6 address\]:port/);
+  }
 });
 
 describe("IPv6", { ...TOGETHER, skip }, () => {

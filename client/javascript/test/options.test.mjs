@@ -53,8 +53,9 @@ describe("options", TOGETHER, () => {
         ["n3", 3],
       ],
     );
-    for (const text of ["n1", "n1:0", "n1:70000", "ftp://n1:1", "a:b@n1:1"])
+    for (const text of ["n1", "n1:0", "n1:70000", "ftp://n1:1", "a:b@n1:1"]) {
       assert.throws(() => clientSettings(text, {}), /host:port/);
+    }
     assert.throws(() => clientSettings(undefined, {}), invalid(/RAFTLOCK_ENDPOINTS/));
     assert.throws(
       () => clientSettings("https://n1:1", {}),
@@ -100,8 +101,9 @@ describe("options", TOGETHER, () => {
     assert.equal(calls.GetLock[0].headers.authorization, "Bearer secret");
     assert.doesNotMatch(inspect(client, { depth: null, showHidden: true }), /secret/);
     writeFileSync(authTokenFile, "next");
-    while (calls.GetLock.at(-1)?.headers.authorization !== "Bearer next")
+    while (calls.GetLock.at(-1)?.headers.authorization !== "Bearer next") {
       await sleep(100, 0, t).then(() => client.get("a"));
+    }
   });
 
   it("sends an auth token of up to 15 KiB", async (t) => {

@@ -12,16 +12,18 @@ console.log(`runtime: ${process.versions.node}`);
 it("gives require and import the same exports", async () => {
   for (const name of ["raftlock", "raftlock/testing"]) {
     const imported = await import(name);
-    for (const [key, value] of Object.entries(require(name)))
+    for (const [key, value] of Object.entries(require(name))) {
       assert.equal(imported[key], value, key);
+    }
   }
 });
 
 it("has the same manifest at the root, apart from the paths", () => {
   const relocate = (/** @type {string} */ key, /** @type {any} */ value) => {
     if (key === "scripts") return undefined;
-    if (key === "files")
+    if (key === "files") {
       return value.map((/** @type {string} */ file) => `client/javascript/${file}`);
+    }
     return typeof value === "string" && value !== "./package.json"
       ? value.replace(/^\.\//, "./client/javascript/")
       : value;

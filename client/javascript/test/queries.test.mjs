@@ -21,8 +21,9 @@ async function changes(test, ...streams) {
   const seen = [];
   await assert.rejects(
     async () => {
-      for await (const { name, holders } of client.watchAll(""))
+      for await (const { name, holders } of client.watchAll("")) {
         seen.push(`${name}=${holders[0]?.token ?? ""}`);
+      }
     },
     { name: "PermissionDenied" },
   );
