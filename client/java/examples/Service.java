@@ -1,12 +1,17 @@
-import java.time.Duration;
 import raftlock.RaftLock;
 
-/** A lock, a cron job and leader election. Set RAFTLOCK_ENDPOINTS, then run: java -cp raftlock-0.1.8.jar Service.java */
+import java.time.Duration;
+
+/**
+ * A lock, a cron job and leader election. Set RAFTLOCK_ENDPOINTS, then run: java -cp
+ * raftlock-0.1.8.jar Service.java
+ */
 public class Service {
     public static void main(String[] arguments) throws InterruptedException {
         try (var client = RaftLock.fromEnvironment()) {
             // Pass the fencing token to your database with every write.
-            try (var guard = client.lock("document:42").waitAtMost(Duration.ofSeconds(5)).acquire()) {
+            try (var guard =
+                    client.lock("document:42").waitAtMost(Duration.ofSeconds(5)).acquire()) {
                 System.out.println("locked document 42 with fencing token " + guard.token());
             }
 
@@ -17,9 +22,13 @@ public class Service {
             }
 
             // Losing the lock interrupts the work, which restarts when this process is reelected.
-            client.lock("scheduler").ttl(Duration.ofSeconds(10)).lead(guard -> {
-                System.out.println("elected leader with fencing token " + guard.token());
-            });
+            client.lock("scheduler")
+                    .ttl(Duration.ofSeconds(10))
+                    .lead(
+                            guard -> {
+                                System.out.println(
+                                        "elected leader with fencing token " + guard.token());
+                            });
         }
     }
 }

@@ -1,5 +1,17 @@
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import raftlock.Guard;
+import raftlock.LockClient;
+import raftlock.LockEvent;
+import raftlock.LockLostException;
+import raftlock.LockRequest;
+import raftlock.LockState;
+import raftlock.RaftLock;
+import raftlock.RaftLockException;
+import raftlock.RaftLockException.Kind;
+import raftlock.RaftLockStub;
+import raftlock.RaftLockTestServer;
+
 import java.io.BufferedReader;
 import java.io.FileInputStream;
 import java.io.FileOutputStream;
@@ -27,38 +39,38 @@ import java.util.concurrent.TimeUnit;
 import java.util.logging.Level;
 import java.util.logging.Logger;
 import java.util.stream.Stream;
-import raftlock.Guard;
-import raftlock.LockClient;
-import raftlock.LockEvent;
-import raftlock.LockLostException;
-import raftlock.LockRequest;
-import raftlock.LockState;
-import raftlock.RaftLock;
-import raftlock.RaftLockException.Kind;
-import raftlock.RaftLockException;
-import raftlock.RaftLockStub;
-import raftlock.RaftLockTestServer;
 
 /**
- * Connects this client to the conformance suite (server/cli/tests/processes/languages). Reads commands from stdin, and writes events to
- * stdout.
+ * Connects this client to the conformance suite (server/cli/tests/processes/languages). Reads
+ * commands from stdin, and writes events to stdout.
  */
 public final class Driver {
     private static final PrintStream OUT = new PrintStream(System.out, true, UTF_8);
+
     /** The core threads start in advance, so that commands run even at the thread limit. */
     private static final ThreadPoolExecutor THREADS =
-        new ThreadPoolExecutor(24, Integer.MAX_VALUE, 1, TimeUnit.MINUTES, new SynchronousQueue<>());
-    /** Limits the commands that are starting, so that a burst of 10,000 lines does not create 10,000 threads. */
+            new ThreadPoolExecutor(
+                    24, Integer.MAX_VALUE, 1, TimeUnit.MINUTES, new SynchronousQueue<>());
+
+    /**
+     * Limits the commands that are starting, so that a burst of 10,000 lines does not create 10,000
+     * threads.
+     */
     private static final Semaphore STARTING = new Semaphore(64);
+
     private static final Set<String> ON_HELD_LOCK = Set.of("extend", "annotate", "mark");
+
     /** Kept in a field, because a logger that is garbage collected loses its filter. */
     private static final Logger LOG = Logger.getLogger("raftlock");
+
     private static volatile boolean isLogBlocked;
 
     private final LockClient client;
     private final String[] words;
+
     /** Completes with true on the `finish` command, and with false on `fail`. */
     private final CompletableFuture<Boolean> outcome = new CompletableFuture<>();
+
     private volatile Guard held;
     private Thread waiter;
     private boolean isCancelled;
@@ -74,14 +86,19 @@ public final class Driver {
 
     public static void main(String[] arguments) throws Exception {
         var jobs = new HashMap<String, Driver>();
-        try (var server = variable("DRIVER_FIXTURE").isPresent() ? RaftLockTestServer.start() : null; var client = createClient(server)) {
+        try (var server =
+                        variable("DRIVER_FIXTURE").isPresent() ? RaftLockTestServer.start() : null;
+                var client = createClient(server)) {
             THREADS.prestartAllCoreThreads();
-            new CompletableFuture<Void>().completeOnTimeout(null, 1, TimeUnit.MILLISECONDS).join(); // Starts the JDK's timer thread.
+            new CompletableFuture<Void>()
+                    .completeOnTimeout(null, 1, TimeUnit.MILLISECONDS)
+                    .join(); // Starts the JDK's timer thread.
             OUT.println("- ready " + System.getProperty("java.version"));
             var in = new BufferedReader(new InputStreamReader(System.in, UTF_8));
             for (var line = in.readLine(); line != null; line = in.readLine()) {
                 var words = line.split(" ", -1);
-                if (words.length > 2 && !ON_HELD_LOCK.contains(words[1])) jobs.put(words[0], new Driver(client, words));
+                if (words.length > 2 && !ON_HELD_LOCK.contains(words[1]))
+                    jobs.put(words[0], new Driver(client, words));
                 jobs.get(words[0]).start(words);
             }
             for (var job : jobs.values()) job.start("-", "end");
@@ -93,21 +110,29 @@ public final class Driver {
         }
     }
 
-    private static LockClient createClient(RaftLockTestServer server) throws IOException, GeneralSecurityException {
+    private static LockClient createClient(RaftLockTestServer server)
+            throws IOException, GeneralSecurityException {
         var builder = RaftLock.builder().environment(System.getenv());
         if (server != null) builder.endpoints(server.endpoint());
         variable("DRIVER_TTL").map(Driver::millis).ifPresent(builder::defaultTtl);
         variable("DRIVER_MAX_HOLD").map(Driver::millis).ifPresent(builder::defaultMaxHold);
         variable("DRIVER_CONNECT_TIMEOUT").map(Driver::millis).ifPresent(builder::connectTimeout);
         variable("DRIVER_EVENTS").ifPresent(mode -> observe(builder, mode));
-        variable("DRIVER_LOG").ifPresent(level -> {
-            LOG.setLevel(level.equals("all") ? Level.ALL : Level.INFO);
-            LOG.setFilter(record -> isLogBlocked && new CompletableFuture<Boolean>().join());
-        });
+        variable("DRIVER_LOG")
+                .ifPresent(
+                        level -> {
+                            LOG.setLevel(level.equals("all") ? Level.ALL : Level.INFO);
+                            LOG.setFilter(
+                                    record ->
+                                            isLogBlocked
+                                                    && new CompletableFuture<Boolean>().join());
+                        });
         var pem = variable("DRIVER_TLS_PEM").map(Path::of).orElse(null);
         if (pem != null) {
             builder.tlsCa(Files.readString(pem.resolve("ca.crt")));
-            builder.tlsIdentity(Files.readString(pem.resolve("tls.crt")), Files.readString(pem.resolve("tls.key")));
+            builder.tlsIdentity(
+                    Files.readString(pem.resolve("tls.crt")),
+                    Files.readString(pem.resolve("tls.key")));
         }
         if (variable("DRIVER_TLS_SYSTEM").isPresent()) {
             trustByDefault(System.getenv("SSL_CERT_FILE"));
@@ -122,48 +147,63 @@ public final class Driver {
         store.load(null, null);
         var file = Files.createTempFile("roots", ".jks").toFile();
         file.deleteOnExit();
-        try (var in = new FileInputStream(caFile); var out = new FileOutputStream(file)) {
-            store.setCertificateEntry("ca", CertificateFactory.getInstance("X.509").generateCertificate(in));
+        try (var in = new FileInputStream(caFile);
+                var out = new FileOutputStream(file)) {
+            store.setCertificateEntry(
+                    "ca", CertificateFactory.getInstance("X.509").generateCertificate(in));
             store.store(out, new char[0]);
         }
         System.setProperty("javax.net.ssl.trustStore", file.toString());
     }
 
     private static void observe(RaftLock.Builder builder, String mode) {
-        LOG.setFilter(record -> {
-            if (record.getLevel() == Level.WARNING) OUT.println("log " + oneLine(record.getMessage()));
-            return false;
-        });
-        builder.onEvent(event -> {
-            if (mode.equals("block")) new CompletableFuture<Void>().join();
-            OUT.println("event " + oneLine(describe(event)));
-            if (mode.equals("throw")) throw new IllegalStateException("told to throw");
-        });
+        LOG.setFilter(
+                record -> {
+                    if (record.getLevel() == Level.WARNING)
+                        OUT.println("log " + oneLine(record.getMessage()));
+                    return false;
+                });
+        builder.onEvent(
+                event -> {
+                    if (mode.equals("block")) new CompletableFuture<Void>().join();
+                    OUT.println("event " + oneLine(describe(event)));
+                    if (mode.equals("throw")) throw new IllegalStateException("told to throw");
+                });
     }
 
     private void start(String... line) throws InterruptedException {
         var command = line[1];
         STARTING.acquire();
-        var running = CompletableFuture.runAsync(() -> {
-            try {
-                execute(command, line);
-            } catch (InterruptedException ended) {
-                say("cancelled");
-            } catch (RaftLockException error) {
-                switch (error.kind()) {
-                    case BUSY -> say("busy");
-                    case DONE -> say("done");
-                    case LOST -> say(ON_HELD_LOCK.contains(command) ? describe(error) : "unsure");
-                    case MAY_RUN_AGAIN -> say("unsure");
-                    case CLOSED -> say("cancelled");
-                    default -> say(describe(error));
-                }
-            } catch (Exception | Error error) {
-                say(outcome.getNow(true) ? "error other " + error : "failed");
-            }
-        }, THREADS);
-        // The timeout is set on a copy, because a task never runs if its own future completes before it starts.
-        running.copy().completeOnTimeout(null, 200, TimeUnit.MILLISECONDS).thenRun(STARTING::release);
+        var running =
+                CompletableFuture.runAsync(
+                        () -> {
+                            try {
+                                execute(command, line);
+                            } catch (InterruptedException ended) {
+                                say("cancelled");
+                            } catch (RaftLockException error) {
+                                switch (error.kind()) {
+                                    case BUSY -> say("busy");
+                                    case DONE -> say("done");
+                                    case LOST ->
+                                            say(
+                                                    ON_HELD_LOCK.contains(command)
+                                                            ? describe(error)
+                                                            : "unsure");
+                                    case MAY_RUN_AGAIN -> say("unsure");
+                                    case CLOSED -> say("cancelled");
+                                    default -> say(describe(error));
+                                }
+                            } catch (Exception | Error error) {
+                                say(outcome.getNow(true) ? "error other " + error : "failed");
+                            }
+                        },
+                        THREADS);
+        // The timeout is set on a copy, because a task never runs if its own future completes
+        // before it starts.
+        running.copy()
+                .completeOnTimeout(null, 200, TimeUnit.MILLISECONDS)
+                .thenRun(STARTING::release);
     }
 
     private void execute(String command, String[] line) throws Exception {
@@ -217,9 +257,23 @@ public final class Driver {
                 say("marked");
             }
             case "remaining" -> say("remaining " + held.remaining().toMillis());
-            case "list" -> say("locks " + joined(client.list(words[2]).stream().map(lock -> lock.name() + "=" + lock.token())));
-            case "revoke" -> say("revocation " + client.revoke(words[2], Long.parseUnsignedLong(words[3]), words[4]));
-            case "holds" -> say("holds " + client.holds(words[2], Long.parseUnsignedLong(words[3])));
+            case "list" ->
+                    say(
+                            "locks "
+                                    + joined(
+                                            client.list(words[2]).stream()
+                                                    .map(
+                                                            lock ->
+                                                                    lock.name()
+                                                                            + "="
+                                                                            + lock.token())));
+            case "revoke" ->
+                    say(
+                            "revocation "
+                                    + client.revoke(
+                                            words[2], Long.parseUnsignedLong(words[3]), words[4]));
+            case "holds" ->
+                    say("holds " + client.holds(words[2], Long.parseUnsignedLong(words[3])));
             case "starve" -> {
                 var ended = Load.start(client, millis(words[2]));
                 say("starving renews");
@@ -298,7 +352,8 @@ public final class Driver {
         }
         say("working " + guard.token());
         try {
-            if (!(isStubborn ? outcome.join() : outcome.get())) throw new IOException("told to fail");
+            if (!(isStubborn ? outcome.join() : outcome.get()))
+                throw new IOException("told to fail");
         } finally {
             synchronized (this) {
                 waiter = null;
@@ -308,22 +363,26 @@ public final class Driver {
 
     private void every() throws Exception {
         var request = request(3).onSkip(sinceLastRun -> say("done " + sinceLastRun.toMillis()));
-        if (gap == null ? request.every(period, this::workUntilTold) : request.every(period, gap, this::workUntilTold)) say("ran");
+        if (gap == null
+                ? request.every(period, this::workUntilTold)
+                : request.every(period, gap, this::workUntilTold)) say("ran");
     }
 
     private void lead() throws Exception {
-        request(3).lead(guard -> {
-            try {
-                workUntilTold(guard);
-            } catch (InterruptedException told) {
-                try {
-                    guard.check();
-                } catch (LockLostException lost) {
-                    say("lost " + lowerCase(lost.lossCause()));
-                }
-                throw told;
-            }
-        });
+        request(3)
+                .lead(
+                        guard -> {
+                            try {
+                                workUntilTold(guard);
+                            } catch (InterruptedException told) {
+                                try {
+                                    guard.check();
+                                } catch (LockLostException lost) {
+                                    say("lost " + lowerCase(lost.lossCause()));
+                                }
+                                throw told;
+                            }
+                        });
         say("ran");
     }
 
@@ -331,16 +390,21 @@ public final class Driver {
         try (var file = new FileOutputStream(words[3], true)) {
             while (!outcome.isDone()) {
                 try {
-                    request(4).run(guard -> {
-                        file.write(("in " + guard.token() + "\n").getBytes(UTF_8));
-                        try {
-                            Thread.sleep(2);
-                        } finally {
-                            file.write(("out " + guard.token() + "\n").getBytes(UTF_8));
-                        }
-                    });
+                    request(4)
+                            .run(
+                                    guard -> {
+                                        file.write(("in " + guard.token() + "\n").getBytes(UTF_8));
+                                        try {
+                                            Thread.sleep(2);
+                                        } finally {
+                                            file.write(
+                                                    ("out " + guard.token() + "\n")
+                                                            .getBytes(UTF_8));
+                                        }
+                                    });
                 } catch (RaftLockException error) {
-                    if (!Set.of(Kind.LOST, Kind.UNAVAILABLE, Kind.BUSY).contains(error.kind())) throw error;
+                    if (!Set.of(Kind.LOST, Kind.UNAVAILABLE, Kind.BUSY).contains(error.kind()))
+                        throw error;
                 }
             }
         }
@@ -362,9 +426,13 @@ public final class Driver {
                 case "gap" -> gap = millis(parts[1]);
                 case "delay" -> request = request.lockDelay(millis(parts[1]));
                 case "max" -> request = request.maxHold(millis(parts[1]));
-                case "renew" -> request = parts[1].equals("0") ? request.withoutAutoRenew() : request;
+                case "renew" ->
+                        request = parts[1].equals("0") ? request.withoutAutoRenew() : request;
                 case "shared" -> request = request.shared();
-                case "permits" -> request = request.permits(Integer.parseInt(parts[1]), Integer.parseInt(parts[2]));
+                case "permits" ->
+                        request =
+                                request.permits(
+                                        Integer.parseInt(parts[1]), Integer.parseInt(parts[2]));
                 case "meta" -> metadata.put(parts[1], parts[2]);
                 default -> throw new IllegalArgumentException(option);
             }
@@ -385,12 +453,20 @@ public final class Driver {
     }
 
     private static String describe(LockEvent event) {
-        if (event instanceof LockEvent.Acquired it) return "acquired " + describe(it.names(), it.token(), it.waitTime());
-        if (event instanceof LockEvent.Released it) return "released " + describe(it.names(), it.token(), it.holdTime());
+        if (event instanceof LockEvent.Acquired it)
+            return "acquired " + describe(it.names(), it.token(), it.waitTime());
+        if (event instanceof LockEvent.Released it)
+            return "released " + describe(it.names(), it.token(), it.holdTime());
         if (event instanceof LockEvent.Skipped it) return "skipped " + it.name();
-        if (event instanceof LockEvent.Failover it) return "failover " + it.endpoint() + " " + it.reason();
+        if (event instanceof LockEvent.Failover it)
+            return "failover " + it.endpoint() + " " + it.reason();
         var lost = (LockEvent.Lost) event;
-        return "lost " + describe(lost.names(), lost.token(), lost.holdTime()) + " " + lowerCase(lost.cause()) + " " + lost.message();
+        return "lost "
+                + describe(lost.names(), lost.token(), lost.holdTime())
+                + " "
+                + lowerCase(lost.cause())
+                + " "
+                + lost.message();
     }
 
     private static String describe(List<String> names, long token, Duration time) {

@@ -2,6 +2,8 @@ package raftlock;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import raftlock.RaftLockException.Kind;
+
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
@@ -11,42 +13,62 @@ import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.LongSupplier;
-import raftlock.RaftLockException.Kind;
 
 /**
- * Acquires all locks of a request, or none, on the caller's thread. Odd rounds wait for one lock while holding none, and
- * only try the others. That would rarely get several busy locks, so even rounds wait for the locks in order.
+ * Acquires all locks of a request, or none, on the caller's thread. Odd rounds wait for one lock
+ * while holding none, and only try the others. That would rarely get several busy locks, so even
+ * rounds wait for the locks in order.
  */
 final class Acquisition {
-    /** The average pause between rounds. It is randomized, so that two clients that want the same locks do not collide again. */
-    private static final long PAUSE = 30;
     /**
-     * An ordered round waits for further locks while it holds some. To break deadlocks, it gives up after a timeout. That timeout doubles
-     * each time, up to the maximum or a third of the TTL, because the locks are not renewed meanwhile.
+     * The average pause between rounds. It is randomized, so that two clients that want the same
+     * locks do not collide again.
+     */
+    private static final long PAUSE = 30;
+
+    /**
+     * An ordered round waits for further locks while it holds some. To break deadlocks, it gives up
+     * after a timeout. That timeout doubles each time, up to the maximum or a third of the TTL,
+     * because the locks are not renewed meanwhile.
      */
     private static final long DEADLOCK_TIMEOUT_MIN = 200;
+
     private static final long DEADLOCK_TIMEOUT_MAX = 10_000;
-    /** All clients sort by UTF-8 bytes, so that those that want the same locks wait in the same queues. */
-    private static final Comparator<String> ORDER = Comparator.comparing(name -> name.getBytes(UTF_8), Arrays::compareUnsigned);
+
+    /**
+     * All clients sort by UTF-8 bytes, so that those that want the same locks wait in the same
+     * queues.
+     */
+    private static final Comparator<String> ORDER =
+            Comparator.comparing(name -> name.getBytes(UTF_8), Arrays::compareUnsigned);
 
     private final RaftLock client;
     private final List<String> names;
     private final Options options;
     private final LeaseTerms terms;
     private final long began = Background.now();
+
     /** When to stop waiting, or 0 for a request that does not wait. */
     private final long waitEnd;
+
     /** The requests of this round for which the servers may have a grant or a queue position. */
     private final List<Lease> leases = new ArrayList<>();
+
     /** Null except for `every`. */
     private ScheduledRun scheduled;
+
     /** Null except for `lead`. */
     private Candidate candidate;
+
     private String obstacle;
     private long rounds;
+
     /** The longest timeout of the next ordered round. Jitter shortens it by up to a third. */
     private long deadlockTimeout = DEADLOCK_TIMEOUT_MIN * 3 / 2;
-    /** The response that rejected the last round. Null if the round failed because a grant was lost. */
+
+    /**
+     * The response that rejected the last round. Null if the round failed because a grant was lost.
+     */
     private Json refusal;
 
     Acquisition(RaftLock client, List<String> names, Options options) {
@@ -55,7 +77,8 @@ final class Acquisition {
         this.options = options;
         terms = new LeaseTerms(options.ttl, options.delay, options.renews);
         // A unit test should not have to wait for a timeout.
-        boolean onlyTries = options.wait == 0 || options.wait != Background.NEVER && client.cluster.isStub();
+        boolean onlyTries =
+                options.wait == 0 || options.wait != Background.NEVER && client.cluster.isStub();
         waitEnd = onlyTries ? 0 : began + options.wait;
     }
 
@@ -77,26 +100,37 @@ final class Acquisition {
             names.forEach(Sizes::checkName);
             Sizes.checkMetadata(options.metadata);
             if (waitEnd != 0) warnOfNesting();
-            // The response to the last long poll arrives after the wait has ended. Even a short wait gets the full connect timeout.
+            // The response to the last long poll arrives after the wait has ended. Even a short
+            // wait gets the full connect timeout.
             var patience = client.cluster.setup.patience();
-            LongSupplier deadline = waitEnd == 0 ? patience : () -> Math.max(waitEnd + Call.ATTEMPT_LIMIT, patience.getAsLong());
+            LongSupplier deadline =
+                    waitEnd == 0
+                            ? patience
+                            : () -> Math.max(waitEnd + Call.ATTEMPT_LIMIT, patience.getAsLong());
             var releases = client.releases.of(names);
-            // Otherwise this request could overtake the background releases, and find its lock still held.
+            // Otherwise this request could overtake the background releases, and find its lock
+            // still held.
             if (!releases.isDone()) client.await(releases);
             obstacle = Collections.min(names, ORDER);
             while (!roundWithCapacity(deadline)) {
                 boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
                 var returned = giveBack();
-                if (hasGrants) client.await(returned); // Otherwise the next round would find these locks still held.
+                if (hasGrants)
+                    client.await(returned); // Otherwise the next round would find these locks still
+                // held.
                 if (refusal != null && Background.now() >= waitEnd) {
-                    throw new NotAcquiredException(obstacle + ": " + refusal.text("message"), refusal.text("holder"));
+                    throw new NotAcquiredException(
+                            obstacle + ": " + refusal.text("message"), refusal.text("holder"));
                 }
                 if (Background.now() >= deadline.getAsLong()) {
-                    throw new RaftLockException(Kind.UNAVAILABLE, "timed out before a grant was confirmed", null);
+                    throw new RaftLockException(
+                            Kind.UNAVAILABLE, "timed out before a grant was confirmed", null);
                 }
                 Thread.sleep(Background.around(PAUSE));
             }
-            var guard = Guard.open(client, new Hold(client, names, options, List.copyOf(leases)), began);
+            var guard =
+                    Guard.open(
+                            client, new Hold(client, names, options, List.copyOf(leases)), began);
             leases.clear();
             return guard;
         } finally {
@@ -104,13 +138,21 @@ final class Acquisition {
         }
     }
 
-    /** Warns if the thread already holds the lock. Code ported from Redisson or Curator expects reentrancy, and would hang silently. */
+    /**
+     * Warns if the thread already holds the lock. Code ported from Redisson or Curator expects
+     * reentrancy, and would hang silently.
+     */
     private void warnOfNesting() {
         for (var name : names) {
             var guard = client.exclusiveGuards.get(name);
             if (guard == null || !guard.belongsToThisThread()) continue;
-            client.events.warn("thread " + Thread.currentThread().getName() + " is waiting for lock " + name + ", which it already holds;"
-                + " guards are not reentrant, so use asLock() for nested acquisition");
+            client.events.warn(
+                    "thread "
+                            + Thread.currentThread().getName()
+                            + " is waiting for lock "
+                            + name
+                            + ", which it already holds;"
+                            + " guards are not reentrant, so use asLock() for nested acquisition");
         }
     }
 
@@ -120,7 +162,9 @@ final class Acquisition {
             try {
                 return round(deadline);
             } catch (RaftLockException error) {
-                if (candidate == null || !Candidate.isOutOfCapacity(error) || Background.now() >= waitEnd) throw error;
+                if (candidate == null
+                        || !Candidate.isOutOfCapacity(error)
+                        || Background.now() >= waitEnd) throw error;
                 giveBack();
                 client.await(candidate.pause(obstacle, error, waitEnd));
             }
@@ -135,7 +179,8 @@ final class Acquisition {
         for (var name : names) {
             if (!name.equals(first) && !take(name, 0, deadline)) return false;
         }
-        // The last fencing token covers all locks, but only if the others were still held when it was granted. A renewal proves that.
+        // The last fencing token covers all locks, but only if the others were still held when it
+        // was granted. A renewal proves that.
         for (var earlier : leases.subList(0, leases.size() - 1)) {
             if (confirm(earlier, renew(earlier, deadline)).isEmpty()) return false;
         }
@@ -151,7 +196,10 @@ final class Acquisition {
             long limit = Math.min(DEADLOCK_TIMEOUT_MAX, terms.ttl() / 3);
             long longest = Math.min(deadlockTimeout, limit);
             // The other queues are probably about as long as the first.
-            long timeout = Math.max(longest - ThreadLocalRandom.current().nextLong(longest / 3), (Background.now() - asked) * 3 / 2);
+            long timeout =
+                    Math.max(
+                            longest - ThreadLocalRandom.current().nextLong(longest / 3),
+                            (Background.now() - asked) * 3 / 2);
             until = Math.min(waitEnd, Background.now() + Math.min(timeout, limit));
             deadlockTimeout = 2 * longest;
         }
@@ -163,24 +211,31 @@ final class Acquisition {
     }
 
     /** Acquires one lock, and begins its lease. */
-    private boolean take(String name, long until, LongSupplier deadline) throws InterruptedException {
+    private boolean take(String name, long until, LongSupplier deadline)
+            throws InterruptedException {
         var grant = request(name, until, deadline);
         if (grant.isEmpty()) return false;
         var lease = leases.get(leases.size() - 1);
         // The client cannot tell when during a long call the lease began, so it renews first.
-        if (Background.now() - grant.get().sent() > terms.ttl() / 3) return begin(lease, renew(lease, deadline));
+        if (Background.now() - grant.get().sent() > terms.ttl() / 3)
+            return begin(lease, renew(lease, deadline));
         lease.begin(grant.get().sent(), terms.onServer());
         return true;
     }
 
-    private boolean begin(Lease lease, CompletableFuture<Call.Answer> renewal) throws InterruptedException {
+    private boolean begin(Lease lease, CompletableFuture<Call.Answer> renewal)
+            throws InterruptedException {
         var fresh = confirm(lease, renewal);
         fresh.ifPresent(proof -> lease.begin(proof.sent(), proof.json().number("remainingMs")));
         return fresh.isPresent();
     }
 
-    /** Adds a lease for one lock, without beginning it. Returns the response if the lock was granted. */
-    private Optional<Call.Answer> request(String name, long until, LongSupplier deadline) throws InterruptedException {
+    /**
+     * Adds a lease for one lock, without beginning it. Returns the response if the lock was
+     * granted.
+     */
+    private Optional<Call.Answer> request(String name, long until, LongSupplier deadline)
+            throws InterruptedException {
         client.checkOpen();
         var lease = new Lease(client, name, terms);
         leases.add(lease);
@@ -188,15 +243,19 @@ final class Acquisition {
         try {
             answer = ask(lease, until, deadline);
         } catch (RaftLockException error) {
-            // The client has switched to a cluster on which it had already released this request ID.
-            if (error.getCause() instanceof Failure failure && failure.reason.equals("REQUEST_ID_FINISHED")) return Optional.empty();
+            // The client has switched to a cluster on which it had already released this request
+            // ID.
+            if (error.getCause() instanceof Failure failure
+                    && failure.reason.equals("REQUEST_ID_FINISHED")) return Optional.empty();
             throw error;
         }
         var json = answer.json();
         if (!json.is("success")) {
-            if (until == 0 && !answer.isRepeat()) leases.remove(lease); // There is nothing to release.
+            if (until == 0 && !answer.isRepeat())
+                leases.remove(lease); // There is nothing to release.
             if (json.is("done") && scheduled != null) scheduled.skipped(json);
-            if (json.is("done")) throw new RaftLockException(Kind.DONE, name + ": " + json.text("message"), null);
+            if (json.is("done"))
+                throw new RaftLockException(Kind.DONE, name + ": " + json.text("message"), null);
             obstacle = name;
             refusal = json;
             return Optional.empty();
@@ -206,10 +265,12 @@ final class Acquisition {
     }
 
     /**
-     * Requests one lock. If many waits are in flight, it first tries without waiting. That way a burst opens few connections, and a
-     * request for a free lock does not queue behind waits and watches.
+     * Requests one lock. If many waits are in flight, it first tries without waiting. That way a
+     * burst opens few connections, and a request for a free lock does not queue behind waits and
+     * watches.
      */
-    private Call.Answer ask(Lease lease, long until, LongSupplier deadline) throws InterruptedException {
+    private Call.Answer ask(Lease lease, long until, LongSupplier deadline)
+            throws InterruptedException {
         boolean triesFirst = until != 0 && client.cluster.isCrowded();
         if (triesFirst) {
             var tried = ask(lease, 0, deadline);
@@ -219,17 +280,21 @@ final class Acquisition {
         try {
             return client.await(call.start(deadline));
         } catch (RaftLockException error) {
-            // There is nothing to release, and an Unlock after each attempt of `lead` would add to a full lock table or disk.
-            if (Candidate.isOutOfCapacity(error) && !triesFirst && !call.wasRepeated()) leases.remove(lease);
+            // There is nothing to release, and an Unlock after each attempt of `lead` would add to
+            // a full lock table or disk.
+            if (Candidate.isOutOfCapacity(error) && !triesFirst && !call.wasRepeated())
+                leases.remove(lease);
             throw error;
         }
     }
 
     private CompletableFuture<Call.Answer> renew(Lease lease, LongSupplier deadline) {
-        return lease.renewCall().start(Math.min(deadline.getAsLong(), Background.now() + terms.ttl()));
+        return lease.renewCall()
+                .start(Math.min(deadline.getAsLong(), Background.now() + terms.ttl()));
     }
 
-    private Optional<Call.Answer> confirm(Lease lease, CompletableFuture<Call.Answer> renewal) throws InterruptedException {
+    private Optional<Call.Answer> confirm(Lease lease, CompletableFuture<Call.Answer> renewal)
+            throws InterruptedException {
         try {
             var answer = client.await(renewal);
             lease.noteVersion(answer);
@@ -242,8 +307,12 @@ final class Acquisition {
 
     private CompletableFuture<Void> giveBack() {
         if (leases.isEmpty()) return CompletableFuture.completedFuture(null);
-        long deadline = Background.now() + (client.cluster.wasReached ? Call.PATIENCE : Call.ATTEMPT_LIMIT);
-        var calls = leases.stream().map(lease -> lease.unlock(0, deadline)).toArray(CompletableFuture<?>[]::new);
+        long deadline =
+                Background.now() + (client.cluster.wasReached ? Call.PATIENCE : Call.ATTEMPT_LIMIT);
+        var calls =
+                leases.stream()
+                        .map(lease -> lease.unlock(0, deadline))
+                        .toArray(CompletableFuture<?>[]::new);
         leases.clear();
         return CompletableFuture.allOf(calls).exceptionally(endsWithItsLease -> null);
     }

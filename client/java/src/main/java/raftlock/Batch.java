@@ -10,16 +10,21 @@ import java.util.StringJoiner;
 import java.util.concurrent.Future;
 
 /**
- * One Batch call, which carries the attempts of many calls on one connection and delivers each result as it arrives. It never retries.
+ * One Batch call, which carries the attempts of many calls on one connection and delivers each
+ * result as it arrives. It never retries.
  *
- * <p>Closing the connection cancels every pending operation, so that happens only when no caller waits for any of them. The monitor
- * guards `wanted`, `unanswered` and `connection`, and is never held while calling an operation.
+ * <p>Closing the connection cancels every pending operation, so that happens only when no caller
+ * waits for any of them. The monitor guards `wanted`, `unanswered` and `connection`, and is never
+ * held while calling an operation.
  */
 final class Batch implements Runnable {
     /** How long a server without Batch gets unary calls. It may be upgraded meanwhile. */
     private static final long FALLBACK_TIME = 60_000;
 
-    /** One attempt of a Lock, Unlock or Renew. Once claimed, it gets one outcome, even if it was dropped. No method may block. */
+    /**
+     * One attempt of a Lock, Unlock or Renew. Once claimed, it gets one outcome, even if it was
+     * dropped. No method may block.
+     */
     interface Operation {
         /** The approximate encoded size. Must not take a lock. */
         int bytes();
@@ -36,21 +41,32 @@ final class Batch implements Runnable {
         /** The connection failed. If the operation was claimed, its outcome is unknown. */
         void broke(Exception error);
 
-        /** The call was rejected as a whole and nothing was executed, so the operation needs a unary call. */
+        /**
+         * The call was rejected as a whole and nothing was executed, so the operation needs a unary
+         * call.
+         */
         void resendAlone();
     }
 
     private final Cluster cluster;
     private final Server server;
     private final Batcher batcher;
-    /** The operations by index, each set to null once it has its result. Only the call's thread uses this list. */
+
+    /**
+     * The operations by index, each set to null once it has its result. Only the call's thread uses
+     * this list.
+     */
     private final List<Operation> operations = new ArrayList<>();
+
     private final Set<Operation> wanted = new HashSet<>();
     private int unanswered;
+
     /** Null unless the request is in flight. */
     private Connection connection;
+
     private boolean hasResults;
     private boolean sawOutage;
+
     /** Bounds the wait for the end of the response, after the last result. */
     private Future<?> closer;
 
@@ -79,13 +95,20 @@ final class Batch implements Runnable {
     }
 
     private void send() throws IOException, GeneralSecurityException {
-        var token = batcher == server.batchedRenewals ? cluster.credentials.cachedToken() : cluster.credentials.freshToken();
-        var open = server.connect(batcher.pool.connections, dialling -> operations.forEach(operation -> operation.dialling(dialling)));
+        var token =
+                batcher == server.batchedRenewals
+                        ? cluster.credentials.cachedToken()
+                        : cluster.credentials.freshToken();
+        var open =
+                server.connect(
+                        batcher.pool.connections,
+                        dialling -> operations.forEach(operation -> operation.dialling(dialling)));
         Response response;
         try {
             var body = claimAll(open);
             response = begin(open) ? open.post("Batch", token, body, this::takeLine) : null;
-            if (response != null && response.isOk()) takeLine(response); // The last line may lack its newline.
+            if (response != null && response.isOk())
+                takeLine(response); // The last line may lack its newline.
         } catch (IOException | RuntimeException error) {
             open.close();
             throw error;
@@ -95,7 +118,8 @@ final class Batch implements Runnable {
         var failure = response == null || response.isOk() ? null : response.failure();
         boolean needsUnary = failure != null && needsUnaryCalls(response.status(), failure);
         if (needsUnary) server.health.responded();
-        if (sawOutage || failure != null && !needsUnary && failure.isOutage()) batcher.pool.connections.putUnavailable(open);
+        if (sawOutage || failure != null && !needsUnary && failure.isOutage())
+            batcher.pool.connections.putUnavailable(open);
         else batcher.pool.connections.put(open);
         // The last result may have let the client close before this connection was idle.
         if (cluster.isClosed) batcher.pool.connections.closeIdle();
@@ -112,12 +136,13 @@ final class Batch implements Runnable {
             wanted.addAll(operations);
         }
         var body = new StringJoiner(",", "{\"operations\":[", "]}");
-        operations.removeIf(operation -> {
-            var text = operation.claim(this, open);
-            if (text == null) drop(operation);
-            else body.add(text);
-            return text == null;
-        });
+        operations.removeIf(
+                operation -> {
+                    var text = operation.claim(this, open);
+                    if (text == null) drop(operation);
+                    else body.add(text);
+                    return text == null;
+                });
         return body.toString();
     }
 
@@ -135,10 +160,15 @@ final class Batch implements Runnable {
         if (closer != null) closer.cancel(false);
     }
 
-    /** Whether unary calls may succeed where this call failed. Remembers a server or proxy that does not offer Batch. */
+    /**
+     * Whether unary calls may succeed where this call failed. Remembers a server or proxy that does
+     * not offer Batch.
+     */
     private boolean needsUnaryCalls(int status, Failure failure) {
         boolean isFromProxy = failure.code.equals(Failure.SILENT);
-        if (status == 404 || failure.code.equals("unimplemented") || isFromProxy && (status == 403 || status == 405)) {
+        if (status == 404
+                || failure.code.equals("unimplemented")
+                || isFromProxy && (status == 403 || status == 405)) {
             server.refusesBatchesUntil = Background.now() + FALLBACK_TIME;
             return true;
         }
@@ -153,7 +183,8 @@ final class Batch implements Runnable {
             for (var result : line.json().get("results").items()) deliver(result, line.cluster());
         } catch (Failure failure) {
             sawOutage |= failure.isOutage();
-            // The operations may have been executed, so this is not a rejection. If the error persists, their retries report it.
+            // The operations may have been executed, so this is not a rejection. If the error
+            // persists, their retries report it.
             var unknown = Failure.silent(failure.getMessage());
             for (var operation : remaining()) {
                 settle(operations.indexOf(operation));
@@ -162,7 +193,8 @@ final class Batch implements Runnable {
         }
         synchronized (this) {
             closeIfUnwanted();
-            if (unanswered == 0 && closer == null) closer = Background.at(Background.now() + Call.ATTEMPT_LIMIT, this::close);
+            if (unanswered == 0 && closer == null)
+                closer = Background.at(Background.now() + Call.ATTEMPT_LIMIT, this::close);
         }
     }
 
@@ -170,7 +202,8 @@ final class Batch implements Runnable {
         long index = result.number("index");
         var response = result.get(batcher.kind);
         var failure = result.get("error").value() == null ? null : Failure.of(result.get("error"));
-        boolean isAwaited = index >= 0 && index < operations.size() && operations.get((int) index) != null;
+        boolean isAwaited =
+                index >= 0 && index < operations.size() && operations.get((int) index) != null;
         if (!isAwaited || failure == null && response.value() == null) {
             throw new IllegalArgumentException("response has a result that matches no operation");
         }

@@ -16,17 +16,23 @@ import java.security.GeneralSecurityException;
 import java.util.function.Consumer;
 
 /**
- * One HTTP/1.1 connection, which carries one request at a time on the caller's thread. The only file that uses a socket.
+ * One HTTP/1.1 connection, which carries one request at a time on the caller's thread. The only
+ * file that uses a socket.
  *
- * <p>The JDK's HttpClient is unsuitable for failover: it cannot connect without sending, cannot be closed in Java 17, and does not
- * distinguish time spent waiting for a server from time spent loading classes.
+ * <p>The JDK's HttpClient is unsuitable for failover: it cannot connect without sending, cannot be
+ * closed in Java 17, and does not distinguish time spent waiting for a server from time spent
+ * loading classes.
  */
 final class Connection {
-    /** The timeout for the TCP handshake, and for each read of the TLS handshake. It allows for two lost SYNs. */
+    /**
+     * The timeout for the TCP handshake, and for each read of the TLS handshake. It allows for two
+     * lost SYNs.
+     */
     private static final int DIAL_LIMIT = 5_000;
 
     /** The certificates that this connection uses. Null without TLS. */
     final Tls tls;
+
     /** Extra header lines for each request. */
     String headers = "";
 
@@ -37,14 +43,22 @@ final class Connection {
     private InputStream input;
     private OutputStream output;
     private volatile InputStream rawInput;
-    /** When the connection began waiting for the server, or NEVER while the next step is up to this process. */
+
+    /**
+     * When the connection began waiting for the server, or NEVER while the next step is up to this
+     * process.
+     */
     private volatile long waitingSince = Background.NEVER;
+
     private volatile boolean isClosed;
     private long roundTrip;
     private int requests;
     private boolean isReusable;
 
-    /** A reused connection was closed before any response, which says nothing about the server: proxies close idle connections. */
+    /**
+     * A reused connection was closed before any response, which says nothing about the server:
+     * proxies close idle connections.
+     */
     static final class StaleException extends IOException {
         private static final long serialVersionUID = 1;
     }
@@ -57,8 +71,8 @@ final class Connection {
     }
 
     /**
-     * Initializes the JDK's socket classes without connecting. They load native libraries, and if no file descriptor is free at that
-     * moment, they stay broken for the life of the JVM.
+     * Initializes the JDK's socket classes without connecting. They load native libraries, and if
+     * no file descriptor is free at that moment, they stay broken for the life of the JVM.
      */
     static void initializeJdk() {
         try (var socket = new Socket(Proxy.NO_PROXY)) {
@@ -69,7 +83,10 @@ final class Connection {
         }
     }
 
-    /** Connects. The caller must have called {@link SetupTime#begin}. That clock is paused while this method waits for the server. */
+    /**
+     * Connects. The caller must have called {@link SetupTime#begin}. That clock is paused while
+     * this method waits for the server.
+     */
     void open() throws IOException, GeneralSecurityException {
         socket.setTcpNoDelay(true);
         socket.setSoTimeout(DIAL_LIMIT);
@@ -89,9 +106,11 @@ final class Connection {
     }
 
     /**
-     * Sends a request. There is no timeout: {@link #close} cancels it. `token` may be null. `lines` is null unless a stream is expected.
+     * Sends a request. There is no timeout: {@link #close} cancels it. `token` may be null. `lines`
+     * is null unless a stream is expected.
      */
-    Response post(String method, String token, String body, Consumer<Response> lines) throws IOException {
+    Response post(String method, String token, String body, Consumer<Response> lines)
+            throws IOException {
         var request = request(method, token, body);
         isReusable = false;
         requests++;
@@ -99,11 +118,16 @@ final class Connection {
         try {
             exchange(request);
             var reader = new ResponseReader(input);
-            // Only Watch lines reset the silence timer. In a Batch call, the result of one operation says nothing about the others.
-            var response = reader.read(!method.equals("Watch") ? lines : line -> {
-                waitingSince = Background.now();
-                lines.accept(line);
-            });
+            // Only Watch lines reset the silence timer. In a Batch call, the result of one
+            // operation says nothing about the others.
+            var response =
+                    reader.read(
+                            !method.equals("Watch")
+                                    ? lines
+                                    : line -> {
+                                        waitingSince = Background.now();
+                                        lines.accept(line);
+                                    });
             isReusable = reader.keepsAlive();
             return response;
         } finally {
@@ -111,7 +135,10 @@ final class Connection {
         }
     }
 
-    /** How long the server has kept this connection waiting. 0 if the delay is ours, as in a process that is short of CPU. */
+    /**
+     * How long the server has kept this connection waiting. 0 if the delay is ours, as in a process
+     * that is short of CPU.
+     */
     long silence() {
         long silence = Math.max(0, Background.now() - waitingSince);
         try {
@@ -144,13 +171,22 @@ final class Connection {
         }
     }
 
-    /** Encodes the request. The Host header has the IP address, because servers reject host names that they do not know. */
+    /**
+     * Encodes the request. The Host header has the IP address, because servers reject host names
+     * that they do not know.
+     */
     private byte[] request(String method, String token, String body) {
         var host = address.getHostAddress().split("%")[0];
-        var text = new StringBuilder("POST /raftlock.v1.RaftLock/").append(method).append(" HTTP/1.1\r\nhost: ");
+        var text =
+                new StringBuilder("POST /raftlock.v1.RaftLock/")
+                        .append(method)
+                        .append(" HTTP/1.1\r\nhost: ");
         if (host.contains(":")) text.append('[').append(host).append(']');
         else text.append(host);
-        text.append(':').append(endpoint.port()).append("\r\ncontent-type: application/json\r\n").append(headers);
+        text.append(':')
+                .append(endpoint.port())
+                .append("\r\ncontent-type: application/json\r\n")
+                .append(headers);
         if (token != null) text.append("authorization: Bearer ").append(token).append("\r\n");
         text.append("content-length: ").append(body.getBytes(UTF_8).length).append("\r\n\r\n");
         return text.append(body).toString().getBytes(UTF_8);
@@ -165,7 +201,9 @@ final class Connection {
             input.reset();
         } catch (SocketException closed) {
             if (isClosed) throw closed;
-            throw requests > 1 ? new StaleException() : new IOException("closed without a response: " + Failure.PORT_HINT);
+            throw requests > 1
+                    ? new StaleException()
+                    : new IOException("closed without a response: " + Failure.PORT_HINT);
         }
     }
 
@@ -179,7 +217,10 @@ final class Connection {
         setup.begin();
     }
 
-    /** Separates the waits of a TLS handshake from its computations, which take seconds in a cold JVM that is short of CPU. */
+    /**
+     * Separates the waits of a TLS handshake from its computations, which take seconds in a cold
+     * JVM that is short of CPU.
+     */
     private final class TimedSocket extends Socket {
         TimedSocket() {
             super(Proxy.NO_PROXY);

@@ -8,16 +8,28 @@ import java.util.function.Predicate;
 /**
  * The idle connections to one address.
  *
- * <p>Behind a load balancer, each connection may lead to another server, so a new one replaces a connection that returned UNAVAILABLE.
- * The old one remains a spare until its replacement works: during a full outage a Kubernetes Service rejects new connections, and
- * keeps doing so for seconds after the cluster is back. Calls alternate between spares and new connections.
+ * <p>Behind a load balancer, each connection may lead to another server, so a new one replaces a
+ * connection that returned UNAVAILABLE. The old one remains a spare until its replacement works:
+ * during a full outage a Kubernetes Service rejects new connections, and keeps doing so for seconds
+ * after the cluster is back. Calls alternate between spares and new connections.
  */
 final class Connections {
-    /** The minimum time between two replacements, because each costs a TLS handshake on a server that is busy with an election. */
+    /**
+     * The minimum time between two replacements, because each costs a TLS handshake on a server
+     * that is busy with an election.
+     */
     private static final long REPLACEMENT_INTERVAL = 100;
-    /** The idle timeout. It is shorter than the time after which NAT gateways silently drop a connection. */
+
+    /**
+     * The idle timeout. It is shorter than the time after which NAT gateways silently drop a
+     * connection.
+     */
     private static final long IDLE_MAX = 60_000;
-    /** The idle timeout for a connection that has never sent a request. Servers close such a connection after 5 seconds. */
+
+    /**
+     * The idle timeout for a connection that has never sent a request. Servers close such a
+     * connection after 5 seconds.
+     */
     private static final long UNUSED_MAX = 3_000;
 
     private record Idle(Connection connection, long since) {
@@ -28,12 +40,16 @@ final class Connections {
 
     /** `ready` and `spares` both have the most recently used connection first. */
     private final Deque<Idle> ready = new ArrayDeque<>();
+
     private final Deque<Idle> spares = new ArrayDeque<>();
     private long nextReplacement;
     private boolean isSparesTurn;
     private boolean isSweeping;
 
-    /** Returns an idle connection that uses the current certificates `tls`, or null if the caller must open a new one. */
+    /**
+     * Returns an idle connection that uses the current certificates `tls`, or null if the caller
+     * must open a new one.
+     */
     synchronized Connection take(Tls tls) {
         var connection = usable(ready, tls);
         if (connection != null || spares.isEmpty()) return connection;
@@ -53,7 +69,10 @@ final class Connections {
         keep(ready, connection);
     }
 
-    /** Takes back a connection whose server cannot serve. The other idle ones probably lead to the same server. */
+    /**
+     * Takes back a connection whose server cannot serve. The other idle ones probably lead to the
+     * same server.
+     */
     synchronized void putUnavailable(Connection connection) {
         if (connection.requests() > 1) {
             while (!ready.isEmpty()) spares.addFirst(ready.removeLast());
@@ -68,7 +87,10 @@ final class Connections {
         closeIf(idle -> true);
     }
 
-    /** Called after a timeout. Connections that have been idle since `time` may be dead too, and each would waste an attempt. */
+    /**
+     * Called after a timeout. Connections that have been idle since `time` may be dead too, and
+     * each would waste an attempt.
+     */
     synchronized void closeIdleSince(long time) {
         closeIf(idle -> idle.since <= time);
     }
@@ -104,7 +126,7 @@ final class Connections {
 
     private void closeIf(Predicate<Idle> condition) {
         for (var list : List.of(ready, spares)) {
-            for (var all = list.iterator(); all.hasNext();) {
+            for (var all = list.iterator(); all.hasNext(); ) {
                 var idle = all.next();
                 if (!condition.test(idle)) continue;
                 idle.connection.close();

@@ -4,8 +4,9 @@ import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicReference;
 
 /**
- * When a lease ends, by this process's clock. Once any thread has seen it pass, it never moves again, so no renewal revives a lease that
- * was reported as lost. It takes no lock. Any thread may read it, but only one at a time may change it.
+ * When a lease ends, by this process's clock. Once any thread has seen it pass, it never moves
+ * again, so no renewal revives a lease that was reported as lost. It takes no lock. Any thread may
+ * read it, but only one at a time may change it.
  */
 final class Deadline {
     private record State(long time, boolean hasPassed) {}
@@ -14,7 +15,10 @@ final class Deadline {
     private final Runnable action;
     private volatile Future<?> timer;
 
-    /** `action` runs on the watchdog when the deadline is reached. It may also run for an earlier deadline that has just been moved. */
+    /**
+     * `action` runs on the watchdog when the deadline is reached. It may also run for an earlier
+     * deadline that has just been moved.
+     */
     Deadline(Runnable action) {
         this.action = action;
     }
@@ -46,7 +50,9 @@ final class Deadline {
         return state.get().time;
     }
 
-    /** Compares the deadline with the clock, because the watchdog may be late. True before `start`. */
+    /**
+     * Compares the deadline with the clock, because the watchdog may be late. True before `start`.
+     */
     boolean hasPassed() {
         while (true) {
             var seen = state.get();

@@ -18,7 +18,11 @@ final class Durations {
     }
 
     static long lockDelay(Duration delay) {
-        return between(delay, Duration.ZERO, Duration.ofSeconds(60), "lockDelay must be between 0s and 60s");
+        return between(
+                delay,
+                Duration.ZERO,
+                Duration.ofSeconds(60),
+                "lockDelay must be between 0s and 60s");
     }
 
     static long keep(Duration keep) {
@@ -38,7 +42,9 @@ final class Durations {
 
     /** Checks a duration that must be at least 1 ms and has no upper limit. */
     static long positive(Duration time, String setting) {
-        if (clamped(time) == 0) throw RaftLockException.invalid(setting + " must be at least 1 ms, got " + format(time));
+        if (clamped(time) == 0)
+            throw RaftLockException.invalid(
+                    setting + " must be at least 1 ms, got " + format(time));
         return clamped(time);
     }
 
@@ -56,7 +62,8 @@ final class Durations {
     }
 
     private static long between(Duration time, Duration least, Duration most, String rule) {
-        if (time.compareTo(least) < 0 || time.compareTo(most) > 0) throw RaftLockException.invalid(rule + ", got " + format(time));
+        if (time.compareTo(least) < 0 || time.compareTo(most) > 0)
+            throw RaftLockException.invalid(rule + ", got " + format(time));
         return time.toMillis();
     }
 }

@@ -4,13 +4,20 @@ import java.lang.System.Logger.Level;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Consumer;
 
-/** Carries one client's events to its hook and to the log. Each has its own queue, so neither delays the other, a renewal or a signal. */
+/**
+ * Carries one client's events to its hook and to the log. Each has its own queue, so neither delays
+ * the other, a renewal or a signal.
+ */
 final class Events {
-    /** How long closing waits for the queues: ample for a hook that updates metrics, and short if the hook hangs. */
+    /**
+     * How long closing waits for the queues: ample for a hook that updates metrics, and short if
+     * the hook hangs.
+     */
     private static final long FLUSH_LIMIT = 2_000;
 
     /** The application's event hook, or null. */
     private final Consumer<LockEvent> hook;
+
     private final SerialQueue toHook = new SerialQueue();
     private final SerialQueue toLog = new SerialQueue();
     private final AtomicLong dropped = new AtomicLong();
@@ -19,7 +26,10 @@ final class Events {
         this.hook = hook;
     }
 
-    /** Whether routine events are logged. This calls the logger, so use it only on the application's thread. */
+    /**
+     * Whether routine events are logged. This calls the logger, so use it only on the application's
+     * thread.
+     */
     static boolean logsRoutine() {
         return Background.LOG.isLoggable(Level.DEBUG);
     }
@@ -31,8 +41,15 @@ final class Events {
     }
 
     void lost(LockEvent.Lost event) {
-        warn(event.message() + " (cause " + event.cause() + ", fencing token " + event.token() + ", held for "
-            + event.holdTime().toMillis() + " ms)");
+        warn(
+                event.message()
+                        + " (cause "
+                        + event.cause()
+                        + ", fencing token "
+                        + event.token()
+                        + ", held for "
+                        + event.holdTime().toMillis()
+                        + " ms)");
         deliver(event);
     }
 
@@ -55,7 +72,8 @@ final class Events {
         if (hook == null || toHook.offer(() -> callHook(event))) return;
         long count = dropped.incrementAndGet();
         // Warn only at powers of two, so that a hook that hangs does not flood the log.
-        if (Long.bitCount(count) == 1) warn("the event hook is too slow; events dropped so far: " + count);
+        if (Long.bitCount(count) == 1)
+            warn("the event hook is too slow; events dropped so far: " + count);
     }
 
     private void callHook(LockEvent event) {

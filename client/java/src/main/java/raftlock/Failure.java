@@ -1,25 +1,34 @@
 package raftlock;
 
+import raftlock.RaftLockException.Kind;
+
 import java.io.IOException;
 import java.net.ConnectException;
-import raftlock.RaftLockException.Kind;
 
 /** The error of one attempt, classified so that a call can decide whether to retry. */
 final class Failure extends Exception {
     /** The error code for an attempt that got no valid RaftLock response. */
     static final String SILENT = "silent";
+
     /** The error reason for an HTTP 404 without a RaftLock error body. */
     static final String NOT_FOUND = "HTTP_404";
-    static final String PORT_HINT = "check that this is the client port (50051 by default) and that any proxy has a healthy backend";
+
+    static final String PORT_HINT =
+            "check that this is the client port (50051 by default) and that any proxy has a healthy backend";
 
     private static final long serialVersionUID = 1;
+
     /** Caps the retry delay that a server asks for. */
     private static final long DELAY_MAX = 10_000;
-    /** The retry delay after a rate limit error from an older server, which does not specify one. */
+
+    /**
+     * The retry delay after a rate limit error from an older server, which does not specify one.
+     */
     private static final long RATE_DELAY = 250;
 
     final String code;
     final String reason;
+
     /** The pause that the server asks for. */
     final long delay;
 
@@ -35,12 +44,17 @@ final class Failure extends Exception {
     }
 
     static Failure ofTransport(Throwable error) {
-        if (error instanceof ConnectException) return silent("cannot connect; is the server running? (" + error.getMessage() + ")");
+        if (error instanceof ConnectException)
+            return silent("cannot connect; is the server running? (" + error.getMessage() + ")");
         // This package throws plain IOExceptions, whose messages need no class name.
-        return silent(error.getClass() == IOException.class ? error.getMessage() : error.toString());
+        return silent(
+                error.getClass() == IOException.class ? error.getMessage() : error.toString());
     }
 
-    /** Parses an error. A unary call has the reason and retry delay in `details`, and a Batch operation has them as plain fields. */
+    /**
+     * Parses an error. A unary call has the reason and retry delay in `details`, and a Batch
+     * operation has them as plain fields.
+     */
     static Failure of(Json error) {
         var reason = error.text("reason");
         long delay = error.number("retryAfterMs");
@@ -75,7 +89,8 @@ final class Failure extends Exception {
 
     Kind kind() {
         return switch (code) {
-            case SILENT, "unavailable", "deadline_exceeded", "aborted", "canceled" -> Kind.UNAVAILABLE;
+            case SILENT, "unavailable", "deadline_exceeded", "aborted", "canceled" ->
+                    Kind.UNAVAILABLE;
             case "invalid_argument" -> Kind.INVALID;
             case "permission_denied", "unauthenticated" -> Kind.DENIED;
             case "resource_exhausted" -> Kind.LIMIT;
@@ -83,8 +98,13 @@ final class Failure extends Exception {
         };
     }
 
-    /** Converts the failure of a call to a public exception with the current thread's stack trace. */
+    /**
+     * Converts the failure of a call to a public exception with the current thread's stack trace.
+     */
     static RaftLockException toError(Throwable cause) {
-        return new RaftLockException(cause instanceof Failure failure ? failure.kind() : Kind.OTHER, cause.getMessage(), cause);
+        return new RaftLockException(
+                cause instanceof Failure failure ? failure.kind() : Kind.OTHER,
+                cause.getMessage(),
+                cause);
     }
 }

@@ -1,5 +1,7 @@
 package raftlock;
 
+import raftlock.RaftLockException.Kind;
+
 import java.time.Duration;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
@@ -8,11 +10,11 @@ import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
-import raftlock.RaftLockException.Kind;
 
 /**
- * A held lock, whose lease is renewed in the background until {@link #close()}. If renewals fail, the thread that acquired the lock is
- * interrupted before another client can acquire it. No interrupt is sent once {@code close} has been called. Guards are thread-safe.
+ * A held lock, whose lease is renewed in the background until {@link #close()}. If renewals fail,
+ * the thread that acquired the lock is interrupted before another client can acquire it. No
+ * interrupt is sent once {@code close} has been called. Guards are thread-safe.
  */
 public final class Guard implements AutoCloseable {
     /**
@@ -29,24 +31,45 @@ public final class Guard implements AutoCloseable {
 
     private final RaftLock client;
     private final Hold hold;
+
     /** Null if this guard does not interrupt a thread. */
     private final Interrupts interrupts;
-    /** The thread that acquired the lock. Null after `acquireAsync`, whose thread returns to the pool. */
+
+    /**
+     * The thread that acquired the lock. Null after `acquireAsync`, whose thread returns to the
+     * pool.
+     */
     private final Thread holder;
+
     private final CompletableFuture<Loss> lost = new CompletableFuture<>();
     private final CompletableFuture<Revocation> revoked = new CompletableFuture<>();
     private final CompletableFuture<Void> released = new CompletableFuture<>();
-    /** Created in advance: the first use of a lambda can take longer than the margin of a short lease. */
+
+    /**
+     * Created in advance: the first use of a lambda can take longer than the margin of a short
+     * lease.
+     */
     private final Runnable interruptTask = this::sendInterrupt;
-    /** Set once, by the interrupt or by the end of the guard, whichever is first. Completes with null if no interrupt was sent. */
-    private final AtomicReference<CompletableFuture<Interrupts.Round>> interruption = new AtomicReference<>();
+
+    /**
+     * Set once, by the interrupt or by the end of the guard, whichever is first. Completes with
+     * null if no interrupt was sent.
+     */
+    private final AtomicReference<CompletableFuture<Interrupts.Round>> interruption =
+            new AtomicReference<>();
+
     private final AtomicBoolean isEnded = new AtomicBoolean();
     private volatile long closeListener;
     private volatile boolean isMarkedDone;
-    /** Whether `extend` has thrown a loss, which it also does for a revoked lock that is still held. */
+
+    /**
+     * Whether `extend` has thrown a loss, which it also does for a revoked lock that is still held.
+     */
     private volatile boolean wasRefused;
+
     /** Whether `isHeld` or `check` has told the application that the client is closed. */
     private volatile boolean hasReportedClose;
+
     /** Null without a maximum hold time. */
     private volatile Future<?> limitTimer;
 
@@ -62,8 +85,10 @@ public final class Guard implements AutoCloseable {
         var guard = new Guard(client, hold);
         guard.closeListener = client.tellAtClose(guard::clientCloses);
         hold.reportAcquired(asked);
-        if (guard.interrupts != null && hold.options.isExclusive()) hold.names.forEach(name -> client.exclusiveGuards.put(name, guard));
-        if (hold.limit < Background.NEVER) guard.limitTimer = Background.WATCHDOG.at(hold.limit, guard::noticeLoss);
+        if (guard.interrupts != null && hold.options.isExclusive())
+            hold.names.forEach(name -> client.exclusiveGuards.put(name, guard));
+        if (hold.limit < Background.NEVER)
+            guard.limitTimer = Background.WATCHDOG.at(hold.limit, guard::noticeLoss);
         for (var lease : hold.leases) {
             lease.revoked.thenAccept(guard.revoked::complete);
             lease.lost.thenRun(guard::noticeLoss);
@@ -71,14 +96,17 @@ public final class Guard implements AutoCloseable {
         return guard;
     }
 
-    /** {@return the fencing token, which is greater than that of every earlier grant} Pass it to the resource that the lock protects. */
+    /**
+     * {@return the fencing token, which is greater than that of every earlier grant} Pass it to the
+     * resource that the lock protects.
+     */
     public long token() {
         return hold.token();
     }
 
     /**
-     * Returns the fencing token of one of the guard's names, which {@code holds} and {@code revoke} need. For fencing, {@link #token()}
-     * covers all names.
+     * Returns the fencing token of one of the guard's names, which {@code holds} and {@code revoke}
+     * need. For fencing, {@link #token()} covers all names.
      *
      * @param name one of the lock names
      * @return that lock's fencing token
@@ -86,7 +114,9 @@ public final class Guard implements AutoCloseable {
     public long tokenOf(String name) {
         var found = hold.leases.stream().filter(lease -> lease.name.equals(name)).findAny();
         var problem = "tokenOf needs one of " + hold.names + ", got " + name;
-        return found.orElseThrow(() -> new RaftLockException(RaftLockException.Kind.INVALID, problem, null)).token;
+        return found.orElseThrow(
+                        () -> new RaftLockException(RaftLockException.Kind.INVALID, problem, null))
+                .token;
     }
 
     /** {@return whether {@link #check()} would succeed} */
@@ -95,7 +125,8 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Verifies that it is safe to continue working. Compares the lease with the local clock and makes no network call.
+     * Verifies that it is safe to continue working. Compares the lease with the local clock and
+     * makes no network call.
      *
      * @throws LockLostException if the lock was lost or released
      * @throws RaftLockException of kind {@code CLOSED} if the client was closed
@@ -106,40 +137,47 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * {@return how long the lock stays held without another renewal, at most until its maximum hold time} Makes no network call.
-     * The result is zero once the lock is lost or released.
+     * {@return how long the lock stays held without another renewal, at most until its maximum hold
+     * time} Makes no network call. The result is zero once the lock is lost or released.
      */
     public Duration remaining() {
         return Duration.ofMillis(loss() != null ? 0 : Math.max(0, hold.end() - Background.now()));
     }
 
     /**
-     * Extends the lease to at least {@code ttl} from now, and raises its TTL to match. Never shortens the lease, and does not move the
-     * maximum hold time. Retries for as long as the current lease lasts. After an exception other than a loss, the lock is still held.
+     * Extends the lease to at least {@code ttl} from now, and raises its TTL to match. Never
+     * shortens the lease, and does not move the maximum hold time. Retries for as long as the
+     * current lease lasts. After an exception other than a loss, the lock is still held.
      *
      * @param ttl the new TTL, from 1 second to 24 hours
-     * @throws LockLostException if the lock was lost or released, or if it was revoked, in which case it keeps its current lease
-     * @throws RaftLockException of kind {@code INVALID} if the cluster is below state machine version 3 and {@code ttl} exceeds the TTL
-     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
+     * @throws LockLostException if the lock was lost or released, or if it was revoked, in which
+     *     case it keeps its current lease
+     * @throws RaftLockException of kind {@code INVALID} if the cluster is below state machine
+     *     version 3 and {@code ttl} exceeds the TTL
+     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
+     *     this lock
      */
     public void extend(Duration ttl) throws InterruptedException {
         var terms = hold.leases.get(0).terms.withTtl(Durations.ttl(ttl));
-        update(() -> {
-            var refusal = hold.extend(terms);
-            if (refusal == null) return;
-            wasRefused = true;
-            throw refusal.toError(null);
-        });
+        update(
+                () -> {
+                    var refusal = hold.extend(terms);
+                    if (refusal == null) return;
+                    wasRefused = true;
+                    throw refusal.toError(null);
+                });
     }
 
     /**
-     * Replaces the metadata that other clients see, without renewing the lease. Retries for as long as the current lease lasts. After an
-     * exception other than a loss, the lock is still held.
+     * Replaces the metadata that other clients see, without renewing the lease. Retries for as long
+     * as the current lease lasts. After an exception other than a loss, the lock is still held.
      *
      * @param metadata key-value pairs, up to 4 KiB in total
      * @throws LockLostException if the lock was lost or released
-     * @throws RaftLockException of kind {@code INVALID} if the cluster is below state machine version 3
-     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
+     * @throws RaftLockException of kind {@code INVALID} if the cluster is below state machine
+     *     version 3
+     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
+     *     this lock
      */
     public void annotate(Map<String, String> metadata) throws InterruptedException {
         var copy = Map.copyOf(metadata);
@@ -148,8 +186,9 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Marks the lock done instead of releasing it, as {@link LockRequest#once} does after its work. Waits for the confirmation, at most
-     * until the lease expires. Afterwards, {@link #close()} has no effect. The lock must be exclusive and have a single name.
+     * Marks the lock done instead of releasing it, as {@link LockRequest#once} does after its work.
+     * Waits for the confirmation, at most until the lease expires. Afterwards, {@link #close()} has
+     * no effect. The lock must be exclusive and have a single name.
      *
      * @param keep the retention period of the done mark, from 1 second to 366 days
      * @throws LockLostException if the lock was lost or released before this call
@@ -163,29 +202,33 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Registers a listener for the loss of the lock. If the lock is already lost, the listener still runs. Use this to cancel work that
-     * does not respond to interrupts.
+     * Registers a listener for the loss of the lock. If the lock is already lost, the listener
+     * still runs. Use this to cancel work that does not respond to interrupts.
      *
-     * @param listener called at most once, on another thread; not called when the lock is released or the client is closed
+     * @param listener called at most once, on another thread; not called when the lock is released
+     *     or the client is closed
      */
     public void onLost(Consumer<LockLostException> listener) {
-        lost.thenAccept(loss -> Background.LISTENERS.execute(() -> listener.accept(loss.toError(null))));
+        lost.thenAccept(
+                loss -> Background.LISTENERS.execute(() -> listener.accept(loss.toError(null))));
     }
 
     /**
-     * Registers a listener for the revocation of the lock. If the lock is already revoked, the listener still runs. A revoked lock stays
-     * held until its current lease expires.
+     * Registers a listener for the revocation of the lock. If the lock is already revoked, the
+     * listener still runs. A revoked lock stays held until its current lease expires.
      *
      * @param listener called at most once, on another thread
      */
     public void onRevoked(Consumer<Revocation> listener) {
-        revoked.thenAccept(revocation -> Background.THREADS.execute(() -> listener.accept(revocation)));
+        revoked.thenAccept(
+                revocation -> Background.THREADS.execute(() -> listener.accept(revocation)));
     }
 
     /**
-     * Releases the lock, even if the thread is interrupted, and clears any interrupt that this guard sent. Blocks for up to 5 seconds. If
-     * no server responds, the lock becomes free when its lease expires. If the lock is already lost, makes no network call, except
-     * after the {@linkplain LockRequest#maxHold maximum hold time}. Subsequent calls have no effect. With
+     * Releases the lock, even if the thread is interrupted, and clears any interrupt that this
+     * guard sent. Blocks for up to 5 seconds. If no server responds, the lock becomes free when its
+     * lease expires. If the lock is already lost, makes no network call, except after the
+     * {@linkplain LockRequest#maxHold maximum hold time}. Subsequent calls have no effect. With
      * {@link LockRequest#releaseInBackground()}, does not wait for the response.
      *
      * @throws LockLostException if the lock was lost before this call
@@ -197,7 +240,10 @@ public final class Guard implements AutoCloseable {
 
     @Override
     public String toString() {
-        var state = lost.isDone() || !isEnded.get() && hold.loss() != null ? "lost" : isEnded.get() ? "released" : "held";
+        var state =
+                lost.isDone() || !isEnded.get() && hold.loss() != null
+                        ? "lost"
+                        : isEnded.get() ? "released" : "held";
         return "Guard[names=" + hold.names + ", token=" + token() + ", " + state + "]";
     }
 
@@ -207,8 +253,8 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Like `close`, after the work has thrown. If the work was interrupted, the lock expires after its lock delay, because the work's
-     * requests may still be in flight.
+     * Like `close`, after the work has thrown. If the work was interrupted, the lock expires after
+     * its lock delay, because the work's requests may still be in flight.
      */
     void closeUnlessCanceled(Throwable failure) {
         if (hold.options.delay == 0 || !client.isClosed() && !Interrupts.caused(failure)) {
@@ -234,13 +280,16 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Called after the work of `once` or `every` has returned. Work that saw the client close may have stopped early, so it is not marked
-     * done.
+     * Called after the work of `once` or `every` has returned. Work that saw the client close may
+     * have stopped early, so it is not marked done.
      */
     void finishJob(long keep) {
         if (hasReportedClose && !isMarkedDone) {
             resign();
-            throw new RaftLockException(Kind.MAY_RUN_AGAIN, "the client was closed and the work was told to stop; it may run again", null);
+            throw new RaftLockException(
+                    Kind.MAY_RUN_AGAIN,
+                    "the client was closed and the work was told to stop; it may run again",
+                    null);
         }
         finish(keep);
     }
@@ -265,10 +314,14 @@ public final class Guard implements AutoCloseable {
     }
 
     private static RaftLockException mayRunAgain(String why) {
-        return new RaftLockException(Kind.MAY_RUN_AGAIN, "the work completed but may run again: " + why, null);
+        return new RaftLockException(
+                Kind.MAY_RUN_AGAIN, "the work completed but may run again: " + why, null);
     }
 
-    /** The loss, or null while the lock is held. The hold is checked before `isEnded`, so that a later `end` finds the same loss. */
+    /**
+     * The loss, or null while the lock is held. The hold is checked before `isEnded`, so that a
+     * later `end` finds the same loss.
+     */
     private Loss loss() {
         var loss = hold.loss();
         return isEnded.get() ? lost.getNow(Loss.RELEASED) : loss;
@@ -284,7 +337,10 @@ public final class Guard implements AutoCloseable {
         if (loss != null) throw loss.toError(null);
     }
 
-    /** Unlike `check`, this does not count as a request to stop: work may well ignore a failed update and complete. */
+    /**
+     * Unlike `check`, this does not count as a request to stop: work may well ignore a failed
+     * update and complete.
+     */
     private void checkUpdatable() {
         checkNotLost();
         client.checkOpen();
@@ -325,20 +381,31 @@ public final class Guard implements AutoCloseable {
         throw loss.toError(failure);
     }
 
-    /** Releases the lock. Returns false if the servers report that it was not held, except after a retry, when that is expected. */
+    /**
+     * Releases the lock. Returns false if the servers report that it was not held, except after a
+     * retry, when that is expected.
+     */
     private boolean release() {
         if (!hold.options.awaitsRelease) {
             hold.leases.forEach(Lease::stop);
             hold.reportReleased();
-            var pending = hold.leases.stream().map(lease -> client.releases.start(lease.name, () -> unlock(lease)))
-                .toArray(CompletableFuture<?>[]::new);
+            var pending =
+                    hold.leases.stream()
+                            .map(lease -> client.releases.start(lease.name, () -> unlock(lease)))
+                            .toArray(CompletableFuture<?>[]::new);
             CompletableFuture.allOf(pending).thenRun(() -> released.complete(null));
             return true;
         }
         var calls = hold.leases.stream().map(Guard::unlock).toList();
         boolean wasHeld = true;
         for (var call : calls) {
-            wasHeld &= call.handle((answer, error) -> error != null || answer.isRepeat() || answer.json().is("success")).join();
+            wasHeld &=
+                    call.handle(
+                                    (answer, error) ->
+                                            error != null
+                                                    || answer.isRepeat()
+                                                    || answer.json().is("success"))
+                            .join();
         }
         reportRelease(wasHeld);
         released.complete(null);
@@ -355,8 +422,9 @@ public final class Guard implements AutoCloseable {
     }
 
     /**
-     * Runs at the maximum hold time and when a lease ends, usually on the watchdog. The interrupt comes first, because describing the loss
-     * loads classes. The loss is read before `isEnded`, so that a later `end` finds it too.
+     * Runs at the maximum hold time and when a lease ends, usually on the watchdog. The interrupt
+     * comes first, because describing the loss loads classes. The loss is read before `isEnded`, so
+     * that a later `end` finds it too.
      */
     private void noticeLoss() {
         interrupt();
@@ -379,7 +447,8 @@ public final class Guard implements AutoCloseable {
     private void detach() {
         if (limitTimer != null) limitTimer.cancel(false);
         hold.cancelUpdates();
-        if (interrupts != null) hold.names.forEach(name -> client.exclusiveGuards.remove(name, this));
+        if (interrupts != null)
+            hold.names.forEach(name -> client.exclusiveGuards.remove(name, this));
         client.forget(closeListener);
     }
 
@@ -390,7 +459,9 @@ public final class Guard implements AutoCloseable {
     }
 
     private void clientCloses() {
-        if (belongsToThisThread()) return; // The holder itself is closing the client, and must not wait for its own release.
+        if (belongsToThisThread())
+            return; // The holder itself is closing the client, and must not wait for its own
+        // release.
         client.finishBeforeClose(released);
         interrupt();
     }

@@ -9,32 +9,44 @@ import java.util.Set;
 import java.util.concurrent.Future;
 
 /**
- * Detects that a server is frozen, unreachable or without a quorum, long before its calls time out. When the server is silent while
- * calls are pending, one probe decides for all of them. Without pending calls nothing is sent.
+ * Detects that a server is frozen, unreachable or without a quorum, long before its calls time out.
+ * When the server is silent while calls are pending, one probe decides for all of them. Without
+ * pending calls nothing is sent.
  *
- * <p>A false alarm costs only a retry, because the pending attempts stay open. A successful probe does not extend an attempt's own
- * timeout, because behind a load balancer it may have reached another server.
+ * <p>A false alarm costs only a retry, because the pending attempts stay open. A successful probe
+ * does not extend an attempt's own timeout, because behind a load balancer it may have reached
+ * another server.
  */
 final class Health {
     /** The silence after which a server is probed, on a fast network. */
     static final long SILENCE = 500;
+
     /**
-     * The silence before a probe once the server has responded during a wait. If it fails later, the election takes longer than this
-     * anyway.
+     * The silence before a probe once the server has responded during a wait. If it fails later,
+     * the election takes longer than this anyway.
      */
     static final long SILENCE_QUEUED = 1_000;
 
-    /** The silence before a probe if the server has never responded. It is short, because a frozen server still accepts connections. */
-    private static final long SILENCE_FIRST = 100;
-    private static final long PROBE_LIMIT = 300;
     /**
-     * How long a probe stays open. A late response still marks the server as responsive, and corrects the latency estimate. A leader
-     * takes 1.8 seconds to report a lost quorum.
+     * The silence before a probe if the server has never responded. It is short, because a frozen
+     * server still accepts connections.
+     */
+    private static final long SILENCE_FIRST = 100;
+
+    private static final long PROBE_LIMIT = 300;
+
+    /**
+     * How long a probe stays open. A late response still marks the server as responsive, and
+     * corrects the latency estimate. A leader takes 1.8 seconds to report a lost quorum.
      */
     private static final long PROBE_LINGER = 3_000;
+
     /** Timeouts are at least this multiple of the estimated latency. */
     private static final int LATENCY_FACTOR = 3;
-    /** Caps latency samples, because a slower response was delayed by a failure, not by distance. */
+
+    /**
+     * Caps latency samples, because a slower response was delayed by a failure, not by distance.
+     */
     private static final long LATENCY_MAX = 600;
 
     /** A request that was sent, and is not yet overdue. No method but `fail` may take a lock. */
@@ -55,8 +67,10 @@ final class Health {
     private final Set<Pending> pending = new HashSet<>();
     private Future<?> timer;
     private long timerDue = Background.NEVER;
+
     /** The probe in progress, or null. */
     private Probe probe;
+
     private long nextRecheck;
     private boolean hasLatency;
     private volatile long latency;
@@ -89,8 +103,8 @@ final class Health {
     }
 
     /**
-     * Estimates the latency from the TCP handshake until a call has been timed. A call takes one round trip to the server, and at least
-     * one between servers.
+     * Estimates the latency from the TCP handshake until a call has been timed. A call takes one
+     * round trip to the server, and at least one between servers.
      */
     synchronized void connected(long roundTrip) {
         if (!hasLatency) latency = Math.min(2 * roundTrip, LATENCY_MAX);
@@ -121,7 +135,10 @@ final class Health {
         return true;
     }
 
-    /** Probes whether a silent server has recovered. This is rate limited, however many calls skip the server. */
+    /**
+     * Probes whether a silent server has recovered. This is rate limited, however many calls skip
+     * the server.
+     */
     synchronized void recheck(String name) {
         if (server.address == null || Background.now() < nextRecheck) return;
         startProbe(name);
@@ -159,7 +176,10 @@ final class Health {
         Background.at(Background.now() + scaled(PROBE_LIMIT), probe::check);
     }
 
-    /** Applies the first result of a probe, and ignores later ones. `failure` is null if the server is healthy. */
+    /**
+     * Applies the first result of a probe, and ignores later ones. `failure` is null if the server
+     * is healthy.
+     */
     private void conclude(Probe concluded, Failure failure, boolean isTimeout) {
         List<Pending> failed;
         synchronized (this) {
@@ -174,7 +194,9 @@ final class Health {
         for (var request : failed) request.fail(failure);
     }
 
-    /** A read that needs a quorum and writes nothing. The fencing token keeps the response small. */
+    /**
+     * A read that needs a quorum and writes nothing. The fencing token keeps the response small.
+     */
     private final class Probe {
         private final long began = Background.now();
         private final String name;
@@ -205,7 +227,11 @@ final class Health {
                 if (probe != this) return;
             }
             if (left > 0) Background.at(Background.now() + left, this::check);
-            else conclude(this, Failure.silent("no response to a probe within " + limit + " ms"), true);
+            else
+                conclude(
+                        this,
+                        Failure.silent("no response to a probe within " + limit + " ms"),
+                        true);
         }
 
         private void send() throws Failure, IOException, GeneralSecurityException {
@@ -215,14 +241,16 @@ final class Health {
             var linger = Background.at(sent + PROBE_LINGER, open::close);
             try {
                 var request = Json.write(Map.of("resourceId", name, "fencingToken", 1));
-                var response = open.post("GetLock", cluster.credentials.cachedToken(), request, null);
+                var response =
+                        open.post("GetLock", cluster.credentials.cachedToken(), request, null);
                 linger.cancel(false);
                 responded();
                 if (!response.cluster().isEmpty()) cluster.reached();
                 response.json();
                 timed(Background.now() - sent);
             } catch (Failure failure) {
-                // An error other than an outage shows that the server is alive. If it affects the pending calls, they get it themselves.
+                // An error other than an outage shows that the server is alive. If it affects the
+                // pending calls, they get it themselves.
                 if (failure.isOutage()) {
                     server.probes.putUnavailable(open);
                     throw failure;

@@ -12,19 +12,23 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicReference;
 
 /**
- * The leases behind one {@link Guard}, with their maximum hold time and their events. It knows nothing about the holder's thread.
+ * The leases behind one {@link Guard}, with their maximum hold time and their events. It knows
+ * nothing about the holder's thread.
  *
  * <ul>
- * <li>A hold that is lost stays lost, with the same cause.
- * <li>Reaching the maximum hold time sends nothing to the cluster.
- * <li>The watchdog calls this class, so only `extend`, `annotate` and `awaitReport` may block or take a lock.
+ *   <li>A hold that is lost stays lost, with the same cause.
+ *   <li>Reaching the maximum hold time sends nothing to the cluster.
+ *   <li>The watchdog calls this class, so only `extend`, `annotate` and `awaitReport` may block or
+ *       take a lock.
  * </ul>
  */
 final class Hold {
     final List<String> names;
     final Options options;
+
     /** The leases, in the order in which they were granted. */
     final List<Lease> leases;
+
     /** When the maximum hold time is reached. */
     final long limit;
 
@@ -51,13 +55,16 @@ final class Hold {
     }
 
     /**
-     * The loss, or null while the lock is held. Reads the clock, because the timers may be late. If both the lease and the maximum hold
-     * time ran out during a process pause, the earlier one is the cause.
+     * The loss, or null while the lock is held. Reads the clock, because the timers may be late. If
+     * both the lease and the maximum hold time ran out during a process pause, the earlier one is
+     * the cause.
      */
     Loss loss() {
         if (loss.get() == null) {
             var first = firstToEnd();
-            loss.compareAndSet(null, limit <= Math.min(first.end(), Background.now()) ? overLimit() : first.loss());
+            loss.compareAndSet(
+                    null,
+                    limit <= Math.min(first.end(), Background.now()) ? overLimit() : first.loss());
         }
         return loss.get();
     }
@@ -67,9 +74,14 @@ final class Hold {
         return Math.min(limit, firstToEnd().end());
     }
 
-    /** Whether the holder can still free the lock after this loss. A release would cut a lock delay short. */
+    /**
+     * Whether the holder can still free the lock after this loss. A release would cut a lock delay
+     * short.
+     */
     boolean isReleasableAfter(Loss lost) {
-        return lost.cause() == LossCause.MAX_HOLD && options.delay == 0 && leases.stream().anyMatch(lease -> !lease.hasExpired());
+        return lost.cause() == LossCause.MAX_HOLD
+                && options.delay == 0
+                && leases.stream().anyMatch(lease -> !lease.hasExpired());
     }
 
     /** Returns the revocation, if a lease was revoked and so cannot be extended. Otherwise null. */
@@ -99,15 +111,23 @@ final class Hold {
     }
 
     void reportAcquired(long asked) {
-        client.events.routine(new LockEvent.Acquired(names, token(), Duration.ofMillis(began - asked)), isLogged);
+        client.events.routine(
+                new LockEvent.Acquired(names, token(), Duration.ofMillis(began - asked)), isLogged);
     }
 
     void reportReleased() {
-        report(() -> client.events.routine(new LockEvent.Released(names, token(), holdTime()), isLogged));
+        report(
+                () ->
+                        client.events.routine(
+                                new LockEvent.Released(names, token(), holdTime()), isLogged));
     }
 
     void reportLost(Loss lost) {
-        report(() -> client.events.lost(new LockEvent.Lost(names, token(), holdTime(), lost.cause(), lost.message())));
+        report(
+                () ->
+                        client.events.lost(
+                                new LockEvent.Lost(
+                                        names, token(), holdTime(), lost.cause(), lost.message())));
     }
 
     /** Waits until the release or loss event is queued, which another thread may still be doing. */
@@ -117,7 +137,9 @@ final class Hold {
 
     /** The loss to report when Unlock finds that the lock was not held. */
     Loss lostBeforeRelease() {
-        return new Loss(LossCause.NOT_HOLDER, "the lock was lost before it was released: " + String.join(", ", names));
+        return new Loss(
+                LossCause.NOT_HOLDER,
+                "the lock was lost before it was released: " + String.join(", ", names));
     }
 
     /** A hold reports one release or one loss, whichever comes first. */
@@ -138,7 +160,8 @@ final class Hold {
             if (!takesUpdates || loss() != null) result.cancel(false);
             return client.await(call.start(firstToEnd().end()));
         } catch (RaftLockException error) {
-            if (error.getCause() instanceof Failure failure && failure.isUnknownMethod()) throw LeaseUpdate.unsupported("annotate");
+            if (error.getCause() instanceof Failure failure && failure.isUnknownMethod())
+                throw LeaseUpdate.unsupported("annotate");
             throw error;
         } finally {
             updates.remove(result);

@@ -8,16 +8,24 @@ import java.util.Objects;
 import java.util.stream.Stream;
 
 /**
- * Tracks the interrupts that guards have sent to one thread. A thread has only one interrupt flag, so closing an inner guard must not
- * clear an outer guard's interrupt. Only the guards of that thread share the monitor.
+ * Tracks the interrupts that guards have sent to one thread. A thread has only one interrupt flag,
+ * so closing an inner guard must not clear an outer guard's interrupt. Only the guards of that
+ * thread share the monitor.
  */
 final class Interrupts {
-    /** Only guards keep the value alive. Otherwise a pool thread that outlives the application would keep its class loader. */
+    /**
+     * Only guards keep the value alive. Otherwise a pool thread that outlives the application would
+     * keep its class loader.
+     */
     private static final ThreadLocal<WeakReference<Interrupts>> OF_THREAD = new ThreadLocal<>();
+
     /** A chain of causes can be circular. */
     private static final int CAUSES_MAX = 32;
 
-    /** A group of interrupts that the thread may have seen as one. The flag is restored for as long as any of their guards is open. */
+    /**
+     * A group of interrupts that the thread may have seen as one. The flag is restored for as long
+     * as any of their guards is open.
+     */
     static final class Round {
         private int raised;
         private boolean wasSetByOthers;
@@ -40,9 +48,16 @@ final class Interrupts {
 
     /** Whether an interrupt of the current thread has probably caused this failure. */
     static boolean caused(Throwable failure) {
-        return Thread.currentThread().isInterrupted() || Stream.iterate(failure, Objects::nonNull, Throwable::getCause).limit(CAUSES_MAX)
-            .anyMatch(cause -> cause instanceof InterruptedException || cause instanceof ClosedByInterruptException
-                || cause instanceof InterruptedIOException && !(cause instanceof SocketTimeoutException));
+        return Thread.currentThread().isInterrupted()
+                || Stream.iterate(failure, Objects::nonNull, Throwable::getCause)
+                        .limit(CAUSES_MAX)
+                        .anyMatch(
+                                cause ->
+                                        cause instanceof InterruptedException
+                                                || cause instanceof ClosedByInterruptException
+                                                || cause instanceof InterruptedIOException
+                                                        && !(cause
+                                                                instanceof SocketTimeoutException));
     }
 
     /** Interrupts the thread. Returns the argument for `withdraw`. */
@@ -52,7 +67,10 @@ final class Interrupts {
         return current;
     }
 
-    /** Withdraws one guard's interrupt. The flag changes only if the thread itself calls this, because no other thread can clear it. */
+    /**
+     * Withdraws one guard's interrupt. The flag changes only if the thread itself calls this,
+     * because no other thread can clear it.
+     */
     synchronized void withdraw(Round round) {
         round.raised--;
         if (thread != Thread.currentThread()) return;
@@ -60,7 +78,10 @@ final class Interrupts {
         else Thread.interrupted();
     }
 
-    /** Starts a new round if the thread has cleared its flag. The guards that set it may never be closed, so they must no longer count. */
+    /**
+     * Starts a new round if the thread has cleared its flag. The guards that set it may never be
+     * closed, so they must no longer count.
+     */
     private synchronized void beginRoundIfHandled() {
         if (current.raised > 0 && !thread.isInterrupted()) current = new Round();
     }

@@ -7,25 +7,32 @@ import java.util.Map;
 import java.util.stream.Collectors;
 
 /**
- * A minimal JSON value, because the JDK has no JSON support. Scalars are kept as text. A missing field is empty, 0 or false, as in
- * protobuf.
+ * A minimal JSON value, because the JDK has no JSON support. Scalars are kept as text. A missing
+ * field is empty, 0 or false, as in protobuf.
  */
 record Json(Object value) {
-    /** The nesting limit, so that a malformed response cannot overflow the stack. Real responses have six levels. */
+    /**
+     * The nesting limit, so that a malformed response cannot overflow the stack. Real responses
+     * have six levels.
+     */
     private static final int DEPTH_MAX = 32;
 
     /** Throws IllegalArgumentException unless the text is one whole object. */
     static Json parse(String text) {
         try {
             var parser = new Parser(text);
-            if (parser.value(0) instanceof Map<?, ?> object && text.substring(parser.at).isBlank()) return new Json(object);
+            if (parser.value(0) instanceof Map<?, ?> object && text.substring(parser.at).isBlank())
+                return new Json(object);
         } catch (IndexOutOfBoundsException cut) {
             throw new IllegalArgumentException("response contains truncated JSON");
         }
         throw new IllegalArgumentException("response is not valid JSON");
     }
 
-    /** Writes maps as objects, booleans as booleans, and everything else as strings. Protobuf's JSON accepts numbers as strings. */
+    /**
+     * Writes maps as objects, booleans as booleans, and everything else as strings. Protobuf's JSON
+     * accepts numbers as strings.
+     */
     static String write(Object value) {
         var text = new StringBuilder(256);
         write(value, text);
@@ -54,7 +61,9 @@ record Json(Object value) {
 
     Map<String, String> texts() {
         if (!(value instanceof Map<?, ?> map)) return Map.of();
-        return map.keySet().stream().map(Object::toString).collect(Collectors.toUnmodifiableMap(key -> key, this::text));
+        return map.keySet().stream()
+                .map(Object::toString)
+                .collect(Collectors.toUnmodifiableMap(key -> key, this::text));
     }
 
     private static void write(Object value, StringBuilder text) {
@@ -78,7 +87,8 @@ record Json(Object value) {
         int start = 0;
         for (int at = 0; at < string.length(); at++) {
             char c = string.charAt(at);
-            // Surrogates are escaped, because an unpaired one would become '?' in UTF-8, and so name a different lock.
+            // Surrogates are escaped, because an unpaired one would become '?' in UTF-8, and so
+            // name a different lock.
             if (c >= ' ' && c != '"' && c != '\\' && !Character.isSurrogate(c)) continue;
             text.append(string, start, at).append(String.format("\\u%04x", (int) c));
             start = at + 1;
@@ -116,7 +126,8 @@ record Json(Object value) {
                 return map;
             }
             int start = at;
-            while (Character.isLetterOrDigit(text.charAt(at)) || "+-.".indexOf(text.charAt(at)) >= 0) at++;
+            while (Character.isLetterOrDigit(text.charAt(at))
+                    || "+-.".indexOf(text.charAt(at)) >= 0) at++;
             require(at > start);
             return text.startsWith("null", start) ? null : text.substring(start, at);
         }
@@ -126,7 +137,8 @@ record Json(Object value) {
             while (text.charAt(at) != '"' && text.charAt(at) != '\\') at++;
             if (text.charAt(at) == '"') return text.substring(start, at++);
             var string = new StringBuilder().append(text, start, at);
-            for (char c = text.charAt(at++); c != '"'; c = text.charAt(at++)) string.append(c == '\\' ? escaped() : c);
+            for (char c = text.charAt(at++); c != '"'; c = text.charAt(at++))
+                string.append(c == '\\' ? escaped() : c);
             return string.toString();
         }
 

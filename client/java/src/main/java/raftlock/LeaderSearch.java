@@ -5,45 +5,68 @@ import java.security.GeneralSecurityException;
 import java.util.Map;
 import java.util.concurrent.atomic.AtomicLong;
 
-/** Sends a busy client's new calls to the leader, if the leader is one of the client's servers. Takes no monitor on a caller's thread. */
+/**
+ * Sends a busy client's new calls to the leader, if the leader is one of the client's servers.
+ * Takes no monitor on a caller's thread.
+ */
 final class LeaderSearch {
     /** A client searches for the leader only after this many grants within this window. */
     private static final long BUSY_GRANTS = 100, BUSY_WINDOW = 15_000;
-    /** The minimum time between searches. Jitter of up to 100% keeps a fleet from moving all at once. */
+
+    /**
+     * The minimum time between searches. Jitter of up to 100% keeps a fleet from moving all at
+     * once.
+     */
     private static final long PAUSE = 5_000;
+
     /** How long searches skip a server that has failed, so that the client does not flap. */
     private static final long AVOID_FAILED = 45_000;
+
     private static final Response NO_RESPONSE = new Response(0, "", "");
 
-    private final AtomicLong grants = new AtomicLong(), windowEnd = new AtomicLong(), due = new AtomicLong();
+    private final AtomicLong grants = new AtomicLong(),
+            windowEnd = new AtomicLong(),
+            due = new AtomicLong();
 
     /** Counts a grant, and starts a search if one is due. */
     void granted(Cluster cluster, String name) {
         long now = Background.now(), end = windowEnd.get(), at = due.get();
         if (now >= end && windowEnd.compareAndSet(end, now + BUSY_WINDOW)) grants.set(0);
-        if (grants.incrementAndGet() < BUSY_GRANTS || cluster.size() < 2 || now < at || !due.compareAndSet(at, Background.NEVER)) return;
-        Background.THREADS.execute(() -> {
-            search(cluster, cluster.current(), name);
-            due.set(Background.now() + PAUSE / 2 + Background.around(PAUSE));
-        });
+        if (grants.incrementAndGet() < BUSY_GRANTS
+                || cluster.size() < 2
+                || now < at
+                || !due.compareAndSet(at, Background.NEVER)) return;
+        Background.THREADS.execute(
+                () -> {
+                    search(cluster, cluster.current(), name);
+                    due.set(Background.now() + PAUSE / 2 + Background.around(PAUSE));
+                });
     }
 
     private static void search(Cluster cluster, Server from, String name) {
         var current = probe(cluster, from, name);
         if (current.isOk() || !current.failure().reason.equals("NOT_LEADER")) return;
         for (var server : cluster.servers()) {
-            if (server == from || Background.now() < server.failedAt + AVOID_FAILED || cluster.isClosed) continue;
+            if (server == from
+                    || Background.now() < server.failedAt + AVOID_FAILED
+                    || cluster.isClosed) continue;
             var response = probe(cluster, server, name);
             // Behind a load balancer, one connection may reach the leader by chance.
-            for (int again = 0; again < 2 && response.isOk(); again++) response = probe(cluster, server, name);
+            for (int again = 0; again < 2 && response.isOk(); again++)
+                response = probe(cluster, server, name);
             if (response.isOk() && cluster.move(from, server, response.cluster())) return;
         }
     }
 
-    /** Reads a lock without forwarding, which succeeds only on the leader. Uses its own connection, so that no call is affected. */
+    /**
+     * Reads a lock without forwarding, which succeeds only on the leader. Uses its own connection,
+     * so that no call is affected.
+     */
     private static Response probe(Cluster cluster, Server server, String name) {
         if (server.address == null) return NO_RESPONSE;
-        var connection = new Connection(server.endpoint, server.address, cluster.credentials.tls(), cluster.setup);
+        var connection =
+                new Connection(
+                        server.endpoint, server.address, cluster.credentials.tls(), cluster.setup);
         var limit = Background.at(Background.now() + Call.ATTEMPT_LIMIT, connection::close);
         try {
             connection.headers = "raftlock-no-forward: 1\r\n";

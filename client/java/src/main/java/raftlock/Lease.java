@@ -12,49 +12,80 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.regex.Pattern;
 
 /**
- * The request for one lock name, and its lease once it is granted. A lease that has ended is never revived. Renewals and extensions can
- * overtake each other, so the response with the newest lease version sets the deadline. Futures are completed and canceled outside of the
- * monitor, because their callbacks lock other leases.
+ * The request for one lock name, and its lease once it is granted. A lease that has ended is never
+ * revived. Renewals and extensions can overtake each other, so the response with the newest lease
+ * version sets the deadline. Futures are completed and canceled outside of the monitor, because
+ * their callbacks lock other leases.
  *
- * <p>The monitor guards the renewals. Reading the state and reporting the end take no lock, and callers offload the rest.
+ * <p>The monitor guards the renewals. Reading the state and reporting the end take no lock, and
+ * callers offload the rest.
  */
 final class Lease {
-    private static final Pattern REVOKED = Pattern.compile("revoked by (.*?)(?:: (.*))?; your hold ends");
-    /** Renewal times are rounded to this many steps per TTL, so that they coincide. Waking a thread costs more than sending a renewal. */
+    private static final Pattern REVOKED =
+            Pattern.compile("revoked by (.*?)(?:: (.*))?; your hold ends");
+
+    /**
+     * Renewal times are rounded to this many steps per TTL, so that they coincide. Waking a thread
+     * costs more than sending a renewal.
+     */
     private static final long STEPS = 100;
+
     private static final long HURRY_MIN = 100;
+
     /** The shortest TTL that servers accept. */
     private static final long TTL_MIN = 1_000;
 
     final String name;
+
     /** The fields that identify this request in Lock and Unlock. */
     final Map<String, Object> key;
+
     final LeaseTerms terms;
+
     /** Completes when the lease has ended, unless it was stopped before. */
     final CompletableFuture<Void> lost = new CompletableFuture<>();
+
     final CompletableFuture<Guard.Revocation> revoked = new CompletableFuture<>();
+
     /** The fencing token, or 0 before the grant. */
     volatile long token;
 
     private final RaftLock client;
+
     /** The IDs of other clusters that were sent an Unlock for this request. */
     private final Set<String> undone = new ConcurrentSkipListSet<>();
+
     private final Deadline end = new Deadline(this::expire);
     private final AtomicBoolean isRunning = new AtomicBoolean();
+
     /** The requested TTL, or the longest confirmed extension. */
     private long ttl;
-    /** These three fields describe the newest lease: its version, when it was requested, and its length without the lock delay. */
+
+    /**
+     * These three fields describe the newest lease: its version, when it was requested, and its
+     * length without the lock delay.
+     */
     private volatile long version;
+
     private long sent;
     private long granted;
-    /** The lease length that the client uses. Less than the TTL if another client has renewed the lock with a shorter one. */
+
+    /**
+     * The lease length that the client uses. Less than the TTL if another client has renewed the
+     * lock with a shorter one.
+     */
     private volatile long length;
+
     private volatile boolean renews;
+
     /** Whether the request was given up, or its lease has ended. */
     private volatile boolean isOver;
+
     /** Why the servers will not renew the lease. Once this is set, `end` can only move earlier. */
     private volatile Loss refusal;
+
     private Future<?> renewalTimer;
+
     /** The renewal in flight, or null. */
     private Future<?> renewal;
 
@@ -65,7 +96,14 @@ final class Lease {
         ttl = terms.ttl();
         length = ttl;
         renews = terms.renews();
-        key = Map.of("resourceId", name, "clientId", client.owner, "requestId", UUID.randomUUID().toString());
+        key =
+                Map.of(
+                        "resourceId",
+                        name,
+                        "clientId",
+                        client.owner,
+                        "requestId",
+                        UUID.randomUUID().toString());
     }
 
     /** Records the lease version of a renewal that the acquisition has made. */
@@ -73,7 +111,10 @@ final class Lease {
         version = Math.max(version, renewal.json().number("leaseVersion"));
     }
 
-    /** Counts the lease from `asked`, and renews it from now on. `remaining` is as the servers see it, with the lock delay. */
+    /**
+     * Counts the lease from `asked`, and renews it from now on. `remaining` is as the servers see
+     * it, with the lock delay.
+     */
     void begin(long asked, long remaining) {
         sent = asked;
         granted = withoutDelay(remaining);
@@ -101,8 +142,12 @@ final class Lease {
     Loss loss() {
         if (!hasExpired()) return null;
         if (refusal != null) return refusal;
-        if (!terms.renews()) return Loss.of(name, LossCause.EXPIRED, "the lease expired, and auto-renewal is off");
-        return Loss.of(name, LossCause.EXPIRED, "the lease was not renewed in time (" + client.cluster.report() + ")");
+        if (!terms.renews())
+            return Loss.of(name, LossCause.EXPIRED, "the lease expired, and auto-renewal is off");
+        return Loss.of(
+                name,
+                LossCause.EXPIRED,
+                "the lease was not renewed in time (" + client.cluster.report() + ")");
     }
 
     /** Why the lease cannot be renewed, or null. A revoked lease lasts until its end. */
@@ -116,14 +161,15 @@ final class Lease {
 
     /** Ends the lease now. */
     void lose(LossCause cause, String why) {
-        offloadAndWait(() -> {
-            synchronized (this) {
-                if (!isLive()) return;
-                if (refusal == null) refusal = Loss.of(name, cause, why);
-                end.passNow();
-            }
-            expire();
-        });
+        offloadAndWait(
+                () -> {
+                    synchronized (this) {
+                        if (!isLive()) return;
+                        if (refusal == null) refusal = Loss.of(name, cause, why);
+                        end.passNow();
+                    }
+                    expire();
+                });
     }
 
     /** Lets the lease run out. Until then it can still be released. */
@@ -143,18 +189,30 @@ final class Lease {
 
     /** The fields that identify this grant in Renew and Annotate. */
     Map<String, ?> grant() {
-        return Map.of("resourceId", name, "clientId", client.owner, "fencingToken", Long.toUnsignedString(token));
+        return Map.of(
+                "resourceId",
+                name,
+                "clientId",
+                client.owner,
+                "fencingToken",
+                Long.toUnsignedString(token));
     }
 
-    /** Applies the response to an extension. Returns false if the servers granted less than `wanted`. */
+    /**
+     * Applies the response to an extension. Returns false if the servers granted less than
+     * `wanted`.
+     */
     boolean extended(Call.Answer answer, LeaseTerms wanted) {
-        boolean isGranted = answer.json().is("success") && answer.json().number("remainingMs") >= wanted.onServer();
+        boolean isGranted =
+                answer.json().is("success")
+                        && answer.json().number("remainingMs") >= wanted.onServer();
         offloadAndWait(() -> take(answer, isGranted ? wanted.ttl() : 0));
         return isGranted;
     }
 
     Call renewCall() {
-        // The request has no TTL, which would be rejected if the ttl_ms_max limit has been lowered since the grant.
+        // The request has no TTL, which would be rejected if the ttl_ms_max limit has been lowered
+        // since the grant.
         return new LeaseCall("Renew", grant()) {
             @Override
             String authToken(Credentials credentials) {
@@ -168,7 +226,10 @@ final class Lease {
         };
     }
 
-    /** Releases the lock, or marks it done if `keep` is not 0. Before the grant, cancels the request. */
+    /**
+     * Releases the lock, or marks it done if `keep` is not 0. Before the grant, cancels the
+     * request.
+     */
     CompletableFuture<Call.Answer> unlock(long keep, long deadline) {
         stop();
         var fields = new HashMap<>(key);
@@ -178,19 +239,28 @@ final class Lease {
     }
 
     /**
-     * Makes the lease expire after its lock delay. The fencing token and the lease version keep a late request from shortening another
-     * lease. If the call fails, or the cluster has no lease versions, the lease runs for its full length.
+     * Makes the lease expire after its lock delay. The fencing token and the lease version keep a
+     * late request from shortening another lease. If the call fails, or the cluster has no lease
+     * versions, the lease runs for its full length.
      */
     void shortenToDelay() {
         stop();
         if (version == 0) return;
         long wanted = Math.max(terms.delay(), TTL_MIN);
         long deadline = Background.now() + Call.PATIENCE;
-        // An in-flight renewal can make the lease version stale. The response then contains the current version.
-        client.finishBeforeClose(shorten(wanted, version, deadline).thenCompose(json -> {
-            boolean isOutdated = json.is("success") && json.number("remainingMs") > wanted;
-            return isOutdated ? shorten(wanted, json.number("leaseVersion"), deadline) : CompletableFuture.completedFuture(json);
-        }));
+        // An in-flight renewal can make the lease version stale. The response then contains the
+        // current version.
+        client.finishBeforeClose(
+                shorten(wanted, version, deadline)
+                        .thenCompose(
+                                json -> {
+                                    boolean isOutdated =
+                                            json.is("success")
+                                                    && json.number("remainingMs") > wanted;
+                                    return isOutdated
+                                            ? shorten(wanted, json.number("leaseVersion"), deadline)
+                                            : CompletableFuture.completedFuture(json);
+                                }));
     }
 
     private CompletableFuture<Json> shorten(long wanted, long leaseVersion, long deadline) {
@@ -199,7 +269,10 @@ final class Lease {
         return new LeaseCall("Renew", fields).start(deadline).thenApply(Call.Answer::json);
     }
 
-    /** Records a grant. Returns false if it comes from a cluster to which `undoAt` has sent an Unlock, which would release it. */
+    /**
+     * Records a grant. Returns false if it comes from a cluster to which `undoAt` has sent an
+     * Unlock, which would release it.
+     */
     boolean accept(Call.Answer grant) {
         token = grant.json().number("fencingToken");
         version = grant.json().number("leaseVersion");
@@ -207,13 +280,17 @@ final class Lease {
     }
 
     void undoAt(Server foreign, String clusterId) {
-        // This writes `undone` and then reads `token`, and `accept` does the reverse, so at least one of them sees the other's write.
+        // This writes `undone` and then reads `token`, and `accept` does the reverse, so at least
+        // one of them sees the other's write.
         undone.add(clusterId);
         if (token != 0) return; // Another attempt was granted, perhaps by that very cluster.
         client.finishBeforeClose(new Call(client.cluster, "Unlock", key).startAt(foreign));
     }
 
-    /** Releases a grant that arrived too late to be used. While the request is still active, a late grant is only a duplicate. */
+    /**
+     * Releases a grant that arrived too late to be used. While the request is still active, a late
+     * grant is only a duplicate.
+     */
     void undoLateGrant(Server server, long lateToken) {
         if (!isOver || lateToken == token) return;
         var fields = new HashMap<>(key);
@@ -228,7 +305,8 @@ final class Lease {
     private synchronized void scheduleRenewal() {
         if (renewalTimer != null) renewalTimer.cancel(false);
         long due = sent + length / 3;
-        if (renews) renewalTimer = Background.at(due - due % Math.max(1, length / STEPS), this::renew);
+        if (renews)
+            renewalTimer = Background.at(due - due % Math.max(1, length / STEPS), this::renew);
     }
 
     private void cancelRenewal() {
@@ -253,15 +331,20 @@ final class Lease {
             if (!isLive() || !renews || refusal != null || renewal != null) return;
             renewal = call.result;
         }
-        call.start(Background.NEVER).thenAccept(answer -> { // `stopRenewing` cancels the call.
-            synchronized (this) {
-                renewal = null;
-            }
-            take(answer, 0);
-        });
+        call.start(Background.NEVER)
+                .thenAccept(
+                        answer -> { // `stopRenewing` cancels the call.
+                            synchronized (this) {
+                                renewal = null;
+                            }
+                            take(answer, 0);
+                        });
     }
 
-    /** Applies the response to any Renew call. `confirmedTtl` is 0 unless the response confirms an extension. */
+    /**
+     * Applies the response to any Renew call. `confirmedTtl` is 0 unless the response confirms an
+     * extension.
+     */
     private void take(Call.Answer answer, long confirmedTtl) {
         var json = answer.json();
         long remaining = json.number("remainingMs");
@@ -271,14 +354,20 @@ final class Lease {
                 if (refusal == null) renewed(answer, confirmedTtl);
                 return;
             }
-            var cause = remaining > 0 || !json.text("revokedBy").isEmpty() ? LossCause.REVOKED : LossCause.NOT_HOLDER;
+            var cause =
+                    remaining > 0 || !json.text("revokedBy").isEmpty()
+                            ? LossCause.REVOKED
+                            : LossCause.NOT_HOLDER;
             if (refusal == null) refusal = Loss.of(name, cause, json.text("message"));
             end.moveTo(Math.min(end(), answer.sent() + safe(withoutDelay(remaining))));
         }
         if (remaining > 0) revoked.complete(revocation(json));
     }
 
-    /** Applies a successful renewal. An extension raises the TTL even if a newer response overtook it, because that lease includes it. */
+    /**
+     * Applies a successful renewal. An extension raises the TTL even if a newer response overtook
+     * it, because that lease includes it.
+     */
     private void renewed(Call.Answer answer, long confirmedTtl) {
         ttl = Math.max(ttl, confirmedTtl);
         long answered = answer.json().number("leaseVersion");
@@ -297,20 +386,29 @@ final class Lease {
         return Math.max(0, remaining - terms.delay());
     }
 
-    /** Parses a revocation. Older servers report the revoker and the reason only in the message text. */
+    /**
+     * Parses a revocation. Older servers report the revoker and the reason only in the message
+     * text.
+     */
     private static Guard.Revocation revocation(Json answer) {
         var words = REVOKED.matcher(answer.text("message"));
         return answer.text("revokedBy").isEmpty() && words.find()
-            ? new Guard.Revocation(words.group(1), Objects.toString(words.group(2), ""))
-            : new Guard.Revocation(answer.text("revokedBy"), answer.text("revokedReason"));
+                ? new Guard.Revocation(words.group(1), Objects.toString(words.group(2), ""))
+                : new Guard.Revocation(answer.text("revokedBy"), answer.text("revokedReason"));
     }
 
-    /** The part of a lease that a holder may rely on. It is 10% shorter, because NTP slewing can slow this machine's clock by 8%. */
+    /**
+     * The part of a lease that a holder may rely on. It is 10% shorter, because NTP slewing can
+     * slow this machine's clock by 8%.
+     */
     private static long safe(long time) {
         return time - time / 10;
     }
 
-    /** A Renew or Unlock call. Its timeouts are short enough to give up on a frozen server and try the others within the lease. */
+    /**
+     * A Renew or Unlock call. Its timeouts are short enough to give up on a frozen server and try
+     * the others within the lease.
+     */
     private class LeaseCall extends Call {
         private final boolean isRenewal;
 
@@ -339,9 +437,14 @@ final class Lease {
             return hurried(Math.min(super.pauseMax(), length / 30));
         }
 
-        /** Retries come faster as the lease runs out, so that it survives an outage that ends just in time. */
+        /**
+         * Retries come faster as the lease runs out, so that it survives an outage that ends just
+         * in time.
+         */
         private long hurried(long time) {
-            return end() == 0 ? time : Math.min(time, Math.max(HURRY_MIN, (end() - Background.now()) / 4));
+            return end() == 0
+                    ? time
+                    : Math.min(time, Math.max(HURRY_MIN, (end() - Background.now()) / 4));
         }
     }
 }

@@ -4,8 +4,9 @@ import java.util.HashMap;
 import java.util.Map;
 
 /**
- * An `extend` or `annotate` call. Unlike a background renewal, it is never batched, and a rejection fails it. It names the fencing token,
- * so it can neither reacquire an expired lock nor affect a later grant.
+ * An `extend` or `annotate` call. Unlike a background renewal, it is never batched, and a rejection
+ * fails it. It names the fencing token, so it can neither reacquire an expired lock nor affect a
+ * later grant.
  */
 final class LeaseUpdate extends Call {
     private volatile boolean isAtLeastUnknown;
@@ -18,13 +19,16 @@ final class LeaseUpdate extends Call {
         return new LeaseUpdate(cluster, "Renew", lease, Map.of("atLeastMs", terms.onServer()));
     }
 
-    static LeaseUpdate annotation(Cluster cluster, Lease lease, Map<String, String> metadata, long sequence) {
-        return new LeaseUpdate(cluster, "Annotate", lease, Map.of("metadata", metadata, "sequence", sequence));
+    static LeaseUpdate annotation(
+            Cluster cluster, Lease lease, Map<String, String> metadata, long sequence) {
+        return new LeaseUpdate(
+                cluster, "Annotate", lease, Map.of("metadata", metadata, "sequence", sequence));
     }
 
     static RaftLockException unsupported(String operation) {
         return RaftLockException.invalid(
-            operation + " requires state machine version 3 (`rules` in `raftlock status`); the lock is still held. Upgrade the cluster");
+                operation
+                        + " requires state machine version 3 (`rules` in `raftlock status`); the lock is still held. Upgrade the cluster");
     }
 
     @Override
@@ -34,7 +38,10 @@ final class LeaseUpdate extends Call {
         return fields;
     }
 
-    /** Uses the pool reserved for renewals, because only extensions keep a lock without auto-renewal alive. */
+    /**
+     * Uses the pool reserved for renewals, because only extensions keep a lock without auto-renewal
+     * alive.
+     */
     @Override
     Pool pool(Server server) {
         return server.leases;
@@ -45,10 +52,14 @@ final class LeaseUpdate extends Call {
         return super.isFinal(failure) || method.equals("Annotate") && failure.isUnknownMethod();
     }
 
-    /** Servers without lease versions reject atLeastMs. The retry is a plain renewal, which may still be long enough. */
+    /**
+     * Servers without lease versions reject atLeastMs. The retry is a plain renewal, which may
+     * still be long enough.
+     */
     @Override
     boolean adapt(Server server, Map<String, ?> request, String refusal) {
-        if (!request.containsKey("atLeastMs") || !refusal.contains("unrecognized field name")) return false;
+        if (!request.containsKey("atLeastMs") || !refusal.contains("unrecognized field name"))
+            return false;
         isAtLeastUnknown = true;
         return true;
     }

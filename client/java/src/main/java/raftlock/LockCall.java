@@ -5,32 +5,54 @@ import java.util.Map;
 import java.util.regex.Pattern;
 
 /**
- * A Lock request. A wait is sent as a series of long polls, because one long call would look like a frozen server.
+ * A Lock request. A wait is sent as a series of long polls, because one long call would look like a
+ * frozen server.
  *
- * <p>Closing the attempt that reached the leader last gives up the queue position, and the client cannot know which one that is. So
- * overdue attempts stay open through all polls, until they get a response or the wait ends.
+ * <p>Closing the attempt that reached the leader last gives up the queue position, and the client
+ * cannot know which one that is. So overdue attempts stay open through all polls, until they get a
+ * response or the wait ends.
  */
 final class LockCall extends Call {
-    /** How long to avoid long polling after a server has rejected answerMs. The server may be upgraded meanwhile. */
+    /**
+     * How long to avoid long polling after a server has rejected answerMs. The server may be
+     * upgraded meanwhile.
+     */
     private static final long REFUSAL_MEMORY = 60_000;
+
     private static final long PART = 3_000;
-    /** How long an overdue attempt stays open if its server never recovers. No server keeps a call open for longer. */
+
+    /**
+     * How long an overdue attempt stays open if its server never recovers. No server keeps a call
+     * open for longer.
+     */
     private static final long WAIT_LINGER = 600_000;
-    /** Matches the error for a wait that is too long. It does not match a limit of 0, which forbids waiting. */
+
+    /**
+     * Matches the error for a wait that is too long. It does not match a limit of 0, which forbids
+     * waiting.
+     */
     private static final Pattern TOO_LONG = Pattern.compile("wait_ms.* at most ([1-9]\\d{0,5}) ");
 
     final Lease lease;
 
     private final Map<String, Object> terms;
+
     /** Null except for `every`. */
     private final ScheduledRun scheduled;
+
     private final long waitEnd;
     private volatile boolean isQueued;
+
     /** Whether a server has rejected the `marksDone` field. */
     private volatile boolean omitsMarksDone;
 
     /** `waitEnd` is 0 for a call that does not wait. */
-    LockCall(Cluster cluster, Lease lease, Map<String, Object> terms, ScheduledRun scheduled, long waitEnd) {
+    LockCall(
+            Cluster cluster,
+            Lease lease,
+            Map<String, Object> terms,
+            ScheduledRun scheduled,
+            long waitEnd) {
         super(cluster, "Lock", lease.key);
         this.lease = lease;
         this.terms = terms;
@@ -49,7 +71,8 @@ final class LockCall extends Call {
         // Never send 0, which would leave the waiter from an earlier poll in the queue.
         fields.put("waitMs", Math.max(1, Math.min(waitEnd - Background.now(), server.waitMax)));
         // The next poll must arrive before the wait expires.
-        if (Background.now() >= server.refusesPartsUntil) fields.put("answerMs", Math.min(PART, server.waitMax / 2));
+        if (Background.now() >= server.refusesPartsUntil)
+            fields.put("answerMs", Math.min(PART, server.waitMax / 2));
         return fields;
     }
 
@@ -58,7 +81,10 @@ final class LockCall extends Call {
         return waitEnd == 0 ? server.calls : server.waits;
     }
 
-    /** An operation in a Batch cannot be canceled on its own, so a wait is batched only if it uses long polling. */
+    /**
+     * An operation in a Batch cannot be canceled on its own, so a wait is batched only if it uses
+     * long polling.
+     */
     @Override
     Batcher batcher(Server server, Map<String, ?> request) {
         if (waitEnd == 0) return server.batchedTries;
@@ -100,7 +126,8 @@ final class LockCall extends Call {
     @Override
     boolean adapt(Server server, Map<String, ?> request, String refusal) {
         if (scheduled != null && scheduled.adapt(request, refusal)) return true;
-        if (request.containsKey("marksDone") && refusal.contains("unrecognized field name 'marksDone'")) {
+        if (request.containsKey("marksDone")
+                && refusal.contains("unrecognized field name 'marksDone'")) {
             omitsMarksDone = true;
             return true;
         }
@@ -109,7 +136,10 @@ final class LockCall extends Call {
             return true;
         }
         var words = TOO_LONG.matcher(refusal);
-        boolean isLower = words.find() && request.get("waitMs") instanceof Long asked && Long.parseLong(words.group(1)) < asked;
+        boolean isLower =
+                words.find()
+                        && request.get("waitMs") instanceof Long asked
+                        && Long.parseLong(words.group(1)) < asked;
         if (isLower) server.waitMax = Long.parseLong(words.group(1));
         return isLower;
     }

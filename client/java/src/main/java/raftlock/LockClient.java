@@ -2,10 +2,14 @@ package raftlock;
 
 import java.util.List;
 
-/** What an application needs from a client. {@link RaftLock} implements it for a cluster, and {@link RaftLockStub} for unit tests. */
+/**
+ * What an application needs from a client. {@link RaftLock} implements it for a cluster, and {@link
+ * RaftLockStub} for unit tests.
+ */
 public interface LockClient extends AutoCloseable {
     /**
-     * {@return a request for the named locks} Nothing is acquired until you call a method such as {@link LockRequest#acquire()}.
+     * {@return a request for the named locks} Nothing is acquired until you call a method such as
+     * {@link LockRequest#acquire()}.
      *
      * @param names 1 to 64 lock names, to acquire all or nothing
      */
@@ -20,7 +24,8 @@ public interface LockClient extends AutoCloseable {
     LockState get(String name) throws InterruptedException;
 
     /**
-     * {@return whether a lock is held with this fencing token} The result can be stale when it arrives, so it does not replace fencing.
+     * {@return whether a lock is held with this fencing token} The result can be stale when it
+     * arrives, so it does not replace fencing.
      *
      * @param name the lock name
      * @param token the fencing token
@@ -29,7 +34,8 @@ public interface LockClient extends AutoCloseable {
     boolean holds(String name, long token) throws InterruptedException;
 
     /**
-     * {@return the locks that have holders, waiters or a done mark, ordered by name} Each page of 1,000 locks is a separate read.
+     * {@return the locks that have holders, waiters or a done mark, ordered by name} Each page of
+     * 1,000 locks is a separate read.
      *
      * @param prefix the start of the lock names, or an empty string for all locks
      * @throws InterruptedException if the thread is interrupted
@@ -37,13 +43,16 @@ public interface LockClient extends AutoCloseable {
     List<LockSummary> list(String prefix) throws InterruptedException;
 
     /**
-     * Revokes any client's lock. The holder can no longer renew, and the lock becomes free when it is released or its lease expires.
+     * Revokes any client's lock. The holder can no longer renew, and the lock becomes free when it
+     * is released or its lease expires.
      *
      * @param name the lock name
-     * @param token the holder's fencing token, so that a delayed request cannot affect the next holder
+     * @param token the holder's fencing token, so that a delayed request cannot affect the next
+     *     holder
      * @param reason an explanation for the holder, up to 256 bytes
      * @return false if no holder has this fencing token
-     * @throws InterruptedException if the thread is interrupted, in which case the lock may still be revoked
+     * @throws InterruptedException if the thread is interrupted, in which case the lock may still
+     *     be revoked
      */
     boolean revoke(String name, long token, String reason) throws InterruptedException;
 
@@ -55,7 +64,8 @@ public interface LockClient extends AutoCloseable {
     Watch watch(String name);
 
     /**
-     * {@return a watch that reports changes to all locks under a prefix} Use it in a try-with-resources statement.
+     * {@return a watch that reports changes to all locks under a prefix} Use it in a
+     * try-with-resources statement.
      *
      * @param prefix the start of the lock names, or an empty string for all locks
      */

@@ -4,8 +4,9 @@ import java.time.Duration;
 import java.util.List;
 
 /**
- * What the {@linkplain RaftLock.Builder#onEvent event hook} receives. Each hold produces one {@link Acquired}, followed by either one
- * {@link Released} or one {@link Lost}. Later releases may add other event types.
+ * What the {@linkplain RaftLock.Builder#onEvent event hook} receives. Each hold produces one {@link
+ * Acquired}, followed by either one {@link Released} or one {@link Lost}. Later releases may add
+ * other event types.
  */
 public interface LockEvent {
     /**
@@ -35,7 +36,8 @@ public interface LockEvent {
      * @param cause why the lock was lost
      * @param message the description of the loss
      */
-    record Lost(List<String> names, long token, Duration holdTime, LossCause cause, String message) implements LockEvent {}
+    record Lost(List<String> names, long token, Duration holdTime, LossCause cause, String message)
+            implements LockEvent {}
 
     /**
      * {@code once} or {@code every} found its job done or not due.

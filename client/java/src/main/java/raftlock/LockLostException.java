@@ -1,7 +1,8 @@
 package raftlock;
 
-import java.util.Objects;
 import raftlock.RaftLockException.Kind;
+
+import java.util.Objects;
 
 /** Thrown when a lock is no longer held. Another client may already have acquired it. */
 public final class LockLostException extends RaftLockException {
@@ -25,7 +26,10 @@ public final class LockLostException extends RaftLockException {
         this.lossCause = Objects.requireNonNull(lossCause);
     }
 
-    /** {@return why the lock was lost} In contrast, {@link #getCause()} is the exception that the work threw, if any. */
+    /**
+     * {@return why the lock was lost} In contrast, {@link #getCause()} is the exception that the
+     * work threw, if any.
+     */
     public LossCause lossCause() {
         return lossCause;
     }

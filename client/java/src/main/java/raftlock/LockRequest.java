@@ -1,5 +1,7 @@
 package raftlock;
 
+import raftlock.RaftLockException.Kind;
+
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -13,12 +15,12 @@ import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BiConsumer;
 import java.util.function.Consumer;
 import java.util.function.LongSupplier;
-import raftlock.RaftLockException.Kind;
 
 /**
- * Describes which locks to acquire and how. A request is immutable and thread-safe: each option returns a new request, and creating one
- * acquires nothing. Guards are not reentrant: for nested acquisition, use {@link #asLock()}. Failures other than interrupts are reported
- * as {@link RaftLockException}.
+ * Describes which locks to acquire and how. A request is immutable and thread-safe: each option
+ * returns a new request, and creating one acquires nothing. Guards are not reentrant: for nested
+ * acquisition, use {@link #asLock()}. Failures other than interrupts are reported as {@link
+ * RaftLockException}.
  */
 public final class LockRequest {
     /**
@@ -29,8 +31,9 @@ public final class LockRequest {
     @FunctionalInterface
     public interface Work<E extends Exception> {
         /**
-         * Runs the task on the calling thread. Wait for any future that the task starts: the lock is released, or marked done, as soon as
-         * this method returns. A lambda such as {@code guard -> startCharge()} compiles, but discards its future.
+         * Runs the task on the calling thread. Wait for any future that the task starts: the lock
+         * is released, or marked done, as soon as this method returns. A lambda such as {@code
+         * guard -> startCharge()} compiles, but discards its future.
          *
          * @param guard the held lock
          * @throws E if the task fails
@@ -53,8 +56,10 @@ public final class LockRequest {
     }
 
     static LockRequest of(RaftLock client, List<String> names, Options defaults) {
-        if (names.isEmpty() || names.size() > NAMES_MAX) throw RaftLockException.invalid("expected 1 to 64 names, got " + names.size());
-        if (Set.copyOf(names).size() < names.size()) throw RaftLockException.invalid("duplicate lock name in " + names);
+        if (names.isEmpty() || names.size() > NAMES_MAX)
+            throw RaftLockException.invalid("expected 1 to 64 names, got " + names.size());
+        if (Set.copyOf(names).size() < names.size())
+            throw RaftLockException.invalid("duplicate lock name in " + names);
         return new LockRequest(client, names, defaults);
     }
 
@@ -68,8 +73,9 @@ public final class LockRequest {
     }
 
     /**
-     * {@return a copy of this request with a maximum hold time} At the limit, renewals stop and the holder is notified as for any loss,
-     * with the cause {@link LossCause#MAX_HOLD}. The lock becomes free only when the holder releases it or the lease expires.
+     * {@return a copy of this request with a maximum hold time} At the limit, renewals stop and the
+     * holder is notified as for any loss, with the cause {@link LossCause#MAX_HOLD}. The lock
+     * becomes free only when the holder releases it or the lease expires.
      *
      * @param maxHold the limit, counted from the acquisition; at least 1 ms
      */
@@ -78,22 +84,27 @@ public final class LockRequest {
     }
 
     /**
-     * {@return a copy of this request with a lock delay} The delay lets requests to a resource that checks no fencing tokens drain.
+     * {@return a copy of this request with a lock delay} The delay lets requests to a resource that
+     * checks no fencing tokens drain.
      *
-     * @param delay how much longer others must wait after a loss, a crash, or work other than a leader's that was interrupted, but
-     *     not after a normal release; up to 60 seconds
+     * @param delay how much longer others must wait after a loss, a crash, or work other than a
+     *     leader's that was interrupted, but not after a normal release; up to 60 seconds
      */
     public LockRequest lockDelay(Duration delay) {
         return with(copy -> copy.delay = Durations.lockDelay(delay));
     }
 
-    /** {@return a copy of this request whose lease is not renewed} The lock is lost after 90% of its TTL, unless you extend it. */
+    /**
+     * {@return a copy of this request whose lease is not renewed} The lock is lost after 90% of its
+     * TTL, unless you extend it.
+     */
     public LockRequest withoutAutoRenew() {
         return with(copy -> copy.renews = false);
     }
 
     /**
-     * {@return a copy of this request with a maximum wait} By default, a request waits indefinitely, even through outages.
+     * {@return a copy of this request with a maximum wait} By default, a request waits
+     * indefinitely, even through outages.
      *
      * @param wait the maximum wait; zero or a negative duration tries once without waiting
      */
@@ -103,7 +114,10 @@ public final class LockRequest {
 
     /** {@return a copy of this request in shared mode, like the read side of a read-write lock} */
     public LockRequest shared() {
-        return with(copy -> copy.fields.putAll(Map.of("mode", "MODE_SHARED", "permits", 0, "capacity", 0)));
+        return with(
+                copy ->
+                        copy.fields.putAll(
+                                Map.of("mode", "MODE_SHARED", "permits", 0, "capacity", 0)));
     }
 
     /**
@@ -113,8 +127,19 @@ public final class LockRequest {
      * @param capacity the semaphore's total number of permits
      */
     public LockRequest permits(int permits, int capacity) {
-        if (permits < 1 || permits > capacity) throw RaftLockException.invalid("permits must be 1 to " + capacity + ", got " + permits);
-        return with(copy -> copy.fields.putAll(Map.of("mode", "MODE_PERMITS", "permits", permits, "capacity", capacity)));
+        if (permits < 1 || permits > capacity)
+            throw RaftLockException.invalid(
+                    "permits must be 1 to " + capacity + ", got " + permits);
+        return with(
+                copy ->
+                        copy.fields.putAll(
+                                Map.of(
+                                        "mode",
+                                        "MODE_PERMITS",
+                                        "permits",
+                                        permits,
+                                        "capacity",
+                                        capacity)));
     }
 
     /**
@@ -123,30 +148,38 @@ public final class LockRequest {
      * @param metadata key-value pairs that other clients see with the holder, up to 4 KiB in total
      */
     public LockRequest metadata(Map<String, String> metadata) {
-        return with(copy -> {
-            copy.metadata = Map.copyOf(metadata);
-            copy.fields.put("metadata", copy.metadata);
-        });
+        return with(
+                copy -> {
+                    copy.metadata = Map.copyOf(metadata);
+                    copy.fields.put("metadata", copy.metadata);
+                });
     }
 
-    /** {@return a copy of this request whose guard never interrupts a thread} Use this if you hand the guard to another thread. */
+    /**
+     * {@return a copy of this request whose guard never interrupts a thread} Use this if you hand
+     * the guard to another thread.
+     */
     public LockRequest withoutInterrupt() {
         return with(copy -> copy.interrupts = false);
     }
 
     /**
-     * {@return a copy of this request whose guard releases the lock without waiting for the response} A loss that only the servers know
-     * of is then not reported. This client's next request for the same lock name waits for the release, and so does
-     * {@link RaftLock#close()}. While 1,024 releases are pending, closing a guard blocks. Marking work done always waits for the response.
+     * {@return a copy of this request whose guard releases the lock without waiting for the
+     * response} A loss that only the servers know of is then not reported. This client's next
+     * request for the same lock name waits for the release, and so does {@link RaftLock#close()}.
+     * While 1,024 releases are pending, closing a guard blocks. Marking work done always waits for
+     * the response.
      */
     public LockRequest releaseInBackground() {
         return with(copy -> copy.awaitsRelease = false);
     }
 
     /**
-     * {@return a copy of this request that reports when {@link #every(Duration, Work) every} skips the job}
+     * {@return a copy of this request that reports when {@link #every(Duration, Work) every} skips
+     * the job}
      *
-     * @param listener called on the calling thread, with the time between the start of the last run and this call, or zero if unknown
+     * @param listener called on the calling thread, with the time between the start of the last run
+     *     and this call, or zero if unknown
      */
     public LockRequest onSkip(Consumer<Duration> listener) {
         return with(copy -> copy.onSkip = Objects.requireNonNull(listener));
@@ -157,24 +190,30 @@ public final class LockRequest {
      *
      * @return the guard, for use in a try-with-resources statement
      * @throws NotAcquiredException if the wait times out
-     * @throws InterruptedException if the thread is interrupted, in which case the request leaves the queue
+     * @throws InterruptedException if the thread is interrupted, in which case the request leaves
+     *     the queue
      */
     public Guard acquire() throws InterruptedException {
         return acquisition().run();
     }
 
     /**
-     * Like {@link #acquire()}, without blocking. The guard interrupts no thread, so use {@link Guard#onLost}. After {@code cancel} or
-     * {@code orTimeout} on this future, the request leaves the queue and a late grant is released. Canceling a dependent stage has no such
-     * effect, and neither does a {@code get} that times out or is interrupted.
+     * Like {@link #acquire()}, without blocking. The guard interrupts no thread, so use {@link
+     * Guard#onLost}. After {@code cancel} or {@code orTimeout} on this future, the request leaves
+     * the queue and a late grant is released. Canceling a dependent stage has no such effect, and
+     * neither does a {@code get} that times out or is interrupted.
      *
      * @return the future guard, which is completed on one of the client's threads
      */
     public CompletableFuture<Guard> acquireAsync() {
-        return AsyncAcquisition.start(withoutInterrupt().with(copy -> copy.isAsync = true).acquisition());
+        return AsyncAcquisition.start(
+                withoutInterrupt().with(copy -> copy.isAsync = true).acquisition());
     }
 
-    /** {@return a reentrant JDK lock with this request's options, except the maximum wait} It must be exclusive and have a single name. */
+    /**
+     * {@return a reentrant JDK lock with this request's options, except the maximum wait} It must
+     * be exclusive and have a single name.
+     */
     public NamedLock asLock() {
         options.requireSingleExclusiveLock(names.size(), "asLock");
         return new NamedLock(client.reentries, this, names.get(0));
@@ -184,11 +223,14 @@ public final class LockRequest {
      * Acquires the lock if it is available. Does not wait unless {@link #waitAtMost} is set.
      *
      * @return the guard, or an empty optional if the lock is unavailable
-     * @throws InterruptedException if the thread is interrupted, in which case the request leaves the queue
+     * @throws InterruptedException if the thread is interrupted, in which case the request leaves
+     *     the queue
      */
     public Optional<Guard> tryAcquire() throws InterruptedException {
         try {
-            return Optional.of((options.wait == Background.NEVER ? waitAtMost(Duration.ZERO) : this).acquire());
+            return Optional.of(
+                    (options.wait == Background.NEVER ? waitAtMost(Duration.ZERO) : this)
+                            .acquire());
         } catch (NotAcquiredException busy) {
             return Optional.empty();
         }
@@ -199,9 +241,11 @@ public final class LockRequest {
      *
      * @param <E> the exception type that the work throws
      * @param work the task to run, which is interrupted if the lock is lost
-     * @throws LockLostException if the lock was lost before the work finished; the cause is the exception that the work threw, if any
+     * @throws LockLostException if the lock was lost before the work finished; the cause is the
+     *     exception that the work threw, if any
      * @throws E if the work fails
-     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
+     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
+     *     this lock
      */
     public <E extends Exception> void run(Work<E> work) throws E, InterruptedException {
         var guard = acquire();
@@ -210,8 +254,8 @@ public final class LockRequest {
     }
 
     /**
-     * Like {@link #run}, for work that returns a value. Logs a warning if the value is a pending future, whose work continues without the
-     * lock.
+     * Like {@link #run}, for work that returns a value. Logs a warning if the value is a pending
+     * future, whose work continues without the lock.
      *
      * @param <T> the type of the value
      * @param work the task to run, which is interrupted if the lock is lost
@@ -222,48 +266,59 @@ public final class LockRequest {
         var result = new AtomicReference<T>();
         run(guard -> result.set(work.call()));
         if (result.get() instanceof Future<?> future && !future.isDone()) {
-            client.events.warn(String.join(", ", names) + ": the work returned a pending future, which continues without the lock;"
-                + " wait for the future in the work, or use acquireAsync()");
+            client.events.warn(
+                    String.join(", ", names)
+                            + ": the work returned a pending future, which continues without the lock;"
+                            + " wait for the future in the work, or use acquireAsync()");
         }
         return result.get();
     }
 
     /**
-     * Runs the work on one of the hosts that call this method, then marks the lock done. The other callers wait, and one of them takes over
-     * if the work throws. The lock must be exclusive and have a single name.
+     * Runs the work on one of the hosts that call this method, then marks the lock done. The other
+     * callers wait, and one of them takes over if the work throws. The lock must be exclusive and
+     * have a single name.
      *
-     * <p>If {@link Guard#isHeld()} or {@link Guard#check()} has reported that the client was closed, the work may have stopped early. The
-     * lock is then released without a done mark, unless the work has called {@link Guard#finish}.
+     * <p>If {@link Guard#isHeld()} or {@link Guard#check()} has reported that the client was
+     * closed, the work may have stopped early. The lock is then released without a done mark,
+     * unless the work has called {@link Guard#finish}.
      *
      * @param <E> the exception type that the work throws
      * @param keep the retention period of the done mark, from 1 second to 366 days
      * @param work the task to run, which counts as done if it returns normally
      * @return true if this call ran the work, or false if the lock was already marked done
-     * @throws RaftLockException of kind {@code LOST} or {@code MAY_RUN_AGAIN} if the work started here but may run again
+     * @throws RaftLockException of kind {@code LOST} or {@code MAY_RUN_AGAIN} if the work started
+     *     here but may run again
      * @throws E if the work fails
-     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
+     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
+     *     this lock
      */
-    public <E extends Exception> boolean once(Duration keep, Work<E> work) throws E, InterruptedException {
+    public <E extends Exception> boolean once(Duration keep, Work<E> work)
+            throws E, InterruptedException {
         long kept = Durations.keep(keep);
         options.requireSingleExclusiveLock(names.size(), "once");
         return runUnlessDone(jobAcquisition(), work, () -> kept);
     }
 
     /**
-     * Runs one period of a periodic job. Call this on every host each time the job is scheduled; it starts no timer. The job is due if the
-     * last successful run started at least five sixths of the period before this call, however long that run took. In all other respects,
-     * this is like {@link #once}. A skip is logged as a warning if the last run started more than half a period ago.
-     * All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a loop inside {@link #lead}.
-     * Leadership ends when the work returns, so a job that it starts with {@code scheduleAtFixedRate} would run without the lock.
+     * Runs one period of a periodic job. Call this on every host each time the job is scheduled; it
+     * starts no timer. The job is due if the last successful run started at least five sixths of
+     * the period before this call, however long that run took. In all other respects, this is like
+     * {@link #once}. A skip is logged as a warning if the last run started more than half a period
+     * ago. All hosts must fire at the same time, as with cron. To run a job at an interval instead,
+     * use a loop inside {@link #lead}. Leadership ends when the work returns, so a job that it
+     * starts with {@code scheduleAtFixedRate} would run without the lock.
      *
      * @param <E> the exception type that the work throws
      * @param period the interval at which the job is scheduled, from 1 second to 366 days
      * @param work the task to run, which counts as done if it returns normally
      * @return true if this call ran the work, or false if the job was not due
      * @throws E if the work fails
-     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
+     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
+     *     this lock
      */
-    public <E extends Exception> boolean every(Duration period, Work<E> work) throws E, InterruptedException {
+    public <E extends Exception> boolean every(Duration period, Work<E> work)
+            throws E, InterruptedException {
         return runIfDue(new ScheduledRun(Durations.period(period), 0), work);
     }
 
@@ -272,27 +327,34 @@ public final class LockRequest {
      *
      * @param <E> the exception type that the work throws
      * @param period the interval at which the job is scheduled, from 1 second to 366 days
-     * @param minGap how long after the start of the last run the job is due again; at least 1 ms, and less than the period
+     * @param minGap how long after the start of the last run the job is due again; at least 1 ms,
+     *     and less than the period
      * @param work the task to run, which counts as done if it returns normally
      * @return true if this call ran the work, or false if the job was not due
      * @throws E if the work fails
-     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
+     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
+     *     this lock
      */
-    public <E extends Exception> boolean every(Duration period, Duration minGap, Work<E> work) throws E, InterruptedException {
-        return runIfDue(new ScheduledRun(Durations.period(period), Durations.minGap(minGap, period)), work);
+    public <E extends Exception> boolean every(Duration period, Duration minGap, Work<E> work)
+            throws E, InterruptedException {
+        return runIfDue(
+                new ScheduledRun(Durations.period(period), Durations.minGap(minGap, period)), work);
     }
 
     /**
-     * Performs leader election: acquires the lock and holds it until the work returns. If the lock is lost, waits for the work to finish,
-     * reacquires the lock, and runs the work again. To stop from another thread, close the client.
+     * Performs leader election: acquires the lock and holds it until the work returns. If the lock
+     * is lost, waits for the work to finish, reacquires the lock, and runs the work again. To stop
+     * from another thread, close the client.
      *
-     * <p>While a quota, the lock table, the lock's queue or the leader's disk is full, retries about once a second, within
-     * {@link #waitAtMost}, and logs the reason to the {@code raftlock} {@link System.Logger} once a minute.
+     * <p>While a quota, the lock table, the lock's queue or the leader's disk is full, retries
+     * about once a second, within {@link #waitAtMost}, and logs the reason to the {@code raftlock}
+     * {@link System.Logger} once a minute.
      *
      * @param <E> the exception type that the work throws
      * @param work the leader's task, which is interrupted if the lock is lost
      * @throws E if the work fails while the lock is held
-     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of this lock
+     * @throws InterruptedException if the thread is interrupted for a reason other than the loss of
+     *     this lock
      */
     public <E extends Exception> void lead(Work<E> work) throws E, InterruptedException {
         var candidate = new Candidate();
@@ -303,7 +365,8 @@ public final class LockRequest {
                 guard.resign();
                 return;
             } catch (LockLostException lost) {
-                if (!guard.wasLost()) throw lost; // The work lost some other lock that it had acquired.
+                if (!guard.wasLost())
+                    throw lost; // The work lost some other lock that it had acquired.
                 client.events.warn(lost.getMessage() + "; waiting to regain leadership");
             }
         }
@@ -322,17 +385,20 @@ public final class LockRequest {
         return with(copy -> copy.fields.put("marksDone", true)).acquisition();
     }
 
-    private <E extends Exception> boolean runIfDue(ScheduledRun scheduled, Work<E> work) throws E, InterruptedException {
+    private <E extends Exception> boolean runIfDue(ScheduledRun scheduled, Work<E> work)
+            throws E, InterruptedException {
         options.requireSingleExclusiveLock(names.size(), "every");
         boolean ran = runUnlessDone(jobAcquisition().of(scheduled), work, scheduled::keep);
-        if (!ran && scheduled.isUnexpectedSkip()) client.events.warn(scheduled.describeSkip(names.get(0)));
+        if (!ran && scheduled.isUnexpectedSkip())
+            client.events.warn(scheduled.describeSkip(names.get(0)));
         if (!ran) options.onSkip.accept(scheduled.sinceLastRun());
         return ran;
     }
 
     /** Calls `keep` when the work has succeeded, for the retention period of the done mark. */
-    private <E extends Exception> boolean runUnlessDone(Acquisition acquisition, Work<E> work, LongSupplier keep)
-        throws E, InterruptedException {
+    private <E extends Exception> boolean runUnlessDone(
+            Acquisition acquisition, Work<E> work, LongSupplier keep)
+            throws E, InterruptedException {
         Guard guard;
         try {
             guard = acquisition.run();
@@ -346,9 +412,13 @@ public final class LockRequest {
         return true;
     }
 
-    /** Closes the guard if the work throws. A loss wins over an exception, which it has probably caused, but not over an Error. */
-    private static <E extends Exception> void perform(Work<E> work, Guard guard, BiConsumer<Guard, Throwable> close)
-        throws E, InterruptedException {
+    /**
+     * Closes the guard if the work throws. A loss wins over an exception, which it has probably
+     * caused, but not over an Error.
+     */
+    private static <E extends Exception> void perform(
+            Work<E> work, Guard guard, BiConsumer<Guard, Throwable> close)
+            throws E, InterruptedException {
         try {
             work.run(guard);
         } catch (Error fatal) {

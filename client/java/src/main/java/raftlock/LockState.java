@@ -21,7 +21,12 @@ public record LockState(List<Holder> holders, int holderCount, int waiters) {
      * @param done whether this owner marked the lock done
      * @param revoked whether this holder's lock was revoked
      */
-    public record Holder(String owner, long token, Map<String, String> metadata, boolean done, boolean revoked) {}
+    public record Holder(
+            String owner,
+            long token,
+            Map<String, String> metadata,
+            boolean done,
+            boolean revoked) {}
 
     /** {@return the first holder, or an empty optional if there is none} */
     public Optional<Holder> holder() {
@@ -29,8 +34,19 @@ public record LockState(List<Holder> holders, int holderCount, int waiters) {
     }
 
     static LockState of(Json lock) {
-        var holders = lock.get("holders").items().stream().map(holder -> new Holder(holder.text("owner"), holder.number("fencingToken"),
-            holder.get("metadata").texts(), holder.is("done"), !holder.text("revokedBy").isEmpty()));
-        return new LockState(holders.toList(), (int) lock.number("holderCount"), (int) lock.number("queueLength"));
+        var holders =
+                lock.get("holders").items().stream()
+                        .map(
+                                holder ->
+                                        new Holder(
+                                                holder.text("owner"),
+                                                holder.number("fencingToken"),
+                                                holder.get("metadata").texts(),
+                                                holder.is("done"),
+                                                !holder.text("revokedBy").isEmpty()));
+        return new LockState(
+                holders.toList(),
+                (int) lock.number("holderCount"),
+                (int) lock.number("queueLength"));
     }
 }

@@ -7,12 +7,14 @@ import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.Lock;
 
 /**
- * An exclusive lock that is reentrant per thread, like {@link java.util.concurrent.locks.ReentrantLock}. Get one from
- * {@link LockRequest#asLock()}. All instances with the same client and lock name count re-entries together, and the options of the
+ * An exclusive lock that is reentrant per thread, like {@link
+ * java.util.concurrent.locks.ReentrantLock}. Get one from {@link LockRequest#asLock()}. All
+ * instances with the same client and lock name count re-entries together, and the options of the
  * outermost acquisition apply.
  *
- * <p>A loss interrupts the holding thread, unless the request is {@linkplain LockRequest#withoutInterrupt() without interrupts}.
- * Afterwards, re-entry and the last {@link #unlock()} throw {@link LockLostException}.
+ * <p>A loss interrupts the holding thread, unless the request is {@linkplain
+ * LockRequest#withoutInterrupt() without interrupts}. Afterwards, re-entry and the last {@link
+ * #unlock()} throw {@link LockLostException}.
  */
 public final class NamedLock implements Lock {
     record Key(Thread thread, String name) {}
@@ -29,7 +31,10 @@ public final class NamedLock implements Lock {
         this.name = name;
     }
 
-    /** Waits indefinitely for the lock. An interrupt moves the request to the back of the queue, and the interrupt flag stays set. */
+    /**
+     * Waits indefinitely for the lock. An interrupt moves the request to the back of the queue, and
+     * the interrupt flag stays set.
+     */
     @Override
     public void lock() {
         enterUninterruptibly(Background.NEVER);
@@ -51,7 +56,8 @@ public final class NamedLock implements Lock {
     }
 
     /**
-     * Undoes one acquisition by this thread. The last call releases the lock, like {@link Guard#close()}.
+     * Undoes one acquisition by this thread. The last call releases the lock, like {@link
+     * Guard#close()}.
      *
      * @throws IllegalMonitorStateException if this thread has not acquired the lock
      * @throws LockLostException from the last call, if the lock was lost
@@ -82,7 +88,10 @@ public final class NamedLock implements Lock {
         return entry().guard.token();
     }
 
-    /** {@return whether this thread has acquired the lock and has not lost it} Call {@link #unlock()} even if this is false. */
+    /**
+     * {@return whether this thread has acquired the lock and has not lost it} Call {@link
+     * #unlock()} even if this is false.
+     */
     public boolean isHeld() {
         var entry = entries.get(key());
         return entry != null && entry.guard.isHeld();
@@ -95,10 +104,16 @@ public final class NamedLock implements Lock {
 
     private boolean enter(long wait) throws InterruptedException {
         var entry = entries.get(key());
-        if (entry != null) checkReentry(entry.guard); // This comes first, because a pending interrupt may signal this loss.
+        if (entry != null)
+            checkReentry(
+                    entry.guard); // This comes first, because a pending interrupt may signal this
+        // loss.
         if (Thread.interrupted()) throw new InterruptedException();
         try {
-            var guard = entry != null ? entry.guard : request.waitAtMost(Duration.ofMillis(wait)).acquire();
+            var guard =
+                    entry != null
+                            ? entry.guard
+                            : request.waitAtMost(Duration.ofMillis(wait)).acquire();
             entries.put(key(), new Entry(guard, entry != null ? entry.count + 1 : 1));
             return true;
         } catch (NotAcquiredException busy) {
@@ -107,14 +122,15 @@ public final class NamedLock implements Lock {
     }
 
     /**
-     * Throws if the lock was lost. The message adds advice, because after a missing `unlock`, the error surfaces much later, in unrelated
-     * work on the same pool thread.
+     * Throws if the lock was lost. The message adds advice, because after a missing `unlock`, the
+     * error surfaces much later, in unrelated work on the same pool thread.
      */
     private static void checkReentry(Guard guard) {
         try {
             guard.check();
         } catch (LockLostException lost) {
-            var advice = "; this thread must call unlock() for each earlier acquisition before it can acquire the lock again";
+            var advice =
+                    "; this thread must call unlock() for each earlier acquisition before it can acquire the lock again";
             throw new LockLostException(lost.lossCause(), lost.getMessage() + advice);
         }
     }
@@ -136,7 +152,8 @@ public final class NamedLock implements Lock {
 
     private Entry entry() {
         var entry = entries.get(key());
-        if (entry == null) throw new IllegalMonitorStateException("lock " + name + " is not held by this thread");
+        if (entry == null)
+            throw new IllegalMonitorStateException("lock " + name + " is not held by this thread");
         return entry;
     }
 

@@ -20,7 +20,10 @@ public final class NotAcquiredException extends RaftLockException {
         this.holder = holder;
     }
 
-    /** {@return the owner that holds the lock or is first in its queue, or an empty string if unknown} */
+    /**
+     * {@return the owner that holds the lock or is first in its queue, or an empty string if
+     * unknown}
+     */
     public String holder() {
         return holder;
     }

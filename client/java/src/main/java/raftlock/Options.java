@@ -9,8 +9,10 @@ import java.util.function.Consumer;
 final class Options {
     /** The fields of the Lock request, except the TTL. */
     final Map<String, Object> fields = new HashMap<>();
+
     /** The metadata. If it was set, `fields` contains it too. */
     Map<String, String> metadata = Map.of();
+
     long ttl = 30_000;
     long delay;
     boolean renews = true;
@@ -42,6 +44,7 @@ final class Options {
     }
 
     void requireSingleExclusiveLock(int names, String method) {
-        if (names > 1 || !isExclusive()) throw RaftLockException.invalid(method + " requires a single exclusive lock");
+        if (names > 1 || !isExclusive())
+            throw RaftLockException.invalid(method + " requires a single exclusive lock");
     }
 }

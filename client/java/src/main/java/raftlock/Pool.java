@@ -5,20 +5,30 @@ import java.util.NavigableMap;
 import java.util.Set;
 import java.util.TreeMap;
 
-/** A bounded number of threads for one kind of call at one address, and the connections that they use. */
+/**
+ * A bounded number of threads for one kind of call at one address, and the connections that they
+ * use.
+ */
 final class Pool {
     final Connections connections = new Connections();
 
     private final Workers workers;
     private final int size;
+
     /**
-     * The queued tasks, at most one per call, ordered by call number. A retry therefore runs before newer calls. If it went to the back
-     * of a long queue, one renewal could time out there again and again.
+     * The queued tasks, at most one per call, ordered by call number. A retry therefore runs before
+     * newer calls. If it went to the back of a long queue, one renewal could time out there again
+     * and again.
      */
     private final NavigableMap<Long, Runnable> queue = new TreeMap<>();
+
     private final Set<Runnable> running = new HashSet<>();
-    /** Tasks that are still running, but no longer occupy a slot. There are at most `size` of them. */
+
+    /**
+     * Tasks that are still running, but no longer occupy a slot. There are at most `size` of them.
+     */
     private final Set<Runnable> overdue = new HashSet<>();
+
     private int free;
     private volatile int threads;
 
@@ -48,7 +58,10 @@ final class Pool {
         return queue.remove(call, task);
     }
 
-    /** Gives the slot of a running task to the next one. Otherwise attempts that hang on dead connections would block their retries. */
+    /**
+     * Gives the slot of a running task to the next one. Otherwise attempts that hang on dead
+     * connections would block their retries.
+     */
     void markOverdue(Runnable task) {
         synchronized (this) {
             if (overdue.size() == size || !running.remove(task)) return;

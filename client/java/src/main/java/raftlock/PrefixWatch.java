@@ -1,16 +1,18 @@
 package raftlock;
 
+import raftlock.RaftLockException.Kind;
+
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import raftlock.RaftLockException.Kind;
 
 /**
- * Reports changes to all locks under a prefix until closed. The watch fails over between servers automatically, and then reports the locks
- * that became free in the meantime. It keeps only the newest unread state of each lock, so a slow reader needs no extra memory.
+ * Reports changes to all locks under a prefix until closed. The watch fails over between servers
+ * automatically, and then reports the locks that became free in the meantime. It keeps only the
+ * newest unread state of each lock, so a slow reader needs no extra memory.
  */
 public final class PrefixWatch implements AutoCloseable {
     /**
@@ -25,24 +27,32 @@ public final class PrefixWatch implements AutoCloseable {
 
     private final String prefix;
     private final Subscription subscription;
+
     /** The last state returned to the reader for each lock that is not free. */
     private final Map<String, LockState> reported = new HashMap<>();
+
     /** The states that differ from `reported`, oldest first. */
     private final Map<String, LockState> unread = new LinkedHashMap<>();
+
     /** Known locks that the current stream has not listed yet. */
     private final Set<String> unlisted = new HashSet<>();
+
     private int currentStream;
 
     PrefixWatch(RaftLock client, String prefix) {
         this.prefix = prefix;
         var request = Map.of("prefix", prefix);
         subscription = new Subscription(client);
-        subscription.start(new Subscription.Lines(client.cluster, request) {
-            @Override
-            void line(Json line, String clusterId, int stream) {
-                subscription.update(() -> takeLine(line, stream));
-            }
-        }).whenCompleteAsync((never, error) -> subscription.end(toError(error)), Background.THREADS);
+        subscription
+                .start(
+                        new Subscription.Lines(client.cluster, request) {
+                            @Override
+                            void line(Json line, String clusterId, int stream) {
+                                subscription.update(() -> takeLine(line, stream));
+                            }
+                        })
+                .whenCompleteAsync(
+                        (never, error) -> subscription.end(toError(error)), Background.THREADS);
     }
 
     /**
@@ -56,7 +66,10 @@ public final class PrefixWatch implements AutoCloseable {
         return subscription.take(this::poll);
     }
 
-    /** Closes the watch. A thread blocked in {@link #next()} gets an exception of kind {@code CLOSED}. */
+    /**
+     * Closes the watch. A thread blocked in {@link #next()} gets an exception of kind {@code
+     * CLOSED}.
+     */
     @Override
     public void close() {
         subscription.close();
@@ -76,7 +89,10 @@ public final class PrefixWatch implements AutoCloseable {
         return new Change(name, state);
     }
 
-    /** A server catches up with the leader before it starts a stream, so a newer stream never goes back in time. */
+    /**
+     * A server catches up with the leader before it starts a stream, so a newer stream never goes
+     * back in time.
+     */
     private void takeLine(Json line, int stream) {
         if (stream < currentStream) return;
         if (stream > currentStream) {
@@ -100,7 +116,11 @@ public final class PrefixWatch implements AutoCloseable {
     }
 
     private static RaftLockException toError(Throwable error) {
-        if (!(error instanceof Failure failure && failure.code.equals("unimplemented"))) return Failure.toError(error);
-        return new RaftLockException(Kind.OTHER, "this server cannot stream a prefix watch as JSON; upgrade it, or poll with list", error);
+        if (!(error instanceof Failure failure && failure.code.equals("unimplemented")))
+            return Failure.toError(error);
+        return new RaftLockException(
+                Kind.OTHER,
+                "this server cannot stream a prefix watch as JSON; upgrade it, or poll with list",
+                error);
     }
 }

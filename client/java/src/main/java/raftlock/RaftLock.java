@@ -21,6 +21,7 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
 import java.util.function.Function;
+
 import javax.net.ssl.SSLContext;
 
 /**
@@ -40,14 +41,21 @@ public final class RaftLock implements LockClient, AutoCloseable {
     final Events events;
     final String owner;
     final Releases releases = new Releases();
+
     /** What each thread has acquired through a {@link NamedLock}. */
     final Map<NamedLock.Key, NamedLock.Entry> reentries = new ConcurrentHashMap<>();
-    /** The exclusive guards that belong to a thread, by lock name. Only for the warning about nested acquisition. Takes no monitor. */
+
+    /**
+     * The exclusive guards that belong to a thread, by lock name. Only for the warning about nested
+     * acquisition. Takes no monitor.
+     */
     final Map<String, Guard> exclusiveGuards = new ConcurrentSkipListMap<>();
 
     private final Options defaults;
+
     /** The callbacks with which `close` notifies waits, watches and guards. */
     private final Registry<Runnable> listeners = new Registry<>();
+
     private final Registry<CompletableFuture<?>> unfinished = new Registry<>();
     private final AtomicBoolean isClosed = new AtomicBoolean();
 
@@ -92,8 +100,17 @@ public final class RaftLock implements LockClient, AutoCloseable {
     @Override
     public boolean holds(String name, long token) throws InterruptedException {
         Sizes.checkName(name);
-        var state = LockState.of(ask("GetLock", Map.of("resourceId", name, "fencingToken", Long.toUnsignedString(token))));
-        return state.holders().stream().anyMatch(holder -> holder.token() == token && !holder.done());
+        var state =
+                LockState.of(
+                        ask(
+                                "GetLock",
+                                Map.of(
+                                        "resourceId",
+                                        name,
+                                        "fencingToken",
+                                        Long.toUnsignedString(token))));
+        return state.holders().stream()
+                .anyMatch(holder -> holder.token() == token && !holder.done());
     }
 
     @Override
@@ -102,7 +119,16 @@ public final class RaftLock implements LockClient, AutoCloseable {
         var locks = new ArrayList<LockSummary>();
         var pageToken = "";
         do {
-            var page = ask("ListLocks", Map.of("prefix", prefix, "pageSize", PAGE_SIZE, "pageToken", pageToken));
+            var page =
+                    ask(
+                            "ListLocks",
+                            Map.of(
+                                    "prefix",
+                                    prefix,
+                                    "pageSize",
+                                    PAGE_SIZE,
+                                    "pageToken",
+                                    pageToken));
             page.get("locks").items().forEach(lock -> locks.add(LockSummary.of(lock)));
             pageToken = page.text("nextPageToken");
         } while (!pageToken.isEmpty());
@@ -113,7 +139,16 @@ public final class RaftLock implements LockClient, AutoCloseable {
     public boolean revoke(String name, long token, String reason) throws InterruptedException {
         Sizes.checkName(name);
         Sizes.checkReason(reason);
-        var request = Map.of("resourceId", name, "fencingToken", Long.toUnsignedString(token), "clientId", owner, "reason", reason);
+        var request =
+                Map.of(
+                        "resourceId",
+                        name,
+                        "fencingToken",
+                        Long.toUnsignedString(token),
+                        "clientId",
+                        owner,
+                        "reason",
+                        reason);
         return ask("Revoke", request).is("success");
     }
 
@@ -130,9 +165,10 @@ public final class RaftLock implements LockClient, AutoCloseable {
     }
 
     /**
-     * Cancels waiting calls and watches, interrupts other threads that hold locks, and waits up to 5 seconds for their releases and for
-     * background releases. A lock that is still in use is not released: each guard keeps renewing until its own {@link Guard#close()}
-     * is called. Finally, waits up to 2 seconds for the event hook and the logger to receive queued events.
+     * Cancels waiting calls and watches, interrupts other threads that hold locks, and waits up to
+     * 5 seconds for their releases and for background releases. A lock that is still in use is not
+     * released: each guard keeps renewing until its own {@link Guard#close()} is called. Finally,
+     * waits up to 2 seconds for the event hook and the logger to receive queued events.
      */
     @Override
     public void close() {
@@ -153,8 +189,17 @@ public final class RaftLock implements LockClient, AutoCloseable {
 
     @Override
     public String toString() {
-        var endpoints = cluster.servers().stream().map(server -> server.endpoint.toString()).distinct().sorted().toList();
-        return "RaftLock[endpoints=" + endpoints + ", owner=" + owner + (isClosed() ? ", closed]" : "]");
+        var endpoints =
+                cluster.servers().stream()
+                        .map(server -> server.endpoint.toString())
+                        .distinct()
+                        .sorted()
+                        .toList();
+        return "RaftLock[endpoints="
+                + endpoints
+                + ", owner="
+                + owner
+                + (isClosed() ? ", closed]" : "]");
     }
 
     boolean isClosed() {
@@ -166,8 +211,8 @@ public final class RaftLock implements LockClient, AutoCloseable {
     }
 
     /**
-     * Registers a listener for `close`, and returns the key for `forget`. Throws if the client is closed, unless a concurrent `close` has
-     * already picked up the listener and will run it.
+     * Registers a listener for `close`, and returns the key for `forget`. Throws if the client is
+     * closed, unless a concurrent `close` has already picked up the listener and will run it.
      */
     long tellAtClose(Runnable listener) {
         long key = listeners.add(listener);
@@ -222,26 +267,34 @@ public final class RaftLock implements LockClient, AutoCloseable {
         private Builder() {}
 
         /**
-         * Applies {@code RAFTLOCK_ENDPOINTS}, {@code RAFTLOCK_TLS}, {@code RAFTLOCK_AUTH_TOKEN} and {@code RAFTLOCK_AUTH_TOKEN_FILE}. The
-         * auth token file takes precedence over the auth token. Empty variables are ignored, and so is {@code RAFTLOCK_TLS} if you use
-         * {@link #tlsCa}, {@link #tlsSystemRoots} or {@link #tlsContext}.
+         * Applies {@code RAFTLOCK_ENDPOINTS}, {@code RAFTLOCK_TLS}, {@code RAFTLOCK_AUTH_TOKEN} and
+         * {@code RAFTLOCK_AUTH_TOKEN_FILE}. The auth token file takes precedence over the auth
+         * token. Empty variables are ignored, and so is {@code RAFTLOCK_TLS} if you use {@link
+         * #tlsCa}, {@link #tlsSystemRoots} or {@link #tlsContext}.
          *
          * @param variables the environment, usually {@link System#getenv()}
          * @return this builder
          */
         public Builder environment(Map<String, String> variables) {
-            Function<String, Optional<String>> value = name -> Optional.ofNullable(variables.get(name)).filter(text -> !text.isEmpty());
+            Function<String, Optional<String>> value =
+                    name ->
+                            Optional.ofNullable(variables.get(name))
+                                    .filter(text -> !text.isEmpty());
             value.apply("RAFTLOCK_ENDPOINTS").ifPresent(this::endpoints);
-            value.apply("RAFTLOCK_TLS").map(Path::of).ifPresent(directory -> tls.directory = directory);
+            value.apply("RAFTLOCK_TLS")
+                    .map(Path::of)
+                    .ifPresent(directory -> tls.directory = directory);
             value.apply("RAFTLOCK_AUTH_TOKEN").ifPresent(this::authToken);
             value.apply("RAFTLOCK_AUTH_TOKEN_FILE").map(Path::of).ifPresent(this::authTokenFile);
             return this;
         }
 
         /**
-         * Sets the servers to connect to. Each address that a DNS name resolves to counts as one server.
+         * Sets the servers to connect to. Each address that a DNS name resolves to counts as one
+         * server.
          *
-         * @param endpoints the servers as {@code host:port} or {@code [IPv6 address]:port}, in separate arguments or comma-separated
+         * @param endpoints the servers as {@code host:port} or {@code [IPv6 address]:port}, in
+         *     separate arguments or comma-separated
          * @return this builder
          */
         public Builder endpoints(String... endpoints) {
@@ -250,14 +303,16 @@ public final class RaftLock implements LockClient, AutoCloseable {
         }
 
         /**
-         * Sets the holder name that other clients see. It does not have to be unique, and defaults to {@code host:pid}.
+         * Sets the holder name that other clients see. It does not have to be unique, and defaults
+         * to {@code host:pid}.
          *
          * @param owner the name, 1 to 256 bytes
          * @return this builder
          */
         public Builder owner(String owner) {
             int bytes = owner.getBytes(UTF_8).length;
-            if (bytes < 1 || bytes > 256) throw RaftLockException.invalid("owner must be 1 to 256 bytes, got " + bytes);
+            if (bytes < 1 || bytes > 256)
+                throw RaftLockException.invalid("owner must be 1 to 256 bytes, got " + bytes);
             this.owner = owner;
             return this;
         }
@@ -274,7 +329,8 @@ public final class RaftLock implements LockClient, AutoCloseable {
         }
 
         /**
-         * Sets the {@linkplain LockRequest#maxHold maximum hold time} for requests that do not specify one. By default, there is none.
+         * Sets the {@linkplain LockRequest#maxHold maximum hold time} for requests that do not
+         * specify one. By default, there is none.
          *
          * @param maxHold the limit, at least 1 ms
          * @return this builder
@@ -285,8 +341,9 @@ public final class RaftLock implements LockClient, AutoCloseable {
         }
 
         /**
-         * Sets how long a call looks for a server before it fails with {@code UNAVAILABLE}. The default is 5 seconds. Calls that wait for a
-         * lock keep trying for their maximum wait, provided that the client has reached a server before.
+         * Sets how long a call looks for a server before it fails with {@code UNAVAILABLE}. The
+         * default is 5 seconds. Calls that wait for a lock keep trying for their maximum wait,
+         * provided that the client has reached a server before.
          *
          * @param timeout the timeout, at least 1 ms
          * @return this builder
@@ -297,8 +354,9 @@ public final class RaftLock implements LockClient, AutoCloseable {
         }
 
         /**
-         * Sets the event hook, for example to record metrics. Events arrive in order, on a background thread. A hook that throws or blocks
-         * affects no lock, but once 65,536 events are queued, further events are dropped.
+         * Sets the event hook, for example to record metrics. Events arrive in order, on a
+         * background thread. A hook that throws or blocks affects no lock, but once 65,536 events
+         * are queued, further events are dropped.
          *
          * @param hook called for each event
          * @return this builder
@@ -311,7 +369,8 @@ public final class RaftLock implements LockClient, AutoCloseable {
         /**
          * Enables TLS 1.3. The files can be replaced while the client is running.
          *
-         * @param folder a certificate directory containing ca.crt, and optionally tls.crt and tls.key (for mTLS) and crl.pem
+         * @param folder a certificate directory containing ca.crt, and optionally tls.crt and
+         *     tls.key (for mTLS) and crl.pem
          * @return this builder
          */
         public Builder tls(Path folder) {
@@ -331,14 +390,18 @@ public final class RaftLock implements LockClient, AutoCloseable {
             return this;
         }
 
-        /** {@return this builder, with TLS 1.3 and the CA certificates of the JVM's default trust store} */
+        /**
+         * {@return this builder, with TLS 1.3 and the CA certificates of the JVM's default trust
+         * store}
+         */
         public Builder tlsSystemRoots() {
             tls.usesSystemRoots = true;
             return this;
         }
 
         /**
-         * Sets a client certificate from memory, for mTLS. Requires {@link #tlsCa} or {@link #tlsSystemRoots}.
+         * Sets a client certificate from memory, for mTLS. Requires {@link #tlsCa} or {@link
+         * #tlsSystemRoots}.
          *
          * @param certificatePem the PEM text of the certificate chain
          * @param keyPem the PEM text of the unencrypted private key
@@ -386,19 +449,28 @@ public final class RaftLock implements LockClient, AutoCloseable {
         /**
          * {@return a new client} The client does not connect until it is first used.
          *
-         * @throws RaftLockException of kind {@code INVALID} if a setting or file is invalid, or if TLS settings conflict, and of
-         *     kind {@code OTHER} if the JVM cannot start the client's threads
+         * @throws RaftLockException of kind {@code INVALID} if a setting or file is invalid, or if
+         *     TLS settings conflict, and of kind {@code OTHER} if the JVM cannot start the client's
+         *     threads
          */
         public RaftLock build() {
             var servers = Endpoint.parse(endpoints, tls.isEnabled());
-            if ((token != null || tokenFile != null) && !tls.isEnabled() && !servers.stream().allMatch(Endpoint::isThisMachine)) {
-                throw RaftLockException.invalid("an auth token requires TLS for non-loopback endpoints; set a certificate directory");
+            if ((token != null || tokenFile != null)
+                    && !tls.isEnabled()
+                    && !servers.stream().allMatch(Endpoint::isThisMachine)) {
+                throw RaftLockException.invalid(
+                        "an auth token requires TLS for non-loopback endpoints; set a certificate directory");
             }
             Connection.initializeJdk();
-            UUID.randomUUID(); // Also initialized early, because its first use needs a file descriptor.
+            UUID.randomUUID(); // Also initialized early, because its first use needs a file
+            // descriptor.
             var credentials = new Credentials(tls.open(), token, tokenFile);
-            var cluster = new Cluster(servers, credentials, resolver, connectTimeout, new Events(hook));
-            return new RaftLock(cluster, owner != null ? owner : hostName() + ":" + ProcessHandle.current().pid(), defaults.copy());
+            var cluster =
+                    new Cluster(servers, credentials, resolver, connectTimeout, new Events(hook));
+            return new RaftLock(
+                    cluster,
+                    owner != null ? owner : hostName() + ":" + ProcessHandle.current().pid(),
+                    defaults.copy());
         }
 
         RaftLock buildWith(Cluster.Responder responder) {
@@ -412,9 +484,12 @@ public final class RaftLock implements LockClient, AutoCloseable {
 
         private static String hostName() {
             try {
-                // Prefer /proc, because the JDK uses DNS, which may be slow or may not know this host.
+                // Prefer /proc, because the JDK uses DNS, which may be slow or may not know this
+                // host.
                 var ofLinux = Path.of("/proc/sys/kernel/hostname");
-                return Files.isReadable(ofLinux) ? Credentials.read(ofLinux).strip() : InetAddress.getLocalHost().getHostName();
+                return Files.isReadable(ofLinux)
+                        ? Credentials.read(ofLinux).strip()
+                        : InetAddress.getLocalHost().getHostName();
             } catch (UnknownHostException unknown) {
                 return "localhost";
             }

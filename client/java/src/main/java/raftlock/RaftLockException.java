@@ -1,6 +1,9 @@
 package raftlock;
 
-/** The base class of this package's exceptions. Branch on {@link #kind()}, because messages may change between releases. */
+/**
+ * The base class of this package's exceptions. Branch on {@link #kind()}, because messages may
+ * change between releases.
+ */
 public class RaftLockException extends RuntimeException {
     private static final long serialVersionUID = 1;
 
@@ -12,7 +15,10 @@ public class RaftLockException extends RuntimeException {
         LOST,
         /** The lock is marked done, for example by {@link LockRequest#once}. */
         DONE,
-        /** The work passed to {@link LockRequest#once} or {@code every} completed, but the done mark was not confirmed. */
+        /**
+         * The work passed to {@link LockRequest#once} or {@code every} completed, but the done mark
+         * was not confirmed.
+         */
         MAY_RUN_AGAIN,
         /** No server could serve the request in time. */
         UNAVAILABLE,

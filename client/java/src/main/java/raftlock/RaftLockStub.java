@@ -7,12 +7,14 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicLong;
 
 /**
- * A client for unit tests, which needs no server. It grants every request with an increasing fencing token until you {@link #deny} a lock
- * name. Requests, guards, interrupts and events are those of the real client.
+ * A client for unit tests, which needs no server. It grants every request with an increasing
+ * fencing token until you {@link #deny} a lock name. Requests, guards, interrupts and events are
+ * those of the real client.
  *
- * <p>The stub has no lock table: it also grants a lock that is already held, remembers no done marks, and throws
- * {@link UnsupportedOperationException} from methods that inspect, watch or revoke locks. To test those, use {@link RaftLockTestServer}.
- * Leases and maximum hold times run on the real clock, so call {@link #lose} to simulate an expired lease.
+ * <p>The stub has no lock table: it also grants a lock that is already held, remembers no done
+ * marks, and throws {@link UnsupportedOperationException} from methods that inspect, watch or
+ * revoke locks. To test those, use {@link RaftLockTestServer}. Leases and maximum hold times run on
+ * the real clock, so call {@link #lose} to simulate an expired lease.
  */
 public final class RaftLockStub implements LockClient {
     private final RaftLock client;
@@ -35,7 +37,8 @@ public final class RaftLockStub implements LockClient {
     }
 
     /**
-     * Acts as if another client held the lock. A request with a maximum wait fails immediately, and any other waits for {@link #grant}.
+     * Acts as if another client held the lock. A request with a maximum wait fails immediately, and
+     * any other waits for {@link #grant}.
      *
      * @param name the lock name
      */
@@ -53,13 +56,17 @@ public final class RaftLockStub implements LockClient {
     }
 
     /**
-     * Makes the lock's current holders lose it, with the cause {@link LossCause#EXPIRED}. When this method returns, their guards report the
-     * loss and the event hook has seen it. The interrupt and {@link Guard#onLost} follow on another thread.
+     * Makes the lock's current holders lose it, with the cause {@link LossCause#EXPIRED}. When this
+     * method returns, their guards report the loss and the event hook has seen it. The interrupt
+     * and {@link Guard#onLost} follow on another thread.
      *
      * @param name the lock name
      */
     public void lose(String name) {
-        leasesOf(name).forEach(lease -> lease.lose(LossCause.EXPIRED, "the test called RaftLockStub.lose"));
+        leasesOf(name)
+                .forEach(
+                        lease ->
+                                lease.lose(LossCause.EXPIRED, "the test called RaftLockStub.lose"));
         client.events.flush();
     }
 
@@ -121,16 +128,24 @@ public final class RaftLockStub implements LockClient {
         return granted.stream().filter(lease -> lease.name.equals(name)).toList();
     }
 
-    /** Every call succeeds, except Lock for a denied name. Renewals return the longest lease, which the client caps at its TTL. */
+    /**
+     * Every call succeeds, except Lock for a denied name. Renewals return the longest lease, which
+     * the client caps at its TTL.
+     */
     private Json respond(Call call) {
-        if (!(call instanceof LockCall lock)) return new Json(Map.of("success", "true", "remainingMs", "" + Durations.TTL_MAX.toMillis()));
-        if (denied.contains(lock.lease.name)) return new Json(Map.of("holder", "stub", "message", "denied by RaftLockStub"));
+        if (!(call instanceof LockCall lock))
+            return new Json(
+                    Map.of("success", "true", "remainingMs", "" + Durations.TTL_MAX.toMillis()));
+        if (denied.contains(lock.lease.name))
+            return new Json(Map.of("holder", "stub", "message", "denied by RaftLockStub"));
         granted.removeIf(Lease::isOver);
         granted.add(lock.lease);
-        return new Json(Map.of("success", "true", "fencingToken", "" + lastToken.incrementAndGet()));
+        return new Json(
+                Map.of("success", "true", "fencingToken", "" + lastToken.incrementAndGet()));
     }
 
     private static UnsupportedOperationException unsupported(String method) {
-        return new UnsupportedOperationException("RaftLockStub has no lock table; to test " + method + ", use RaftLockTestServer");
+        return new UnsupportedOperationException(
+                "RaftLockStub has no lock table; to test " + method + ", use RaftLockTestServer");
     }
 }

@@ -18,21 +18,29 @@ import java.util.concurrent.TimeoutException;
 import java.util.regex.Pattern;
 
 /**
- * A real single-server cluster for integration tests, on free loopback ports and with a temporary data directory. It runs the binary that
- * {@code RAFTLOCK_PROGRAM} names, or {@code raftlock} from the {@code PATH}. If you do not close it, it stops when the JVM exits.
+ * A real single-server cluster for integration tests, on free loopback ports and with a temporary
+ * data directory. It runs the binary that {@code RAFTLOCK_PROGRAM} names, or {@code raftlock} from
+ * the {@code PATH}. If you do not close it, it stops when the JVM exits.
  */
 public final class RaftLockTestServer implements AutoCloseable {
     /** A server starts in well under a second, but CI machines can be very slow. */
     private static final Duration START_LIMIT = Duration.ofSeconds(60);
+
     private static final Pattern LISTEN = Pattern.compile("\"listen\":\"([^\"]+)\"");
 
     /** Settings that only this package's own tests change. */
     static final class Settings {
         String program = System.getenv().getOrDefault("RAFTLOCK_PROGRAM", "");
+
         /** The server listens on the first of these addresses that this host has. */
         List<String> loopbacks = List.of("127.0.0.1", "[::1]");
-        /** The certificate directories of the server, and of the client that waits for it. Null without TLS. */
+
+        /**
+         * The certificate directories of the server, and of the client that waits for it. Null
+         * without TLS.
+         */
         Path serverTls;
+
         Path clientTls;
     }
 
@@ -94,7 +102,10 @@ public final class RaftLockTestServer implements AutoCloseable {
     }
 
     private static String firstUsable(List<String> hosts) throws IOException {
-        var none = new IOException("cannot start a server: this host cannot listen on " + String.join(" or ", hosts));
+        var none =
+                new IOException(
+                        "cannot start a server: this host cannot listen on "
+                                + String.join(" or ", hosts));
         for (var host : hosts) {
             try {
                 new ServerSocket(0, 1, InetAddress.getByName(host)).close();
@@ -106,18 +117,41 @@ public final class RaftLockTestServer implements AutoCloseable {
         throw none;
     }
 
-    private static Process spawn(Settings settings, String anyPort, Path directory) throws IOException {
+    private static Process spawn(Settings settings, String anyPort, Path directory)
+            throws IOException {
         var program = settings.program.isEmpty() ? "raftlock" : settings.program;
-        var command = new ProcessBuilder(program, "serve", "--data-dir", directory.resolve("data").toString(), "--allow-volatile-data",
-            "--ballast", "0", "--log-format", "json", "--listen", anyPort, "--peer-listen", anyPort, "--http-listen", anyPort);
-        if (settings.serverTls != null) command.command().addAll(List.of("--tls", settings.serverTls.toString()));
+        var command =
+                new ProcessBuilder(
+                        program,
+                        "serve",
+                        "--data-dir",
+                        directory.resolve("data").toString(),
+                        "--allow-volatile-data",
+                        "--ballast",
+                        "0",
+                        "--log-format",
+                        "json",
+                        "--listen",
+                        anyPort,
+                        "--peer-listen",
+                        anyPort,
+                        "--http-listen",
+                        anyPort);
+        if (settings.serverTls != null)
+            command.command().addAll(List.of("--tls", settings.serverTls.toString()));
         // These variables could make the server join a real cluster, or require TLS.
-        command.environment().keySet().removeIf(name -> name.matches("RAFTLOCK_.*|NODE_ID|CLUSTER_NODES"));
+        command.environment()
+                .keySet()
+                .removeIf(name -> name.matches("RAFTLOCK_.*|NODE_ID|CLUSTER_NODES"));
         try {
             return command.redirectErrorStream(true).start();
         } catch (IOException missing) {
             Files.delete(directory);
-            throw new IOException("cannot run " + program + "; put the raftlock binary in PATH, or set RAFTLOCK_PROGRAM", missing);
+            throw new IOException(
+                    "cannot run "
+                            + program
+                            + "; put the raftlock binary in PATH, or set RAFTLOCK_PROGRAM",
+                    missing);
         }
     }
 
@@ -131,9 +165,12 @@ public final class RaftLockTestServer implements AutoCloseable {
                 client.get("ready"); // Retried until the server has elected itself.
             }
         } catch (ExecutionException exited) {
-            throw new IOException("raftlock serve did not start: " + exited.getCause().getMessage(), exited.getCause());
+            throw new IOException(
+                    "raftlock serve did not start: " + exited.getCause().getMessage(),
+                    exited.getCause());
         } catch (TimeoutException | RaftLockException late) {
-            throw new IOException("raftlock serve was not ready within " + Durations.format(START_LIMIT), late);
+            throw new IOException(
+                    "raftlock serve was not ready within " + Durations.format(START_LIMIT), late);
         }
     }
 

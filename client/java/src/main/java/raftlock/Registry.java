@@ -5,7 +5,10 @@ import java.util.concurrent.ConcurrentMap;
 import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.concurrent.atomic.AtomicLong;
 
-/** A set that callers and the client's threads both change. Unlike ConcurrentHashMap, it takes no monitor: see Background.offload. */
+/**
+ * A set that callers and the client's threads both change. Unlike ConcurrentHashMap, it takes no
+ * monitor: see Background.offload.
+ */
 final class Registry<T> {
     private final ConcurrentMap<Long, T> members = new ConcurrentSkipListMap<>();
     private final AtomicLong keys = new AtomicLong();

@@ -5,8 +5,8 @@ import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 
 /**
- * A value from files that can be replaced. They are read on another thread, one read at a time, so a hung mount stalls no call.
- * Invalid files are ignored, because they may be partially written.
+ * A value from files that can be replaced. They are read on another thread, one read at a time, so
+ * a hung mount stalls no call. Invalid files are ignored, because they may be partially written.
  */
 final class Reloading<T> implements Supplier<T> {
     /** How long callers wait for a read, counted from its start. A healthy disk is far faster. */
@@ -16,12 +16,17 @@ final class Reloading<T> implements Supplier<T> {
     private final long interval;
     private volatile T value;
     private long lastRead = Background.now();
+
     /** Completes when the latest read has finished or timed out. */
     private CompletableFuture<Void> settled = CompletableFuture.completedFuture(null);
+
     private boolean isReading;
     private String warning = "";
 
-    /** `reader` receives the previous value. The constructor makes the first call, with null, and propagates any exception. */
+    /**
+     * `reader` receives the previous value. The constructor makes the first call, with null, and
+     * propagates any exception.
+     */
     Reloading(UnaryOperator<T> reader, long interval) {
         this.reader = reader;
         this.interval = interval;
@@ -57,22 +62,29 @@ final class Reloading<T> implements Supplier<T> {
         var read = new CompletableFuture<Void>();
         settled = read;
         var overdue = Background.at(lastRead + READ_LIMIT, () -> read.complete(null));
-        Background.THREADS.execute(() -> {
-            String problem = null;
-            try {
-                value = reader.apply(value);
-            } catch (RuntimeException invalid) {
-                problem = invalid.getMessage();
-            }
-            boolean isNews = endRead(problem);
-            overdue.cancel(false);
-            read.complete(null);
-            if (isNews) Background.LOG.log(System.Logger.Level.WARNING, problem + "; continuing with the previous credentials");
-        });
+        Background.THREADS.execute(
+                () -> {
+                    String problem = null;
+                    try {
+                        value = reader.apply(value);
+                    } catch (RuntimeException invalid) {
+                        problem = invalid.getMessage();
+                    }
+                    boolean isNews = endRead(problem);
+                    overdue.cancel(false);
+                    read.complete(null);
+                    if (isNews)
+                        Background.LOG.log(
+                                System.Logger.Level.WARNING,
+                                problem + "; continuing with the previous credentials");
+                });
         return read;
     }
 
-    /** Ends a read. Returns whether `problem` should be logged, because it differs from the last one. */
+    /**
+     * Ends a read. Returns whether `problem` should be logged, because it differs from the last
+     * one.
+     */
     private synchronized boolean endRead(String problem) {
         isReading = false;
         if (problem == null || problem.equals(warning)) return false;

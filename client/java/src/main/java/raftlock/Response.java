@@ -1,6 +1,9 @@
 package raftlock;
 
-/** The body of an HTTP response, or one line of a stream. `cluster` is the server's cluster ID, or empty if it sent none. */
+/**
+ * The body of an HTTP response, or one line of a stream. `cluster` is the server's cluster ID, or
+ * empty if it sent none.
+ */
 record Response(int status, String cluster, String text) {
     boolean isOk() {
         return status == 200;
@@ -27,16 +30,23 @@ record Response(int status, String cluster, String text) {
 
     private Json body() throws Failure {
         var json = text.startsWith("{") ? Json.parse(text) : new Json(null);
-        if (json.value() == null || (isOk() ? cluster.isEmpty() && !hasOnlyErrors(json) : json.text("code").isEmpty())) {
+        if (json.value() == null
+                || (isOk()
+                        ? cluster.isEmpty() && !hasOnlyErrors(json)
+                        : json.text("code").isEmpty())) {
             var message = "not a RaftLock server (HTTP " + status + "): " + Failure.PORT_HINT;
             throw new Failure(Failure.SILENT, status == 404 ? Failure.NOT_FOUND : "", message, 0);
         }
         return json;
     }
 
-    /** Such a line is valid without a cluster ID, because a server that has not joined a cluster can still reject Batch operations. */
+    /**
+     * Such a line is valid without a cluster ID, because a server that has not joined a cluster can
+     * still reject Batch operations.
+     */
     private static boolean hasOnlyErrors(Json line) {
         var results = line.get("results").items();
-        return !results.isEmpty() && results.stream().allMatch(result -> result.get("error").value() != null);
+        return !results.isEmpty()
+                && results.stream().allMatch(result -> result.get("error").value() != null);
     }
 }

@@ -12,10 +12,16 @@ import java.util.function.Consumer;
 final class ResponseReader {
     /** A server's largest message is 384 KiB, which JSON escaping can inflate sixfold. */
     private static final int MESSAGE_BYTES_MAX = 4 << 20;
-    /** The size limit for the headers, and for the framing of each chunk. Servers send a few hundred bytes, and proxies add some. */
+
+    /**
+     * The size limit for the headers, and for the framing of each chunk. Servers send a few hundred
+     * bytes, and proxies add some.
+     */
     private static final int HEAD_BYTES_MAX = 64 << 10;
+
     /** The first byte of a TLS alert. */
     private static final int TLS_ALERT = 0x15;
+
     private static final long UNTIL_CLOSED = -1;
 
     private final InputStream input;
@@ -32,7 +38,10 @@ final class ResponseReader {
         this.input = input;
     }
 
-    /** Reads the response. If `lines` is not null, it receives the body of a successful response line by line. */
+    /**
+     * Reads the response. If `lines` is not null, it receives the body of a successful response
+     * line by line.
+     */
     Response read(Consumer<Response> lines) throws IOException {
         do {
             readStatus();
@@ -50,13 +59,17 @@ final class ResponseReader {
     }
 
     private void readStatus() throws IOException {
-        // Check the first byte before reading a line, because another protocol may never send a newline.
+        // Check the first byte before reading a line, because another protocol may never send a
+        // newline.
         input.mark(1);
         int first = input.read();
         input.reset();
-        if (first == TLS_ALERT) throw new IOException("server requires TLS; set a certificate directory or RAFTLOCK_TLS");
+        if (first == TLS_ALERT)
+            throw new IOException(
+                    "server requires TLS; set a certificate directory or RAFTLOCK_TLS");
         var line = first == 'H' ? readLine() : "";
-        if (!line.startsWith("HTTP/1.") || line.length() < 12) throw new IOException("not an HTTP/1.1 response: " + Failure.PORT_HINT);
+        if (!line.startsWith("HTTP/1.") || line.length() < 12)
+            throw new IOException("not an HTTP/1.1 response: " + Failure.PORT_HINT);
         status = (int) number(line.substring(9, 12), 10);
         keepsAlive = line.startsWith("HTTP/1.1");
     }
@@ -69,8 +82,9 @@ final class ResponseReader {
                 case "raftlock-cluster-id" -> cluster = value;
                 case "content-length" -> length = number(value, 10);
                 case "transfer-encoding" -> isChunked = value.equalsIgnoreCase("chunked");
-                case "connection" -> keepsAlive &= !value.toLowerCase(Locale.ROOT).contains("close");
-                default -> { }
+                case "connection" ->
+                        keepsAlive &= !value.toLowerCase(Locale.ROOT).contains("close");
+                default -> {}
             }
         }
     }
@@ -81,14 +95,15 @@ final class ResponseReader {
             long size = number(readLine().split(";", 2)[0].strip(), 16);
             if (size == 0) break;
             readBody(size, lines);
-            if (!readLine().isEmpty()) throw new IOException("response has a chunk of the wrong size");
+            if (!readLine().isEmpty())
+                throw new IOException("response has a chunk of the wrong size");
         }
         while (!readLine().isEmpty()) continue; // Trailers.
     }
 
     private void readBody(long size, Consumer<Response> lines) throws IOException {
         var buffer = new byte[512];
-        for (long left = size == UNTIL_CLOSED ? Long.MAX_VALUE : size; left > 0;) {
+        for (long left = size == UNTIL_CLOSED ? Long.MAX_VALUE : size; left > 0; ) {
             int count = input.read(buffer, 0, (int) Math.min(left, buffer.length));
             if (count < 0 && size == UNTIL_CLOSED) return;
             if (count < 0) throw truncated();
@@ -109,7 +124,8 @@ final class ResponseReader {
         var line = new StringBuilder();
         for (int next = input.read(); next != '\n'; next = input.read()) {
             if (next < 0) throw truncated();
-            if (++headBytes > HEAD_BYTES_MAX) throw new IOException("response headers are too large");
+            if (++headBytes > HEAD_BYTES_MAX)
+                throw new IOException("response headers are too large");
             if (next != '\r') line.append((char) next);
         }
         return line.toString();

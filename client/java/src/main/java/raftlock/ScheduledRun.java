@@ -3,17 +3,25 @@ package raftlock;
 import java.time.Duration;
 import java.util.Map;
 
-/** One call of `every`: the schedule that it sends, and the retention period with which it finishes. */
+/**
+ * One call of `every`: the schedule that it sends, and the retention period with which it finishes.
+ */
 final class ScheduledRun {
     /** The error with which servers without periodic jobs reject the `schedule` field. */
     private static final String UNKNOWN_FIELD = "unrecognized field name 'schedule'";
 
     private final long period;
+
     /** The minimum gap between runs, or 0 for the default. */
     private final long minGap;
+
     private final long began = Background.now();
-    /** Whether a server has rejected the `schedule` field. The next call of `every` sends it again. */
+
+    /**
+     * Whether a server has rejected the `schedule` field. The next call of `every` sends it again.
+     */
     private volatile boolean isUnsupported;
+
     private Duration sinceLastRun = Duration.ZERO;
     private String lastOwner = "";
 
@@ -25,7 +33,15 @@ final class ScheduledRun {
     /** The fields for an attempt that is sent now. */
     Map<String, ?> fields() {
         if (isUnsupported) return Map.of();
-        return Map.of("schedule", Map.of("periodMs", period, "minGapMs", minGap, "elapsedMs", Background.now() - began));
+        return Map.of(
+                "schedule",
+                Map.of(
+                        "periodMs",
+                        period,
+                        "minGapMs",
+                        minGap,
+                        "elapsedMs",
+                        Background.now() - began));
     }
 
     /** Whether the request should be retried without its schedule. */
@@ -45,18 +61,29 @@ final class ScheduledRun {
         return sinceLastRun;
     }
 
-    /** Whether a skip may have missed a period. A last run within half a period is expected: another host ran the job for this period. */
+    /**
+     * Whether a skip may have missed a period. A last run within half a period is expected: another
+     * host ran the job for this period.
+     */
     boolean isUnexpectedSkip() {
         return sinceLastRun.toMillis() > period / 2;
     }
 
     String describeSkip(String name) {
-        return "skipped " + name + ", although its last run, by " + lastOwner + ", started " + Durations.format(sinceLastRun)
-            + " ago, which is over half a period; all hosts must fire at the same time; for an interval, run a loop inside lead;"
-            + " if scheduled runs start late, lower minGap";
+        return "skipped "
+                + name
+                + ", although its last run, by "
+                + lastOwner
+                + ", started "
+                + Durations.format(sinceLastRun)
+                + " ago, which is over half a period; all hosts must fire at the same time; for an interval, run a loop inside lead;"
+                + " if scheduled runs start late, lower minGap";
     }
 
-    /** The retention period for a run that finishes now. Older servers and clients, which do not support schedules, rely on it alone. */
+    /**
+     * The retention period for a run that finishes now. Older servers and clients, which do not
+     * support schedules, rely on it alone.
+     */
     long keep() {
         long rest = (minGap != 0 ? minGap : period * 5 / 6) - (Background.now() - began);
         return Math.max(rest, Math.max(period / 12, 1_000));

@@ -5,14 +5,24 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.atomic.AtomicInteger;
 
-/** Runs the application's callbacks in order, on a thread that is borrowed only while there are any. Adding one takes no lock. */
+/**
+ * Runs the application's callbacks in order, on a thread that is borrowed only while there are any.
+ * Adding one takes no lock.
+ */
 final class SerialQueue {
-    /** The queue's capacity: several seconds of events at full speed, which take a few megabytes. */
+    /**
+     * The queue's capacity: several seconds of events at full speed, which take a few megabytes.
+     */
     static final int TASKS_MAX = 65_536;
 
     private final Queue<Runnable> tasks = new ConcurrentLinkedQueue<>();
-    /** The number of queued and running tasks. The caller that increments it from 0 starts the thread. */
+
+    /**
+     * The number of queued and running tasks. The caller that increments it from 0 starts the
+     * thread.
+     */
     private final AtomicInteger unfinished = new AtomicInteger();
+
     private volatile Thread runner;
 
     /** False if the queue is full. */
@@ -22,7 +32,10 @@ final class SerialQueue {
         return true;
     }
 
-    /** Waits for the tasks that are queued now. Returns immediately if a task calls it. Leaves the interrupt flag as it is. */
+    /**
+     * Waits for the tasks that are queued now. Returns immediately if a task calls it. Leaves the
+     * interrupt flag as it is.
+     */
     void flush(long deadline) {
         if (unfinished.get() == 0 || runner == Thread.currentThread()) return;
         var reached = new CompletableFuture<Void>();

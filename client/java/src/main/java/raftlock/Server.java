@@ -6,16 +6,27 @@ import java.security.GeneralSecurityException;
 import java.util.List;
 import java.util.function.Consumer;
 
-/** One server address. It has separate pools, so that waits cannot starve other calls, and nothing can starve Renew and Unlock. */
+/**
+ * One server address. It has separate pools, so that waits cannot starve other calls, and nothing
+ * can starve Renew and Unlock.
+ */
 final class Server {
-    /** The number of concurrent calls per pool: enough for 1,000 renewals per second at 60 ms each. */
+    /**
+     * The number of concurrent calls per pool: enough for 1,000 renewals per second at 60 ms each.
+     */
     static final int CALLS_MAX = 64;
-    /** Each waiting call needs a connection. Servers limit the connections per client address, and renewals need some of them. */
+
+    /**
+     * Each waiting call needs a connection. Servers limit the connections per client address, and
+     * renewals need some of them.
+     */
     private static final int WAITS_MAX = 1_024;
 
     final Endpoint endpoint;
+
     /** Null in the placeholder for an endpoint that has not been resolved yet. */
     final InetAddress address;
+
     final Pool leases = new Pool(Background.LEASES, CALLS_MAX);
     final Pool calls = new Pool(Background.THREADS, CALLS_MAX);
     final Pool waits = new Pool(Background.THREADS, WAITS_MAX);
@@ -25,16 +36,28 @@ final class Server {
     final Batcher batchedWaits;
     final Batcher batchedUnlocks;
     final Batcher batchedRenewals;
+
     /** Until this time, the server gets only unary calls. */
     volatile long refusesBatchesUntil;
+
     /** Until this time, requests to the server do not use long polling (answerMs). */
     volatile long refusesPartsUntil;
-    /** The longest wait that the server accepts: the cluster's wait_ms_max limit, which an operator can lower. */
+
+    /**
+     * The longest wait that the server accepts: the cluster's wait_ms_max limit, which an operator
+     * can lower.
+     */
     volatile long waitMax = 600_000;
+
     /** Whether the server has executed a request since its last failure was reported. */
     volatile boolean isInUse;
-    /** The cluster ID that the server last reported. Empty if it did not respond, and null if untried. Guarded by the cluster's monitor. */
+
+    /**
+     * The cluster ID that the server last reported. Empty if it did not respond, and null if
+     * untried. Guarded by the cluster's monitor.
+     */
     String named;
+
     volatile String failure;
     volatile long failedAt = -Background.NEVER;
 
@@ -52,8 +75,12 @@ final class Server {
         failure = address == null ? "DNS lookup has not finished" : "no response yet";
     }
 
-    /** Returns an idle connection, or opens one. `dialling` receives a new connection before it opens, so that the caller can time it. */
-    Connection connect(Connections idle, Consumer<Connection> dialling) throws IOException, GeneralSecurityException {
+    /**
+     * Returns an idle connection, or opens one. `dialling` receives a new connection before it
+     * opens, so that the caller can time it.
+     */
+    Connection connect(Connections idle, Consumer<Connection> dialling)
+            throws IOException, GeneralSecurityException {
         var tls = cluster.credentials.tls();
         var connection = idle.take(tls);
         if (connection != null) return connection;
@@ -77,6 +104,7 @@ final class Server {
     }
 
     void closeIdle() {
-        for (var idle : List.of(leases.connections, calls.connections, waits.connections, probes)) idle.closeIdle();
+        for (var idle : List.of(leases.connections, calls.connections, waits.connections, probes))
+            idle.closeIdle();
     }
 }

@@ -5,8 +5,9 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import java.util.Map;
 
 /**
- * Checks the sizes of the application's text against the highest limits that a cluster can have. The servers cannot do that alone: they
- * close the connection while a much larger request is still being sent, which looks like an outage.
+ * Checks the sizes of the application's text against the highest limits that a cluster can have.
+ * The servers cannot do that alone: they close the connection while a much larger request is still
+ * being sent, which looks like an outage.
  */
 final class Sizes {
     private static final int NAME_BYTES_MAX = 512;
@@ -29,7 +30,8 @@ final class Sizes {
 
     static void checkMetadata(Map<String, String> metadata) {
         long total = 0;
-        for (var entry : metadata.entrySet()) total += bytes(entry.getKey()) + bytes(entry.getValue());
+        for (var entry : metadata.entrySet())
+            total += bytes(entry.getKey()) + bytes(entry.getValue());
         check("metadata", total, METADATA_BYTES_MAX);
     }
 
@@ -38,6 +40,8 @@ final class Sizes {
     }
 
     private static void check(String what, long bytes, int most) {
-        if (bytes > most) throw RaftLockException.invalid(what + " must be at most " + most + " bytes, got " + bytes);
+        if (bytes > most)
+            throw RaftLockException.invalid(
+                    what + " must be at most " + most + " bytes, got " + bytes);
     }
 }

@@ -9,14 +9,16 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.locks.LockSupport;
 
 /**
- * A single-threaded scheduler. Tasks that are due at the same time run in submission order. Unlike ScheduledThreadPoolExecutor, it shares
- * no lock with the threads that schedule and cancel tasks.
+ * A single-threaded scheduler. Tasks that are due at the same time run in submission order. Unlike
+ * ScheduledThreadPoolExecutor, it shares no lock with the threads that schedule and cancel tasks.
  */
 final class Timers {
     private record Key(long time, long number) implements Comparable<Key> {
         @Override
         public int compareTo(Key other) {
-            return time != other.time ? Long.compare(time, other.time) : Long.compare(number, other.number);
+            return time != other.time
+                    ? Long.compare(time, other.time)
+                    : Long.compare(number, other.number);
         }
     }
 
@@ -24,11 +26,17 @@ final class Timers {
     private final ConcurrentNavigableMap<Key, Runnable> tasks = new ConcurrentSkipListMap<>();
     private final AtomicLong numbers = new AtomicLong();
     private volatile Thread thread;
+
     /** The thread must be unparked for a task that is due before this. */
     private volatile long wakesAt = Long.MIN_VALUE;
+
     /** Guarded by the monitor of {@link Background}. */
     private boolean isRunning;
-    /** Linked in advance, because the application's class loader may have stopped when the thread retires. */
+
+    /**
+     * Linked in advance, because the application's class loader may have stopped when the thread
+     * retires.
+     */
     private final Runnable retire = () -> isRunning = false;
 
     Timers(String name) {
@@ -41,15 +49,17 @@ final class Timers {
     }
 
     Future<?> at(long time, Runnable action) {
-        // Canceling an incomplete CompletableFuture would create an exception, with its stack trace, for every endless wait.
+        // Canceling an incomplete CompletableFuture would create an exception, with its stack
+        // trace, for every endless wait.
         if (time >= Background.NEVER) return CompletableFuture.completedFuture(null);
         var key = new Key(time, numbers.incrementAndGet());
-        var task = new FutureTask<Void>(action, null) {
-            @Override
-            protected void done() {
-                if (isCancelled()) tasks.remove(key);
-            }
-        };
+        var task =
+                new FutureTask<Void>(action, null) {
+                    @Override
+                    protected void done() {
+                        if (isCancelled()) tasks.remove(key);
+                    }
+                };
         tasks.put(key, task);
         if (time < wakesAt) LockSupport.unpark(thread);
         return task;
@@ -70,10 +80,14 @@ final class Timers {
     }
 
     private void sleep() {
-        wakesAt = Long.MAX_VALUE; // Set first, so that any task added after the next line unparks this thread.
+        wakesAt = Long.MAX_VALUE; // Set first, so that any task added after the next line unparks
+        // this thread.
         var first = tasks.firstEntry();
         long now = Background.now();
-        long until = Math.min(now + Background.IDLE_MAX, first == null ? Background.NEVER : first.getKey().time);
+        long until =
+                Math.min(
+                        now + Background.IDLE_MAX,
+                        first == null ? Background.NEVER : first.getKey().time);
         wakesAt = until;
         Thread.interrupted(); // A stray interrupt would make this thread spin.
         long delay = Math.max(0, until - now); // A time in the distant past would overflow below.

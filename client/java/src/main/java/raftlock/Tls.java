@@ -1,5 +1,7 @@
 package raftlock;
 
+import raftlock.RaftLockException.Kind;
+
 import java.io.ByteArrayInputStream;
 import java.io.ByteArrayOutputStream;
 import java.io.IOException;
@@ -26,6 +28,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.function.UnaryOperator;
 import java.util.regex.Pattern;
+
 import javax.net.ssl.KeyManager;
 import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SNIHostName;
@@ -35,41 +38,63 @@ import javax.net.ssl.SSLSocket;
 import javax.net.ssl.TrustManager;
 import javax.net.ssl.TrustManagerFactory;
 import javax.net.ssl.X509TrustManager;
-import raftlock.RaftLockException.Kind;
 
-/** A snapshot of a client's certificates, as JDK objects. They come from PEM text or from the application's SSLContext. */
+/**
+ * A snapshot of a client's certificates, as JDK objects. They come from PEM text or from the
+ * application's SSLContext.
+ */
 final class Tls {
-    private static final Pattern PEM = Pattern.compile("-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \\1-----");
+    private static final Pattern PEM =
+            Pattern.compile("-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \\1-----");
+
     /** The kind of a subject alternative name (RFC 5280, 4.2.1.6). */
     private static final Integer DNS_NAME = 2;
 
     private final Map<String, String> files;
+
     /** Exactly one of `authorities` and `given` is null. */
     private final X509TrustManager authorities;
+
     private final SSLContext given;
     private final List<CRL> revoked = new ArrayList<>();
+
     /** The contexts are cached, because they keep TLS sessions, which speed up later handshakes. */
     private final Map<Endpoint, SSLContext> contexts = new IdentityHashMap<>();
+
     private KeyManager[] identity = {};
 
     /**
-     * Reads a certificate directory. Returns `before` (which may be null) if nothing has changed. Every file in `before` must still
-     * exist.
+     * Reads a certificate directory. Returns `before` (which may be null) if nothing has changed.
+     * Every file in `before` must still exist.
      */
     static Tls read(Path folder, Tls before) {
         var files = new HashMap<String, String>();
         for (var name : List.of("ca.crt", "tls.crt", "tls.key", "crl.pem")) {
             boolean isNeeded = before != null && before.files.containsKey(name);
-            if (isNeeded || !Files.notExists(folder.resolve(name))) files.put(name, Credentials.read(folder.resolve(name)));
+            if (isNeeded || !Files.notExists(folder.resolve(name)))
+                files.put(name, Credentials.read(folder.resolve(name)));
         }
         if (before != null && before.files.equals(files)) return before;
-        if (!files.containsKey("ca.crt")) throw RaftLockException.invalid(folder.resolve("ca.crt") + ": file is missing");
+        if (!files.containsKey("ca.crt"))
+            throw RaftLockException.invalid(folder.resolve("ca.crt") + ": file is missing");
         return new Tls(files, file -> folder.resolve(file).toString());
     }
 
-    /** `files` are named as in a certificate directory. Without ca.crt, the JVM's default trust store applies. */
+    /**
+     * `files` are named as in a certificate directory. Without ca.crt, the JVM's default trust
+     * store applies.
+     */
     static Tls ofPem(Map<String, String> files) {
-        return new Tls(files, Map.of("ca.crt", "CA certificates", "tls.crt", "client certificate", "tls.key", "client key")::get);
+        return new Tls(
+                files,
+                Map.of(
+                                "ca.crt",
+                                "CA certificates",
+                                "tls.crt",
+                                "client certificate",
+                                "tls.key",
+                                "client key")
+                        ::get);
     }
 
     Tls(SSLContext given) {
@@ -88,7 +113,10 @@ final class Tls {
             trust.init(files.containsKey(file) ? trustStore() : null);
             authorities = (X509TrustManager) trust.getTrustManagers()[0];
             file = "crl.pem";
-            if (files.containsKey(file)) revoked.addAll(CertificateFactory.getInstance("X.509").generateCRLs(items(file, "X509 CRL")));
+            if (files.containsKey(file))
+                revoked.addAll(
+                        CertificateFactory.getInstance("X.509")
+                                .generateCRLs(items(file, "X509 CRL")));
             if (!files.containsKey("tls.crt") && !files.containsKey("tls.key")) return;
             file = "tls.crt";
             var chain = certificates(file);
@@ -100,25 +128,36 @@ final class Tls {
             keys.init(store, new char[0]);
             identity = keys.getKeyManagers();
         } catch (GeneralSecurityException | IOException | IllegalArgumentException error) {
-            throw new RaftLockException(Kind.INVALID, source.apply(file) + ": " + error.getMessage(), error);
+            throw new RaftLockException(
+                    Kind.INVALID, source.apply(file) + ": " + error.getMessage(), error);
         }
     }
 
-    /** Runs the TLS handshake on a connected socket. The certificate must match the endpoint's host, whichever address was dialed. */
-    Socket handshake(Socket socket, Endpoint endpoint) throws GeneralSecurityException, IOException {
+    /**
+     * Runs the TLS handshake on a connected socket. The certificate must match the endpoint's host,
+     * whichever address was dialed.
+     */
+    Socket handshake(Socket socket, Endpoint endpoint)
+            throws GeneralSecurityException, IOException {
         var name = endpoint.isAddress() ? null : endpoint.host().replaceFirst("\\.$", "");
         var address = socket.getInetAddress().getHostAddress();
-        var secured = (SSLSocket) context(endpoint, name).getSocketFactory().createSocket(socket, address, endpoint.port(), true);
+        var secured =
+                (SSLSocket)
+                        context(endpoint, name)
+                                .getSocketFactory()
+                                .createSocket(socket, address, endpoint.port(), true);
         var parameters = new SSLParameters(null, new String[] {"TLSv1.3"});
         parameters.setEndpointIdentificationAlgorithm("HTTPS");
         if (name != null) parameters.setServerNames(List.of(new SNIHostName(name)));
         secured.setSSLParameters(parameters);
         secured.startHandshake();
-        if (given != null) checkName((X509Certificate) secured.getSession().getPeerCertificates()[0], name);
+        if (given != null)
+            checkName((X509Certificate) secured.getSession().getPeerCertificates()[0], name);
         return secured;
     }
 
-    synchronized SSLContext context(Endpoint endpoint, String name) throws GeneralSecurityException {
+    synchronized SSLContext context(Endpoint endpoint, String name)
+            throws GeneralSecurityException {
         var context = given != null ? given : contexts.get(endpoint);
         if (context != null) return context;
         context = SSLContext.getInstance("TLSv1.3");
@@ -127,52 +166,75 @@ final class Tls {
         return context;
     }
 
-    /** Requires a matching DNS subject alternative name. The JDK's own check would also accept the common name, or the resolved address. */
-    private static void checkName(X509Certificate certificate, String name) throws CertificateException {
+    /**
+     * Requires a matching DNS subject alternative name. The JDK's own check would also accept the
+     * common name, or the resolved address.
+     */
+    private static void checkName(X509Certificate certificate, String name)
+            throws CertificateException {
         var names = certificate.getSubjectAlternativeNames();
-        if (name != null && (names == null || names.stream().noneMatch(entry -> fits(entry, name)))) {
+        if (name != null
+                && (names == null || names.stream().noneMatch(entry -> fits(entry, name)))) {
             throw new CertificateException("server certificate is not valid for " + name);
         }
     }
 
     private static boolean fits(List<?> entry, String name) {
-        return DNS_NAME.equals(entry.get(0)) && entry.get(1) instanceof String shown
-            && (shown.equalsIgnoreCase(name) || shown.equalsIgnoreCase(name.replaceFirst("^[^.]+\\.", "*.")));
+        return DNS_NAME.equals(entry.get(0))
+                && entry.get(1) instanceof String shown
+                && (shown.equalsIgnoreCase(name)
+                        || shown.equalsIgnoreCase(name.replaceFirst("^[^.]+\\.", "*.")));
     }
 
     private KeyStore trustStore() throws GeneralSecurityException, IOException {
         var store = emptyStore();
-        for (var authority : certificates("ca.crt")) store.setCertificateEntry("ca" + store.size(), authority);
+        for (var authority : certificates("ca.crt"))
+            store.setCertificateEntry("ca" + store.size(), authority);
         return store;
     }
 
     private static KeyStore emptyStore() throws GeneralSecurityException, IOException {
-        var store = KeyStore.getInstance("JKS"); // The store stays in memory, and PKCS12 encryption would be slow.
+        var store =
+                KeyStore.getInstance(
+                        "JKS"); // The store stays in memory, and PKCS12 encryption would be slow.
         store.load(null, null);
         return store;
     }
 
-    private X509Certificate[] certificates(String file) throws GeneralSecurityException, IOException {
-        return CertificateFactory.getInstance("X.509").generateCertificates(items(file, "CERTIFICATE")).toArray(X509Certificate[]::new);
+    private X509Certificate[] certificates(String file)
+            throws GeneralSecurityException, IOException {
+        return CertificateFactory.getInstance("X.509")
+                .generateCertificates(items(file, "CERTIFICATE"))
+                .toArray(X509Certificate[]::new);
     }
 
     private ByteArrayInputStream items(String file, String kind) throws IOException {
         if (!files.containsKey(file)) throw new IOException("file is missing");
         var bytes = new ByteArrayOutputStream();
-        PEM.matcher(files.get(file)).results().filter(item -> item.group(1).endsWith(kind))
-            .forEach(item -> bytes.writeBytes(Base64.getMimeDecoder().decode(item.group(2))));
+        PEM.matcher(files.get(file))
+                .results()
+                .filter(item -> item.group(1).endsWith(kind))
+                .forEach(item -> bytes.writeBytes(Base64.getMimeDecoder().decode(item.group(2))));
         if (bytes.size() == 0) throw new IOException("contains no complete PEM " + kind + " block");
         return new ByteArrayInputStream(bytes.toByteArray());
     }
 
     private PrivateKey key(PublicKey certified) throws GeneralSecurityException, IOException {
         var text = files.getOrDefault("tls.key", "");
-        if (text.contains("ENCRYPTED")) throw new IOException("key is encrypted; decrypt it with `openssl pkey -in tls.key`");
+        if (text.contains("ENCRYPTED"))
+            throw new IOException("key is encrypted; decrypt it with `openssl pkey -in tls.key`");
         var bytes = items("tls.key", "PRIVATE KEY").readAllBytes();
-        var spec = new PKCS8EncodedKeySpec(text.contains("BEGIN PRIVATE KEY") ? bytes : pkcs8(bytes, certified.getEncoded()));
+        var spec =
+                new PKCS8EncodedKeySpec(
+                        text.contains("BEGIN PRIVATE KEY")
+                                ? bytes
+                                : pkcs8(bytes, certified.getEncoded()));
         var kind = certified.getAlgorithm();
         var key = KeyFactory.getInstance(kind).generatePrivate(spec);
-        var signature = Signature.getInstance(Map.of("EC", "SHA256withECDSA", "RSA", "SHA256withRSA").getOrDefault(kind, kind));
+        var signature =
+                Signature.getInstance(
+                        Map.of("EC", "SHA256withECDSA", "RSA", "SHA256withRSA")
+                                .getOrDefault(kind, kind));
         signature.initSign(key);
         signature.update(certified.getEncoded());
         var signed = signature.sign();
@@ -183,8 +245,9 @@ final class Tls {
     }
 
     /**
-     * Converts an "RSA PRIVATE KEY" or "EC PRIVATE KEY", which the JDK cannot read, to PKCS #8. That wraps the same bytes with a version
-     * and the algorithm identifier, which is copied from the public key.
+     * Converts an "RSA PRIVATE KEY" or "EC PRIVATE KEY", which the JDK cannot read, to PKCS #8.
+     * That wraps the same bytes with a version and the algorithm identifier, which is copied from
+     * the public key.
      */
     private static byte[] pkcs8(byte[] key, byte[] publicKey) {
         int start = 2 + (publicKey[1] < 0 ? publicKey[1] & 0x7f : 0);
@@ -212,21 +275,29 @@ final class Tls {
         }
 
         @Override
-        public void checkServerTrusted(X509Certificate[] chain, String type) throws CertificateException {
+        public void checkServerTrusted(X509Certificate[] chain, String type)
+                throws CertificateException {
             try {
                 authorities.checkServerTrusted(chain, type);
             } catch (CertificateException wrong) {
                 var roots = files.containsKey("ca.crt") ? "ca.crt" : "the JVM's trust store";
-                throw new CertificateException("cannot verify the server certificate against " + roots + ": " + wrong.getMessage(), wrong);
+                throw new CertificateException(
+                        "cannot verify the server certificate against "
+                                + roots
+                                + ": "
+                                + wrong.getMessage(),
+                        wrong);
             }
             for (var list : revoked) {
-                if (Arrays.stream(chain).anyMatch(list::isRevoked)) throw new CertificateException("server certificate is revoked");
+                if (Arrays.stream(chain).anyMatch(list::isRevoked))
+                    throw new CertificateException("server certificate is revoked");
             }
             checkName(chain[0], name);
         }
 
         @Override
-        public void checkClientTrusted(X509Certificate[] chain, String type) throws CertificateException {
+        public void checkClientTrusted(X509Certificate[] chain, String type)
+                throws CertificateException {
             throw new CertificateException("client certificates are not accepted here");
         }
 

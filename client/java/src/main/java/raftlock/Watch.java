@@ -7,9 +7,17 @@ import java.util.Queue;
 /** Reports changes to one lock until closed. The watch fails over between servers automatically. */
 public final class Watch implements AutoCloseable {
     private static final long POLL_INTERVAL = 1_000;
-    /** A server without Watch is polled instead. After this many polls Watch is tried again, in case the server was upgraded. */
+
+    /**
+     * A server without Watch is polled instead. After this many polls Watch is tried again, in case
+     * the server was upgraded.
+     */
     private static final int POLLS_MAX = 60;
-    /** The number of unread states to buffer. A reader that falls further behind misses the oldest ones. */
+
+    /**
+     * The number of unread states to buffer. A reader that falls further behind misses the oldest
+     * ones.
+     */
     private static final int STATES_MAX = 64;
 
     private final RaftLock client;
@@ -38,7 +46,10 @@ public final class Watch implements AutoCloseable {
         return subscription.take(states::poll);
     }
 
-    /** Closes the watch. A thread blocked in {@link #next()} gets an exception of kind {@code CLOSED}. */
+    /**
+     * Closes the watch. A thread blocked in {@link #next()} gets an exception of kind {@code
+     * CLOSED}.
+     */
     @Override
     public void close() {
         subscription.close();
@@ -50,25 +61,40 @@ public final class Watch implements AutoCloseable {
     }
 
     private void stream() {
-        subscription.start(new Subscription.Lines(client.cluster, request) {
-            @Override
-            void line(Json line, String clusterId, int stream) {
-                subscription.update(() -> takeLine(line, clusterId));
-            }
-        }).whenCompleteAsync((never, error) -> {
-            if (error instanceof Failure failure && failure.code.equals("unimplemented")) poll(POLLS_MAX);
-            else subscription.end(Failure.toError(error));
-        }, Background.THREADS);
+        subscription
+                .start(
+                        new Subscription.Lines(client.cluster, request) {
+                            @Override
+                            void line(Json line, String clusterId, int stream) {
+                                subscription.update(() -> takeLine(line, clusterId));
+                            }
+                        })
+                .whenCompleteAsync(
+                        (never, error) -> {
+                            if (error instanceof Failure failure
+                                    && failure.code.equals("unimplemented")) poll(POLLS_MAX);
+                            else subscription.end(Failure.toError(error));
+                        },
+                        Background.THREADS);
     }
 
     private void poll(int left) {
-        subscription.start(new Call(client.cluster, "GetLock", request)).thenAcceptAsync(answer -> {
-            subscription.update(() -> offer(LockState.of(answer.json())));
-            Runnable next = left == 0 ? this::stream : () -> poll(left - 1);
-            Background.at(Background.now() + POLL_INTERVAL, () -> Background.THREADS.execute(next));
-        }, Background.THREADS).whenCompleteAsync((nothing, error) -> {
-            if (error != null) subscription.end(Failure.toError(error.getCause()));
-        }, Background.THREADS);
+        subscription
+                .start(new Call(client.cluster, "GetLock", request))
+                .thenAcceptAsync(
+                        answer -> {
+                            subscription.update(() -> offer(LockState.of(answer.json())));
+                            Runnable next = left == 0 ? this::stream : () -> poll(left - 1);
+                            Background.at(
+                                    Background.now() + POLL_INTERVAL,
+                                    () -> Background.THREADS.execute(next));
+                        },
+                        Background.THREADS)
+                .whenCompleteAsync(
+                        (nothing, error) -> {
+                            if (error != null) subscription.end(Failure.toError(error.getCause()));
+                        },
+                        Background.THREADS);
     }
 
     private void takeLine(Json line, String clusterId) {

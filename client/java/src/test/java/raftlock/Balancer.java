@@ -9,21 +9,30 @@ import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicInteger;
 
-/** A TCP load balancer: a connection stays with the server that was the target when it was accepted. */
+/**
+ * A TCP load balancer: a connection stays with the server that was the target when it was accepted.
+ */
 final class Balancer {
-    /** The server for new connections. If null, they are accepted and closed, as HAProxy does without a healthy server. */
+    /**
+     * The server for new connections. If null, they are accepted and closed, as HAProxy does
+     * without a healthy server.
+     */
     volatile FakeServer target;
+
     final AtomicInteger accepted = new AtomicInteger();
+
     /** The clients' connections. */
     final Set<Socket> open = ConcurrentHashMap.newKeySet();
 
-    private final ServerSocket listener = new ServerSocket(0, 512, InetAddress.getByName("127.0.0.1"));
+    private final ServerSocket listener =
+            new ServerSocket(0, 512, InetAddress.getByName("127.0.0.1"));
 
     Balancer(FakeServer target) throws IOException {
         this.target = target;
-        Checks.spawn(() -> {
-            while (true) forward(listener.accept());
-        });
+        Checks.spawn(
+                () -> {
+                    while (true) forward(listener.accept());
+                });
     }
 
     RaftLock.Builder builder() {
@@ -45,7 +54,8 @@ final class Balancer {
     }
 
     private void copy(Socket from, Socket to) throws IOException {
-        try (from; to) {
+        try (from;
+                to) {
             to.setTcpNoDelay(true);
             from.getInputStream().transferTo(to.getOutputStream());
         } finally {

@@ -5,10 +5,11 @@ import static raftlock.Checks.fails;
 import static raftlock.Checks.lease;
 import static raftlock.Checks.until;
 import static raftlock.FakeServer.FLUSH;
-import static raftlock.FakeServer.NO;
 import static raftlock.FakeServer.SPLIT;
 import static raftlock.FakeServer.YES;
 import static raftlock.FakeServer.never;
+
+import raftlock.RaftLockException.Kind;
 
 import java.util.ArrayList;
 import java.util.List;
@@ -16,7 +17,6 @@ import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.stream.IntStream;
-import raftlock.RaftLockException.Kind;
 
 /** Batch calls, and the fallback to unary calls. */
 final class BatchChecks {
@@ -24,31 +24,53 @@ final class BatchChecks {
 
     static void operationsShareCallsOfBoundedLength(FakeServer server) throws Exception {
         var client = connected(server);
-        var leases = IntStream.range(0, 600).mapToObj(number -> lease(client, "n" + number, 30_000)).toList();
+        var leases =
+                IntStream.range(0, 600)
+                        .mapToObj(number -> lease(client, "n" + number, 30_000))
+                        .toList();
         var calls = new ArrayList<CompletableFuture<Call.Answer>>();
         synchronized (client.cluster.current().batchedRenewals) {
             for (var lease : leases) calls.add(lease.renewCall().start(Background.NEVER));
         }
         for (var call : calls) call.get();
-        equal(Batcher.OPERATIONS_MAX, batches(server).stream().mapToInt(List::size).max().orElseThrow());
+        equal(
+                Batcher.OPERATIONS_MAX,
+                batches(server).stream().mapToInt(List::size).max().orElseThrow());
     }
 
     static void callsHaveABoundedSize(FakeServer server) throws Exception {
-        var names = IntStream.range(0, 40).mapToObj(number -> number + "\u20ac".repeat(1_000)).toArray(String[]::new);
+        var names =
+                IntStream.range(0, 40)
+                        .mapToObj(number -> number + "\u20ac".repeat(1_000))
+                        .toArray(String[]::new);
         for (var call : together(connected(server), 0, names)) call.get();
         for (var batch : batches(server)) equal(true, batch.size() * 3_000 < 60 << 10);
     }
 
     static void resultsMayBeReorderedSplitAndSparse(FakeServer server) throws Exception {
-        server.on("Batch", (request, count) -> "{'results':[{'index':2,'lock':{}},{'ind" + FLUSH + "ex':1,'lock':{'holder':'b'}}]}\n{}\n{'r"
-            + FLUSH + "esults':[{'lock':{'holder':'a'}}]}" + FLUSH + "\n");
+        server.on(
+                "Batch",
+                (request, count) ->
+                        "{'results':[{'index':2,'lock':{}},{'ind"
+                                + FLUSH
+                                + "ex':1,'lock':{'holder':'b'}}]}\n{}\n{'r"
+                                + FLUSH
+                                + "esults':[{'lock':{'holder':'a'}}]}"
+                                + FLUSH
+                                + "\n");
         var holders = new ArrayList<String>();
-        for (var call : together(connected(server), 0, "a", "b", "c")) holders.add(call.get().json().text("holder"));
+        for (var call : together(connected(server), 0, "a", "b", "c"))
+            holders.add(call.get().json().text("holder"));
         equal(List.of("a", "b", ""), holders);
     }
 
     static void anErrorFailsOnlyItsOperation(FakeServer server) throws Exception {
-        server.on("Lock", (request, count) -> isFor(request, "a") ? "{'code':'permission_denied','message':'not yours'}" : YES);
+        server.on(
+                "Lock",
+                (request, count) ->
+                        isFor(request, "a")
+                                ? "{'code':'permission_denied','message':'not yours'}"
+                                : YES);
         var client = connected(server);
         var calls = together(client, 0, "a", "b");
         fails(Kind.DENIED, "not yours", () -> client.await(calls.get(0)));
@@ -57,17 +79,30 @@ final class BatchChecks {
 
     static void aCallThatBreaksRetriesOnlyWhatWasUnanswered(FakeServer unused) throws Exception {
         var answered = "{'results':[{'lock':{}}]}\n";
-        for (var rest : List.of("", "{'resu", "{'error':{'code':'internal'}}\n", answered, "{'results':[{'index':9,'lock':{}}]}\n")) {
+        for (var rest :
+                List.of(
+                        "",
+                        "{'resu",
+                        "{'error':{'code':'internal'}}\n",
+                        answered,
+                        "{'results':[{'index':9,'lock':{}}]}\n")) {
             var server = new FakeServer();
             server.on("Batch", (request, count) -> count == 1 ? answered + rest : SPLIT);
             var calls = together(connected(server), 0, "a", "b");
-            equal(List.of(false, true), List.of(calls.get(0).get().isRepeat(), calls.get(1).get().isRepeat()));
+            equal(
+                    List.of(false, true),
+                    List.of(calls.get(0).get().isRepeat(), calls.get(1).get().isRepeat()));
             equal(List.of("b"), server.seen("Lock", "resourceId"));
         }
     }
 
     static void withoutBatchUnaryCallsAreUsedForAWhile(FakeServer unused) throws Exception {
-        for (var rejection : List.of(FakeServer.NO_BATCH, "404 not found", "403 <html>", "405 {'message':'no'}")) {
+        for (var rejection :
+                List.of(
+                        FakeServer.NO_BATCH,
+                        "404 not found",
+                        "403 <html>",
+                        "405 {'message':'no'}")) {
             var server = new FakeServer();
             server.on("Batch", (request, count) -> rejection);
             var client = connected(server);
@@ -81,7 +116,9 @@ final class BatchChecks {
     }
 
     static void aServersOwnDenialIsNoFallback(FakeServer server) throws Exception {
-        server.on("Batch", (request, count) -> "403 {'code':'permission_denied','message':'not you'}");
+        server.on(
+                "Batch",
+                (request, count) -> "403 {'code':'permission_denied','message':'not you'}");
         fails(Kind.DENIED, "not you", () -> server.client().lock("a").acquire());
         equal(List.of(), server.calls("Lock"));
     }
@@ -100,17 +137,21 @@ final class BatchChecks {
     static void aParkedWaitDelaysNothing(FakeServer server) throws Exception {
         server.on("Lock", (request, count) -> isFor(request, "free") ? YES : never());
         var client = connected(server);
-        for (int call = 0; call < 5; call++) together(client, Background.NEVER, "busy", "free").get(1).get();
+        for (int call = 0; call < 5; call++)
+            together(client, Background.NEVER, "busy", "free").get(1).get();
         client.lock("free").acquire().close();
     }
 
-    static void aCancelledWaitLeavesItsNeighborWaitingAndItsGrantIsReleased(FakeServer server) throws Exception {
+    static void aCancelledWaitLeavesItsNeighborWaitingAndItsGrantIsReleased(FakeServer server)
+            throws Exception {
         var cancelled = new CountDownLatch(1);
-        server.on("Lock", (request, count) -> {
-            cancelled.await();
-            if (isFor(request, "b")) until(() -> !server.calls("Unlock").isEmpty());
-            return "{'success':true,'fencingToken':'7'}";
-        });
+        server.on(
+                "Lock",
+                (request, count) -> {
+                    cancelled.await();
+                    if (isFor(request, "b")) until(() -> !server.calls("Unlock").isEmpty());
+                    return "{'success':true,'fencingToken':'7'}";
+                });
         var client = connected(server);
         var leases = List.of(lease(client, "a", 30_000), lease(client, "b", 30_000));
         var calls = together(client, Background.NEVER, leases);
@@ -144,7 +185,12 @@ final class BatchChecks {
         var rejection = "{'code':'invalid_argument','message':'answerMs needs a newer cluster'}";
         server.on("Lock", (request, count) -> request.text("answerMs").isEmpty() ? YES : rejection);
         server.client().lock("a").acquire().close();
-        equal(1L, batches(server).stream().flatMap(List::stream).filter(operation -> operation.get("lock").value() != null).count());
+        equal(
+                1L,
+                batches(server).stream()
+                        .flatMap(List::stream)
+                        .filter(operation -> operation.get("lock").value() != null)
+                        .count());
     }
 
     private static RaftLock connected(FakeServer server) throws InterruptedException {
@@ -153,14 +199,25 @@ final class BatchChecks {
         return client;
     }
 
-    private static List<CompletableFuture<Call.Answer>> together(RaftLock client, long waitEnd, String... names) {
-        return together(client, waitEnd, List.of(names).stream().map(name -> lease(client, name, 30_000)).toList());
+    private static List<CompletableFuture<Call.Answer>> together(
+            RaftLock client, long waitEnd, String... names) {
+        return together(
+                client,
+                waitEnd,
+                List.of(names).stream().map(name -> lease(client, name, 30_000)).toList());
     }
 
-    /** Starts a Lock call for each lease. Holding the batcher's monitor puts all of them into one Batch call, in order. */
-    private static List<CompletableFuture<Call.Answer>> together(RaftLock client, long waitEnd, List<Lease> leases) {
+    /**
+     * Starts a Lock call for each lease. Holding the batcher's monitor puts all of them into one
+     * Batch call, in order.
+     */
+    private static List<CompletableFuture<Call.Answer>> together(
+            RaftLock client, long waitEnd, List<Lease> leases) {
         var server = client.cluster.current();
-        var calls = leases.stream().map(lease -> new LockCall(client.cluster, lease, Map.of(), null, waitEnd)).toList();
+        var calls =
+                leases.stream()
+                        .map(lease -> new LockCall(client.cluster, lease, Map.of(), null, waitEnd))
+                        .toList();
         synchronized (waitEnd == 0 ? server.batchedTries : server.batchedWaits) {
             return calls.stream().map(call -> call.start(Background.NEVER)).toList();
         }

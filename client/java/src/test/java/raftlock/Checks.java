@@ -1,5 +1,7 @@
 package raftlock;
 
+import raftlock.RaftLockException.Kind;
+
 import java.lang.reflect.Modifier;
 import java.nio.file.Files;
 import java.time.Duration;
@@ -14,11 +16,10 @@ import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
-import raftlock.RaftLockException.Kind;
 
 /**
- * A dependency-free test runner. A test is a static method that takes a FakeServer. All tests, or those named on the command line, run
- * concurrently.
+ * A dependency-free test runner. A test is a static method that takes a FakeServer. All tests, or
+ * those named on the command line, run concurrently.
  */
 final class Checks {
     /** A timeout that only a failing test reaches. */
@@ -34,7 +35,9 @@ final class Checks {
     private Checks() {}
 
     public static void main(String[] arguments) throws Exception {
-        System.out.println("runtime: " + System.getProperty("java.version")); // tests/runtimes/run checks this.
+        System.out.println(
+                "runtime: "
+                        + System.getProperty("java.version")); // tests/runtimes/run checks this.
         var threads = Executors.newFixedThreadPool(16);
         var tests = new HashMap<String, Future<?>>();
         for (var suite : suites()) {
@@ -42,7 +45,8 @@ final class Checks {
                 if (Modifier.isPrivate(test.getModifiers())) continue;
                 if (!List.of(test.getParameterTypes()).equals(List.of(FakeServer.class))) continue;
                 if (arguments.length > 0 && !List.of(arguments).contains(test.getName())) continue;
-                tests.put(test.getName(), threads.submit(() -> test.invoke(null, new FakeServer())));
+                tests.put(
+                        test.getName(), threads.submit(() -> test.invoke(null, new FakeServer())));
             }
         }
         int failed = 0;
@@ -52,7 +56,8 @@ final class Checks {
             } catch (Exception error) {
                 failed++;
                 System.err.println("FAILED " + test.getKey());
-                (error instanceof ExecutionException ? error.getCause().getCause() : error).printStackTrace();
+                (error instanceof ExecutionException ? error.getCause().getCause() : error)
+                        .printStackTrace();
             }
         }
         System.out.println(tests.size() + " tests, " + failed + " failed");
@@ -60,10 +65,24 @@ final class Checks {
     }
 
     private static List<Class<?>> suites() {
-        var suites = new ArrayList<Class<?>>(List.of(
-            CallChecks.class, ConnectChecks.class, ConventionChecks.class, EventChecks.class, FailoverChecks.class,
-            GuardChecks.class, Ipv6Checks.class, JobChecks.class, LeaseChecks.class, QueryChecks.class, ReleaseChecks.class,
-            ServerOrderChecks.class, LeaderChecks.class, SettingsChecks.class, TestSupportChecks.class));
+        var suites =
+                new ArrayList<Class<?>>(
+                        List.of(
+                                CallChecks.class,
+                                ConnectChecks.class,
+                                ConventionChecks.class,
+                                EventChecks.class,
+                                FailoverChecks.class,
+                                GuardChecks.class,
+                                Ipv6Checks.class,
+                                JobChecks.class,
+                                LeaseChecks.class,
+                                QueryChecks.class,
+                                ReleaseChecks.class,
+                                ServerOrderChecks.class,
+                                LeaderChecks.class,
+                                SettingsChecks.class,
+                                TestSupportChecks.class));
         if (Boolean.getBoolean("unary")) {
             return suites;
         }
@@ -78,7 +97,8 @@ final class Checks {
     }
 
     static void equal(Object expected, Object actual) {
-        if (!expected.equals(actual)) throw new AssertionError("expected " + expected + ", not " + actual);
+        if (!expected.equals(actual))
+            throw new AssertionError("expected " + expected + ", not " + actual);
     }
 
     static RaftLockException fails(Kind kind, String words, Action action) throws Exception {
@@ -105,23 +125,44 @@ final class Checks {
         throw new AssertionError("expected " + type);
     }
 
-    /** Turns off a client's attempt timeouts, so that only probes and new dials can cause a failover. */
+    /**
+     * Turns off a client's attempt timeouts, so that only probes and new dials can cause a
+     * failover.
+     */
     static RaftLock withoutAttemptTimeouts(RaftLock client) {
         client.cluster.attemptLimitMin = Duration.ofHours(1).toMillis();
         return client;
     }
 
-    /** Builds a client without attempt timeouts, probes or staggered dials, for tests that count calls. */
+    /**
+     * Builds a client without attempt timeouts, probes or staggered dials, for tests that count
+     * calls.
+     */
     static RaftLock patient(RaftLock.Builder builder) {
-        var client = withoutAttemptTimeouts(builder.connectTimeout(Duration.ofSeconds(LIMIT_SECONDS)).build());
+        var client =
+                withoutAttemptTimeouts(
+                        builder.connectTimeout(Duration.ofSeconds(LIMIT_SECONDS)).build());
         client.cluster.silenceMin = client.cluster.attemptLimitMin;
         return client;
     }
 
-    /** Settings for a real server with TLS, whose certificate is for n1 and for both loopback addresses. */
+    /**
+     * Settings for a real server with TLS, whose certificate is for n1 and for both loopback
+     * addresses.
+     */
     static RaftLockTestServer.Settings withTls() throws Exception {
         var certs = Files.createTempDirectory("tls").resolve("certs");
-        var command = new ProcessBuilder("raftlock", "cert", certs.toString(), "--node", "n1", "--also", "127.0.0.1,::1", "--client", "a");
+        var command =
+                new ProcessBuilder(
+                        "raftlock",
+                        "cert",
+                        certs.toString(),
+                        "--node",
+                        "n1",
+                        "--also",
+                        "127.0.0.1,::1",
+                        "--client",
+                        "a");
         equal(0, command.start().waitFor());
         var settings = new RaftLockTestServer.Settings();
         settings.serverTls = certs.resolve("n1");
@@ -151,10 +192,12 @@ final class Checks {
     }
 
     static Future<?> spawn(Action action) {
-        var task = new FutureTask<Void>(() -> {
-            action.run();
-            return null;
-        });
+        var task =
+                new FutureTask<Void>(
+                        () -> {
+                            action.run();
+                            return null;
+                        });
         new Thread(task).start();
         return task;
     }

@@ -16,6 +16,7 @@ import java.util.List;
  */
 final class ClockChecks {
     private static final long TEN_DAYS = Duration.ofDays(10).toNanos();
+
     /** Nearly the largest distance between two readings of {@code System.nanoTime}. */
     private static final long FARTHEST = Long.MAX_VALUE - TEN_DAYS;
 

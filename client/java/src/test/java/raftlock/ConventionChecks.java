@@ -10,12 +10,13 @@ import static raftlock.FakeServer.NO;
 import static raftlock.FakeServer.YES;
 import static raftlock.FakeServer.never;
 
+import raftlock.RaftLockException.Kind;
+
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
-import raftlock.RaftLockException.Kind;
 
 /** Java conventions: the JDK's Lock interface, CompletableFuture and toString. */
 final class ConventionChecks {
@@ -30,10 +31,12 @@ final class ConventionChecks {
         server.on("Lock", (request, count) -> NO);
         equal(true, client.lock("a").asLock().tryLock());
         equal(false, server.client().lock("a").asLock().tryLock());
-        spawn(() -> {
-            equal(false, lock.isHeld() || lock.tryLock(50, TimeUnit.MILLISECONDS));
-            throwsA(IllegalMonitorStateException.class, lock::unlock);
-        }).get();
+        spawn(
+                        () -> {
+                            equal(false, lock.isHeld() || lock.tryLock(50, TimeUnit.MILLISECONDS));
+                            throwsA(IllegalMonitorStateException.class, lock::unlock);
+                        })
+                .get();
         lock.unlock();
         equal(9007199254740993L, lock.token());
         equal(false, server.seen("Unlock", "fencingToken").contains("9007199254740993"));
@@ -61,20 +64,33 @@ final class ConventionChecks {
         var lost = new CompletableFuture<LockLostException>();
         guard.onLost(lost::complete);
         equal(LossCause.MAX_HOLD, lost.get().lossCause());
-        equal(false, Thread.interrupted() || server.client().lock("b").acquireAsync().thenApply(any -> Thread.interrupted()).get());
+        equal(
+                false,
+                Thread.interrupted()
+                        || server.client()
+                                .lock("b")
+                                .acquireAsync()
+                                .thenApply(any -> Thread.interrupted())
+                                .get());
     }
 
-    /** Hooks, listeners and stages run on the pool. If one of them closes the client, it must still wait for this guard. */
+    /**
+     * Hooks, listeners and stages run on the pool. If one of them closes the client, it must still
+     * wait for this guard.
+     */
     static void aFutureGuardBelongsToNoPoolThread(FakeServer server) throws Exception {
         var guard = new RaftLockStub().lock("a").acquireAsync().get();
         Thread.sleep(100); // Lets the acquiring thread return to the pool.
         var allStarted = new CompletableFuture<Void>();
         var owners = new ArrayList<CompletableFuture<Boolean>>();
         for (int thread = 0; thread < 100; thread++) {
-            owners.add(CompletableFuture.supplyAsync(() -> {
-                allStarted.join();
-                return guard.belongsToThisThread();
-            }, Background.THREADS));
+            owners.add(
+                    CompletableFuture.supplyAsync(
+                            () -> {
+                                allStarted.join();
+                                return guard.belongsToThisThread();
+                            },
+                            Background.THREADS));
         }
         allStarted.complete(null);
         equal(false, owners.stream().anyMatch(CompletableFuture::join));
@@ -103,10 +119,17 @@ final class ConventionChecks {
     }
 
     static void callReturnsAValueAndToStringHasNoSecret(FakeServer server) throws Exception {
-        var client = RaftLock.builder().endpoints(server.endpoint()).owner("ann").authToken("secret").build();
+        var client =
+                RaftLock.builder()
+                        .endpoints(server.endpoint())
+                        .owner("ann")
+                        .authToken("secret")
+                        .build();
         equal(7, client.lock("a").call(() -> 7));
         equal(List.of("a"), server.seen("Unlock", "resourceId"));
         equal("RaftLock[endpoints=[" + server.endpoint() + "], owner=ann]", client.toString());
-        equal("Guard[names=[a], token=9007199254740993, held]", client.lock("a").acquire().toString());
+        equal(
+                "Guard[names=[a], token=9007199254740993, held]",
+                client.lock("a").acquire().toString());
     }
 }

@@ -43,7 +43,9 @@ final class Deployment extends URLClassLoader {
         throw new NoSuchMethodException(name);
     }
 
-    /** Rejects all further requests for classes, even the JDK's, as Tomcat does after a redeploy. */
+    /**
+     * Rejects all further requests for classes, even the JDK's, as Tomcat does after a redeploy.
+     */
     void stop() {
         isStopped = true;
     }

@@ -9,6 +9,8 @@ import static raftlock.FakeServer.NO;
 import static raftlock.FakeServer.NO_LEADER;
 import static raftlock.FakeServer.YES;
 
+import raftlock.RaftLockException.Kind;
+
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -17,7 +19,6 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.logging.LogRecord;
 import java.util.logging.Logger;
 import java.util.logging.StreamHandler;
-import raftlock.RaftLockException.Kind;
 
 /** The event hook and the log. */
 final class EventChecks {
@@ -26,30 +27,55 @@ final class EventChecks {
     private static final List<String> LOG = new CopyOnWriteArrayList<>();
 
     static {
-        LOGGER.addHandler(new StreamHandler() {
-            @Override
-            public void publish(LogRecord record) {
-                LOG.add(record.getLevel() + " " + record.getMessage());
-            }
-        });
+        LOGGER.addHandler(
+                new StreamHandler() {
+                    @Override
+                    public void publish(LogRecord record) {
+                        LOG.add(record.getLevel() + " " + record.getMessage());
+                    }
+                });
     }
 
     private EventChecks() {}
 
     static void eachHoldHasOneEndEvenIfTheHookThrows(FakeServer server) throws Exception {
         var events = new CopyOnWriteArrayList<String>();
-        try (var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).onEvent(event -> {
-            events.add(event instanceof LockEvent.Lost lost ? lost.cause().name() : event.getClass().getSimpleName());
-            if (events.size() == 1) throw new IllegalStateException("this hook is meant to fail");
-        }))) {
+        try (var client =
+                Checks.patient(
+                        RaftLock.builder()
+                                .endpoints(server.endpoint())
+                                .onEvent(
+                                        event -> {
+                                            events.add(
+                                                    event instanceof LockEvent.Lost lost
+                                                            ? lost.cause().name()
+                                                            : event.getClass().getSimpleName());
+                                            if (events.size() == 1)
+                                                throw new IllegalStateException(
+                                                        "this hook is meant to fail");
+                                        }))) {
             client.lock("a").once(TTL, Guard::check);
-            loses(LossCause.MAX_HOLD, () -> client.lock("a").maxHold(Duration.ofMillis(1)).run(guard -> untilInterrupted()));
+            loses(
+                    LossCause.MAX_HOLD,
+                    () ->
+                            client.lock("a")
+                                    .maxHold(Duration.ofMillis(1))
+                                    .run(guard -> untilInterrupted()));
             server.on("Unlock", (request, count) -> NO);
             loses(LossCause.NOT_HOLDER, () -> client.lock("a").run(Guard::check));
             server.on("Lock", (request, count) -> "{'done':true}");
             client.lock("a").once(TTL, Guard::check);
         }
-        equal(List.of("Acquired", "Released", "Acquired", "MAX_HOLD", "Acquired", "NOT_HOLDER", "Skipped"), events);
+        equal(
+                List.of(
+                        "Acquired",
+                        "Released",
+                        "Acquired",
+                        "MAX_HOLD",
+                        "Acquired",
+                        "NOT_HOLDER",
+                        "Skipped"),
+                events);
         untilLogged("WARNING the event hook failed on Acquired[names=[a]");
     }
 
@@ -60,15 +86,32 @@ final class EventChecks {
         untilLogged("WARNING deferred: the work returned a pending future");
     }
 
-    static void aLossIsLoggedWithTheLastErrorWhileTheHookBlocks(FakeServer server) throws Exception {
-        var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).onEvent(event -> new CompletableFuture<>().join()));
-        var why = "the lease was not renewed in time (" + server.endpoint() + ": unknown auth token)";
-        fails(Kind.LOST, why, () -> client.lock("rejected").ttl(TTL).run(guard -> {
-            server.on("Renew", (request, count) -> "{'code':'unauthenticated','message':'unknown auth token'}");
-            untilInterrupted();
-        }));
+    static void aLossIsLoggedWithTheLastErrorWhileTheHookBlocks(FakeServer server)
+            throws Exception {
+        var client =
+                Checks.patient(
+                        RaftLock.builder()
+                                .endpoints(server.endpoint())
+                                .onEvent(event -> new CompletableFuture<>().join()));
+        var why =
+                "the lease was not renewed in time (" + server.endpoint() + ": unknown auth token)";
+        fails(
+                Kind.LOST,
+                why,
+                () ->
+                        client.lock("rejected")
+                                .ttl(TTL)
+                                .run(
+                                        guard -> {
+                                            server.on(
+                                                    "Renew",
+                                                    (request, count) ->
+                                                            "{'code':'unauthenticated','message':'unknown auth token'}");
+                                            untilInterrupted();
+                                        }));
         untilLogged("WARNING lock rejected was lost: " + why);
-        for (int sent = 0; sent < SerialQueue.TASKS_MAX + 4; sent++) client.events.routine(new LockEvent.Skipped("a"), false);
+        for (int sent = 0; sent < SerialQueue.TASKS_MAX + 4; sent++)
+            client.events.routine(new LockEvent.Skipped("a"), false);
         untilLogged("WARNING the event hook is too slow; events dropped so far: 4");
         client.close();
     }
@@ -76,9 +119,13 @@ final class EventChecks {
     static void aFailureIsReportedOnceHoweverOftenItIsRetried(FakeServer server) throws Exception {
         var events = new CopyOnWriteArrayList<LockEvent>();
         var failures = new AtomicInteger();
-        try (var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).onEvent(events::add))) {
+        try (var client =
+                Checks.patient(
+                        RaftLock.builder().endpoints(server.endpoint()).onEvent(events::add))) {
             client.get("a");
-            server.on("GetLock", (request, count) -> failures.incrementAndGet() <= 5 ? NO_LEADER : YES);
+            server.on(
+                    "GetLock",
+                    (request, count) -> failures.incrementAndGet() <= 5 ? NO_LEADER : YES);
             client.get("a");
         }
         equal(List.of(new LockEvent.Failover(server.endpoint(), "no leader")), events);
@@ -86,7 +133,12 @@ final class EventChecks {
     }
 
     static void aSkipAfterHalfAPeriodIsAWarning(FakeServer server) throws Exception {
-        server.on("Lock", (request, count) -> "{'done':true,'holder':'ann','lastRunMs':'" + (count == 1 ? 1_800_000 : 1_860_000) + "'}");
+        server.on(
+                "Lock",
+                (request, count) ->
+                        "{'done':true,'holder':'ann','lastRunMs':'"
+                                + (count == 1 ? 1_800_000 : 1_860_000)
+                                + "'}");
         var client = server.client();
         client.lock("punctual").every(Duration.ofHours(1), Guard::check);
         client.lock("punctual").once(Duration.ofHours(1), Guard::check);

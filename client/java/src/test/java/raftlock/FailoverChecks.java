@@ -18,6 +18,7 @@ import java.util.stream.IntStream;
 /** Servers that freeze or lose their quorum while calls are pending. */
 final class FailoverChecks {
     private static final String GRANT_7 = "{'success':true,'fencingToken':'7'}";
+
     /** Time for the client to act on a response that it must ignore. */
     private static final long REACTION = 300;
 
@@ -36,10 +37,12 @@ final class FailoverChecks {
     static void anOverduePollStaysOpenThroughLaterPolls(FakeServer server) throws Exception {
         var other = new FakeServer();
         server.on("GetLock", (request, count) -> never());
-        server.on("Lock", (request, count) -> {
-            until(() -> other.calls("Lock").size() > 1);
-            return GRANT_7;
-        });
+        server.on(
+                "Lock",
+                (request, count) -> {
+                    until(() -> other.calls("Lock").size() > 1);
+                    return GRANT_7;
+                });
         other.on("Lock", (request, count) -> count == 1 ? QUEUED : never());
         server.clientLeavingFor(other).lock("a").run(guard -> equal(7L, guard.token()));
         equal(1, server.calls("Lock").size());
@@ -49,7 +52,10 @@ final class FailoverChecks {
         server.on("Lock", (request, count) -> never());
         var other = new FakeServer();
         var client = server.clientBefore(other, "Lock");
-        var waits = IntStream.range(0, 20).mapToObj(number -> spawn(() -> client.lock("a").acquire().close())).toList();
+        var waits =
+                IntStream.range(0, 20)
+                        .mapToObj(number -> spawn(() -> client.lock("a").acquire().close()))
+                        .toList();
         until(() -> server.calls("Lock").size() + other.calls("Lock").size() >= 20);
         int probes = server.calls("GetLock").size();
         server.on("GetLock", (request, count) -> never());
@@ -85,19 +91,29 @@ final class FailoverChecks {
     }
 
     static void aHolderSendsNoProbesBetweenRenewals(FakeServer server) throws Exception {
-        server.defaultClient().lock("a").ttl(Duration.ofHours(1)).run(guard -> {
-            // A slow first call may have started a probe, which can arrive at any time. So wait until the count stops growing.
-            for (int before = -1; before < server.calls("GetLock").size(); Thread.sleep(3 * Health.SILENCE)) {
-                before = server.calls("GetLock").size();
-            }
-        });
+        server.defaultClient()
+                .lock("a")
+                .ttl(Duration.ofHours(1))
+                .run(
+                        guard -> {
+                            // A slow first call may have started a probe, which can arrive at any
+                            // time. So wait until the count stops growing.
+                            for (int before = -1;
+                                    before < server.calls("GetLock").size();
+                                    Thread.sleep(3 * Health.SILENCE)) {
+                                before = server.calls("GetLock").size();
+                            }
+                        });
     }
 
     /** Probes succeed, as when they reach another server behind a load balancer. */
     static void renewalsThatHangDoNotBlockTheirRetries(FakeServer server) throws Exception {
         server.on("Renew", (request, count) -> count <= Server.CALLS_MAX ? never() : YES);
         var client = server.defaultClient();
-        var calls = IntStream.range(0, Server.CALLS_MAX).mapToObj(number -> lease(client, "a", 30_000).renewCall()).toList();
+        var calls =
+                IntStream.range(0, Server.CALLS_MAX)
+                        .mapToObj(number -> lease(client, "a", 30_000).renewCall())
+                        .toList();
         long deadline = Background.now() + 9_000; // Before the first attempts are closed.
         for (var answer : calls.stream().map(call -> call.start(deadline)).toList()) answer.get();
     }
@@ -107,7 +123,9 @@ final class FailoverChecks {
         server.on("Renew", (request, count) -> never());
         var lease = lease(client, "a", 30_000);
         equal(Call.ATTEMPT_LIMIT, lease.renewCall().limit(Map.of()));
-        lease.begin(Background.now() - 25_100, 30_000); // Less than the usual attempt timeout is left of the lease.
+        lease.begin(
+                Background.now() - 25_100,
+                30_000); // Less than the usual attempt timeout is left of the lease.
         equal(true, lease.renewCall().limit(Map.of()) < 500 && lease.renewCall().pauseMax() < 500);
         lease.stop();
     }
@@ -117,7 +135,8 @@ final class FailoverChecks {
         long began = Background.now();
         for (int round = 0; round < 12; round++) {
             long pause = backoff.afterRound(Backoff.PAUSE_MAX);
-            // A pause may grow with the time that the outage has lasted, but not with the rounds alone.
+            // A pause may grow with the time that the outage has lasted, but not with the rounds
+            // alone.
             equal(true, pause <= 250 + (Background.now() - began) / 6);
         }
     }
@@ -126,17 +145,24 @@ final class FailoverChecks {
         var other = new FakeServer();
         var client = server.clientLeavingFor(other);
         server.on("GetLock", (request, count) -> never());
-        server.on("Lock", (request, count) -> {
-            until(() -> !other.calls("Lock").isEmpty());
-            return response;
-        });
-        other.on("Lock", (request, count) -> {
-            if (count > 1) return YES;
-            // The first server counts as silent until the client has read its response.
-            until(() -> client.cluster.from(client.cluster.current()).stream().noneMatch(each -> each.health.isSilent()));
-            Thread.sleep(REACTION);
-            return GRANT_7;
-        });
+        server.on(
+                "Lock",
+                (request, count) -> {
+                    until(() -> !other.calls("Lock").isEmpty());
+                    return response;
+                });
+        other.on(
+                "Lock",
+                (request, count) -> {
+                    if (count > 1) return YES;
+                    // The first server counts as silent until the client has read its response.
+                    until(
+                            () ->
+                                    client.cluster.from(client.cluster.current()).stream()
+                                            .noneMatch(each -> each.health.isSilent()));
+                    Thread.sleep(REACTION);
+                    return GRANT_7;
+                });
         client.lock("a").run(guard -> equal(7L, guard.token()));
     }
 }

@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
+
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
@@ -18,26 +19,31 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.LinkedBlockingQueue;
 
 /**
- * A fake server with scripted responses, written as JSON with single quotes. A method without a script succeeds. With the system property
- * `unary`, the server does not support Batch, like an older release.
+ * A fake server with scripted responses, written as JSON with single quotes. A method without a
+ * script succeeds. With the system property `unary`, the server does not support Batch, like an
+ * older release.
  */
 final class FakeServer {
-    static final String YES = "{'success':true,'fencingToken':'9007199254740993','remainingMs':'86400000'}";
+    static final String YES =
+            "{'success':true,'fencingToken':'9007199254740993','remainingMs':'86400000'}";
     static final String NO = "{'success':false,'holder':'ann'}";
     static final String QUEUED = "{'queued':true}";
     static final String NO_LEADER = "{'code':'unavailable','message':'no leader'}";
     static final String NO_BATCH = "404 {'code':'unimplemented'}";
+
     /** A Batch script returns this to pass each operation to the script of its unary method. */
     static final String SPLIT = "split";
+
     /** Separates the HTTP chunks of a scripted response. */
     static final String FLUSH = "~";
+
     /** Ends a scripted response that stays open, like that of a real Watch. */
     static final String STAY_OPEN = FLUSH + " ";
 
     interface Script {
         /**
-         * Returns the body, optionally preceded by an HTTP status, or null to close the connection. `count` is 1 for the method's first
-         * call.
+         * Returns the body, optionally preceded by an HTTP status, or null to close the connection.
+         * `count` is 1 for the method's first call.
          */
         String answer(Json request, int count) throws InterruptedException;
     }
@@ -81,30 +87,50 @@ final class FakeServer {
     }
 
     /**
-     * A client that cannot reach `second` before this server has been called with `method`, however slow the machine is. Its attempts
-     * never time out, so only a probe can move them.
+     * A client that cannot reach `second` before this server has been called with `method`, however
+     * slow the machine is. Its attempts never time out, so only a probe can move them.
      */
     RaftLock clientBefore(FakeServer second, String method) {
-        return Checks.withoutAttemptTimeouts(RaftLock.builder().endpoints(endpoint(), "second:" + second.port()).resolver(host -> {
-            if (host.equals("second")) Checks.until(() -> !calls(method).isEmpty());
-            return InetAddress.getAllByName("127.0.0.1");
-        }).connectTimeout(Duration.ofSeconds(12)).build());
+        return Checks.withoutAttemptTimeouts(
+                RaftLock.builder()
+                        .endpoints(endpoint(), "second:" + second.port())
+                        .resolver(
+                                host -> {
+                                    if (host.equals("second"))
+                                        Checks.until(() -> !calls(method).isEmpty());
+                                    return InetAddress.getAllByName("127.0.0.1");
+                                })
+                        .connectTimeout(Duration.ofSeconds(12))
+                        .build());
     }
 
     /**
-     * A client that cannot reach `second` before a probe has found this server frozen under a Lock call. From then on it sends no
-     * probes, so a slow machine cannot drive it away from `second`.
+     * A client that cannot reach `second` before a probe has found this server frozen under a Lock
+     * call. From then on it sends no probes, so a slow machine cannot drive it away from `second`.
      */
     RaftLock clientLeavingFor(FakeServer second) {
         var client = new CompletableFuture<RaftLock>();
-        client.complete(Checks.withoutAttemptTimeouts(RaftLock.builder().endpoints(endpoint(), "second:" + second.port()).resolver(host -> {
-            if (host.equals("second")) {
-                var cluster = client.join().cluster;
-                Checks.until(() -> !calls("Lock").isEmpty() && cluster.servers().get(0).failure.contains("probe"));
-                cluster.silenceMin = cluster.attemptLimitMin;
-            }
-            return InetAddress.getAllByName("127.0.0.1");
-        }).connectTimeout(Duration.ofSeconds(Checks.LIMIT_SECONDS)).build()));
+        client.complete(
+                Checks.withoutAttemptTimeouts(
+                        RaftLock.builder()
+                                .endpoints(endpoint(), "second:" + second.port())
+                                .resolver(
+                                        host -> {
+                                            if (host.equals("second")) {
+                                                var cluster = client.join().cluster;
+                                                Checks.until(
+                                                        () ->
+                                                                !calls("Lock").isEmpty()
+                                                                        && cluster.servers()
+                                                                                .get(0)
+                                                                                .failure
+                                                                                .contains("probe"));
+                                                cluster.silenceMin = cluster.attemptLimitMin;
+                                            }
+                                            return InetAddress.getAllByName("127.0.0.1");
+                                        })
+                                .connectTimeout(Duration.ofSeconds(Checks.LIMIT_SECONDS))
+                                .build()));
         return client.join();
     }
 
@@ -116,7 +142,10 @@ final class FakeServer {
         return calls.computeIfAbsent(method, key -> new CopyOnWriteArrayList<>());
     }
 
-    /** The distinct values of a request field. Duplicates are removed, because a client may retry on a slow machine. */
+    /**
+     * The distinct values of a request field. Duplicates are removed, because a client may retry on
+     * a slow machine.
+     */
     List<String> seen(String method, String field) {
         return calls(method).stream().map(call -> call.text(field)).distinct().toList();
     }
@@ -131,8 +160,13 @@ final class FakeServer {
                 split(exchange, request.get("operations").items());
             } else if (text != null) {
                 boolean hasStatus = text.matches("(?s)\\d{3} .*");
-                respond(exchange, hasStatus ? Integer.parseInt(text.substring(0, 3)) : text.startsWith("{'code'") ? 400 : 200);
-                for (var piece : text.substring(hasStatus ? 4 : 0).split(FLUSH)) write(exchange, piece);
+                respond(
+                        exchange,
+                        hasStatus
+                                ? Integer.parseInt(text.substring(0, 3))
+                                : text.startsWith("{'code'") ? 400 : 200);
+                for (var piece : text.substring(hasStatus ? 4 : 0).split(FLUSH))
+                    write(exchange, piece);
                 if (text.endsWith(STAY_OPEN)) {
                     never();
                 }
@@ -152,18 +186,30 @@ final class FakeServer {
         return scripts.getOrDefault(method, (any, number) -> YES).answer(request, count);
     }
 
-    /** Runs each operation through the script of its unary method, and sends each result as soon as it is ready. */
-    private void split(HttpExchange exchange, List<Json> operations) throws IOException, InterruptedException {
+    /**
+     * Runs each operation through the script of its unary method, and sends each result as soon as
+     * it is ready.
+     */
+    private void split(HttpExchange exchange, List<Json> operations)
+            throws IOException, InterruptedException {
         var results = new LinkedBlockingQueue<String>();
         for (int at = 0; at < operations.size(); at++) {
             var operation = operations.get(at);
             var index = at == 0 ? "" : "'index':" + at + ",";
             var kind = (String) ((Map<?, ?>) operation.value()).keySet().iterator().next();
-            threads.submit(() -> {
-                var text = run(Character.toUpperCase(kind.charAt(0)) + kind.substring(1), operation.get(kind));
-                if (text == null) return results.add("");
-                return results.add(index + (text.startsWith("{'code'") ? "'error':" + flat(text) : "'" + kind + "':" + text));
-            });
+            threads.submit(
+                    () -> {
+                        var text =
+                                run(
+                                        Character.toUpperCase(kind.charAt(0)) + kind.substring(1),
+                                        operation.get(kind));
+                        if (text == null) return results.add("");
+                        return results.add(
+                                index
+                                        + (text.startsWith("{'code'")
+                                                ? "'error':" + flat(text)
+                                                : "'" + kind + "':" + text));
+                    });
         }
         for (int sent = 0; sent < operations.size(); sent++) {
             var result = results.take();
@@ -176,7 +222,16 @@ final class FakeServer {
     /** The error of a unary call as a BatchError. */
     private static String flat(String error) {
         var failure = Failure.of(Json.parse(error.replace('\'', '"')));
-        var fields = Map.of("code", failure.code, "message", failure.getMessage(), "reason", failure.reason, "retryAfterMs", failure.delay);
+        var fields =
+                Map.of(
+                        "code",
+                        failure.code,
+                        "message",
+                        failure.getMessage(),
+                        "reason",
+                        failure.reason,
+                        "retryAfterMs",
+                        failure.delay);
         return Json.write(fields).replace("'", "\\u0027");
     }
 

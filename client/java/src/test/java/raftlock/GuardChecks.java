@@ -10,13 +10,14 @@ import static raftlock.FakeServer.NO;
 import static raftlock.FakeServer.YES;
 import static raftlock.FakeServer.never;
 
+import raftlock.RaftLockException.Kind;
+
 import java.lang.ref.WeakReference;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
-import raftlock.RaftLockException.Kind;
 
 /** Guards: lease renewal, interrupts on loss, and how the lock is released when the work ends. */
 final class GuardChecks {
@@ -26,10 +27,15 @@ final class GuardChecks {
 
     static void aLossInterruptsTheWorkAndNothingAfterIt(FakeServer server) throws Exception {
         var request = server.client().lock("a").ttl(TTL);
-        fails(Kind.LOST, "not renewed", () -> request.run(guard -> {
-            server.on("Renew", (any, count) -> never());
-            until(Thread.currentThread()::isInterrupted);
-        }));
+        fails(
+                Kind.LOST,
+                "not renewed",
+                () ->
+                        request.run(
+                                guard -> {
+                                    server.on("Renew", (any, count) -> never());
+                                    until(Thread.currentThread()::isInterrupted);
+                                }));
         equal(false, Thread.interrupted());
         equal(List.of(), server.calls("Unlock"));
     }
@@ -54,7 +60,9 @@ final class GuardChecks {
         var outer = client.lock("outer").ttl(TTL).acquire();
         var inner = client.lock("inner").ttl(TTL).acquire();
         for (var name : List.of("outer", "inner")) {
-            server.on("Renew", (request, count) -> request.text("resourceId").equals(name) ? NO : YES);
+            server.on(
+                    "Renew",
+                    (request, count) -> request.text("resourceId").equals(name) ? NO : YES);
             until(Thread::interrupted);
         }
         fails(Kind.LOST, "inner", inner::close);
@@ -63,18 +71,22 @@ final class GuardChecks {
         equal(false, Thread.interrupted());
     }
 
-    static void aGuardThatIsNeverClosedDoesNotEndALaterElection(FakeServer unused) throws Exception {
+    static void aGuardThatIsNeverClosedDoesNotEndALaterElection(FakeServer unused)
+            throws Exception {
         var stub = new RaftLockStub();
         var forgotten = stub.lock("forgotten").maxHold(Duration.ofMillis(1)).acquire();
         until(Thread::interrupted);
         var terms = new AtomicInteger();
-        stub.lock("a").lead(guard -> {
-            if (terms.incrementAndGet() > 2) return;
-            stub.lose("a");
-            untilInterrupted();
-        });
+        stub.lock("a")
+                .lead(
+                        guard -> {
+                            if (terms.incrementAndGet() > 2) return;
+                            stub.lose("a");
+                            untilInterrupted();
+                        });
         equal(3, terms.get());
-        // Closing the forgotten guard later still clears its interrupt, which the application has restored.
+        // Closing the forgotten guard later still clears its interrupt, which the application has
+        // restored.
         Thread.currentThread().interrupt();
         fails(Kind.LOST, "forgotten", forgotten::close);
         equal(false, Thread.interrupted());
@@ -82,55 +94,82 @@ final class GuardChecks {
 
     /** Whatever a thread still refers to keeps the application's class loader alive. */
     static void aThreadKeepsNothingAfterItsLastGuard(FakeServer unused) throws Exception {
-        spawn(() -> {
-            var kept = new WeakReference<>(Interrupts.ofThisThread());
-            until(() -> {
-                System.gc();
-                return kept.get() == null;
-            });
-        }).get();
+        spawn(
+                        () -> {
+                            var kept = new WeakReference<>(Interrupts.ofThisThread());
+                            until(
+                                    () -> {
+                                        System.gc();
+                                        return kept.get() == null;
+                                    });
+                        })
+                .get();
     }
 
     static void renewalsCountAfterErrorsAndAfterTheirLimit(FakeServer server) throws Exception {
-        server.on("Renew", (request, count) -> {
-            if (count == 1) return "{'code':'unauthenticated'}";
-            until(() -> server.calls("Renew").size() > count);
-            return YES;
-        });
-        server.defaultClient().lock("a").ttl(Duration.ofSeconds(18)).run(guard -> {
-            long end = Background.now() + guard.remaining().toMillis();
-            until(() -> Background.now() + guard.remaining().toMillis() > end + 1_000);
-        });
+        server.on(
+                "Renew",
+                (request, count) -> {
+                    if (count == 1) return "{'code':'unauthenticated'}";
+                    until(() -> server.calls("Renew").size() > count);
+                    return YES;
+                });
+        server.defaultClient()
+                .lock("a")
+                .ttl(Duration.ofSeconds(18))
+                .run(
+                        guard -> {
+                            long end = Background.now() + guard.remaining().toMillis();
+                            until(
+                                    () ->
+                                            Background.now() + guard.remaining().toMillis()
+                                                    > end + 1_000);
+                        });
     }
 
     static void aRevocationInWordsIsToldAndLeadBeginsAgain(FakeServer server) throws Exception {
-        var revoked = "{'remainingMs':'500','message':'Lock not renewed: revoked by host:7: stuck: again; your hold ends in 500 ms'}";
+        var revoked =
+                "{'remainingMs':'500','message':'Lock not renewed: revoked by host:7: stuck: again; your hold ends in 500 ms'}";
         var told = new CompletableFuture<Guard.Revocation>();
         var terms = new AtomicInteger();
-        server.client().lock("a").ttl(TTL).lead(guard -> {
-            if (terms.incrementAndGet() > 1) return;
-            guard.onRevoked(told::complete);
-            server.on("Renew", (request, count) -> told.isDone() ? YES : revoked);
-            untilInterrupted();
-        });
+        server.client()
+                .lock("a")
+                .ttl(TTL)
+                .lead(
+                        guard -> {
+                            if (terms.incrementAndGet() > 1) return;
+                            guard.onRevoked(told::complete);
+                            server.on("Renew", (request, count) -> told.isDone() ? YES : revoked);
+                            untilInterrupted();
+                        });
         equal(new Guard.Revocation("host:7", "stuck: again"), told.get());
         equal(2, terms.get());
     }
 
     static void aRevokedLeaderKeepsItsLease(FakeServer server) throws Exception {
         var terms = new AtomicInteger();
-        server.client().lock("a").ttl(TTL).lead(guard -> {
-            equal(1, terms.incrementAndGet());
-            var told = new CompletableFuture<Guard.Revocation>();
-            guard.onRevoked(told::complete);
-            server.on("Renew", (request, count) -> "{'remainingMs':'60000','revokedBy':'ann'}");
-            told.get();
-            guard.check();
-        });
+        server.client()
+                .lock("a")
+                .ttl(TTL)
+                .lead(
+                        guard -> {
+                            equal(1, terms.incrementAndGet());
+                            var told = new CompletableFuture<Guard.Revocation>();
+                            guard.onRevoked(told::complete);
+                            server.on(
+                                    "Renew",
+                                    (request, count) ->
+                                            "{'remainingMs':'60000','revokedBy':'ann'}");
+                            told.get();
+                            guard.check();
+                        });
     }
 
     static void aRenewalNamesNoTtlAndAShorterLeaseCounts(FakeServer server) throws Exception {
-        server.on("Renew", (request, count) -> count == 1 ? "{'success':true,'remainingMs':'12000'}" : never());
+        server.on(
+                "Renew",
+                (request, count) ->
+                        count == 1 ? "{'success':true,'remainingMs':'12000'}" : never());
         var lease = lease(server.client(), "a", 3_600_000);
         lease.begin(Background.now() - 20_000, 60_000); // The renewal is due.
         until(lease.lost::isDone);
@@ -140,48 +179,79 @@ final class GuardChecks {
 
     static void closeFreesNoLockUnderRunningWork(FakeServer server) throws Exception {
         var client = server.client();
-        client.lock("a").ttl(TTL).once(TTL, guard -> {
-            spawn(client::close);
-            until(Thread.currentThread()::isInterrupted);
-            fails(Kind.CLOSED, "", () -> guard.annotate(Map.of()));
-            int renewals = server.calls("Renew").size();
-            until(() -> server.calls("Renew").size() > renewals);
-            equal(List.of(), server.calls("Unlock"));
-        });
+        client.lock("a")
+                .ttl(TTL)
+                .once(
+                        TTL,
+                        guard -> {
+                            spawn(client::close);
+                            until(Thread.currentThread()::isInterrupted);
+                            fails(Kind.CLOSED, "", () -> guard.annotate(Map.of()));
+                            int renewals = server.calls("Renew").size();
+                            until(() -> server.calls("Renew").size() > renewals);
+                            equal(List.of(), server.calls("Unlock"));
+                        });
         equal(List.of("12000"), server.seen("Unlock", "keepMs"));
         fails(Kind.CLOSED, "", () -> client.lock("a").acquire());
     }
 
     static void aJobThatSawTheCloseIsDoneOnlyIfItSaysSo(FakeServer server) throws Exception {
-        fails(Kind.MAY_RUN_AGAIN, "closed", () -> runThroughClose(server, guard -> equal(false, guard.isHeld())));
-        fails(Kind.MAY_RUN_AGAIN, "closed", () -> runThroughClose(server, guard -> fails(Kind.CLOSED, "", guard::check)));
+        fails(
+                Kind.MAY_RUN_AGAIN,
+                "closed",
+                () -> runThroughClose(server, guard -> equal(false, guard.isHeld())));
+        fails(
+                Kind.MAY_RUN_AGAIN,
+                "closed",
+                () -> runThroughClose(server, guard -> fails(Kind.CLOSED, "", guard::check)));
         equal(List.of(""), server.seen("Unlock", "keepMs"));
-        runThroughClose(server, guard -> {
-            equal(false, guard.isHeld());
-            guard.finish(TTL);
-        });
+        runThroughClose(
+                server,
+                guard -> {
+                    equal(false, guard.isHeld());
+                    guard.finish(TTL);
+                });
         equal(List.of("", "12000"), server.seen("Unlock", "keepMs"));
     }
 
-    private static void runThroughClose(FakeServer server, LockRequest.Work<Exception> rest) throws Exception {
+    private static void runThroughClose(FakeServer server, LockRequest.Work<Exception> rest)
+            throws Exception {
         var client = server.client();
-        client.lock("a").withoutInterrupt().once(Duration.ofHours(1), guard -> {
-            spawn(client::close);
-            until(client::isClosed);
-            rest.run(guard);
-        });
+        client.lock("a")
+                .withoutInterrupt()
+                .once(
+                        Duration.ofHours(1),
+                        guard -> {
+                            spawn(client::close);
+                            until(client::isClosed);
+                            rest.run(guard);
+                        });
     }
 
     static void aRefusedFinishReleases(FakeServer server) throws Exception {
-        server.on("Unlock", (request, count) -> request.number("keepMs") == 0 ? YES : "{'code':'resource_exhausted','message':'full'}");
+        server.on(
+                "Unlock",
+                (request, count) ->
+                        request.number("keepMs") == 0
+                                ? YES
+                                : "{'code':'resource_exhausted','message':'full'}");
         fails(Kind.MAY_RUN_AGAIN, "full", () -> server.client().lock("a").once(TTL, Guard::check));
         equal(List.of("12000", ""), server.seen("Unlock", "keepMs"));
     }
 
     static void failedWorkIsNotDone(FakeServer server) throws Exception {
-        fails(Kind.DONE, "of the work", () -> server.client().lock("a").once(TTL, guard -> {
-            throw new RaftLockException(Kind.DONE, "of the work", null);
-        }));
+        fails(
+                Kind.DONE,
+                "of the work",
+                () ->
+                        server.client()
+                                .lock("a")
+                                .once(
+                                        TTL,
+                                        guard -> {
+                                            throw new RaftLockException(
+                                                    Kind.DONE, "of the work", null);
+                                        }));
         equal(List.of(""), server.seen("Unlock", "keepMs"));
     }
 

@@ -8,12 +8,13 @@ import static raftlock.FakeServer.NO_LEADER;
 import static raftlock.FakeServer.QUEUED;
 import static raftlock.FakeServer.YES;
 
+import raftlock.RaftLockException.Kind;
+
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.logging.Logger;
-import raftlock.RaftLockException.Kind;
 
 /** Periodic jobs and leader election, with servers that are old or out of capacity. */
 final class JobChecks {
@@ -21,16 +22,25 @@ final class JobChecks {
 
     private JobChecks() {}
 
-    static void everySendsTheElapsedTimeWithEachAttemptAndKeepsTheRestOfTheGap(FakeServer server) throws Exception {
-        server.on("Lock", (request, count) -> {
-            Thread.sleep(60);
-            return count == 1 ? QUEUED : count == 2 ? NO_LEADER : YES;
-        });
-        equal(true, server.client().lock("a").every(Duration.ofMinutes(15), Duration.ofMinutes(14), guard -> {}));
+    static void everySendsTheElapsedTimeWithEachAttemptAndKeepsTheRestOfTheGap(FakeServer server)
+            throws Exception {
+        server.on(
+                "Lock",
+                (request, count) -> {
+                    Thread.sleep(60);
+                    return count == 1 ? QUEUED : count == 2 ? NO_LEADER : YES;
+                });
+        equal(
+                true,
+                server.client()
+                        .lock("a")
+                        .every(Duration.ofMinutes(15), Duration.ofMinutes(14), guard -> {}));
         long least = 0;
         for (var call : server.calls("Lock").subList(0, 3)) {
             var schedule = call.get("schedule");
-            equal(List.of(900_000L, 840_000L), List.of(schedule.number("periodMs"), schedule.number("minGapMs")));
+            equal(
+                    List.of(900_000L, 840_000L),
+                    List.of(schedule.number("periodMs"), schedule.number("minGapMs")));
             equal(true, schedule.number("elapsedMs") >= least);
             least = schedule.number("elapsedMs") + 50;
         }
@@ -40,27 +50,44 @@ final class JobChecks {
 
     static void everyKeepsAtLeastATwelfthOfThePeriodAndASecond(FakeServer server) throws Exception {
         var request = server.client().lock("a");
-        for (var period : List.of(HOUR, Duration.ofSeconds(2))) request.every(period, Duration.ofMillis(1), guard -> {});
+        for (var period : List.of(HOUR, Duration.ofSeconds(2)))
+            request.every(period, Duration.ofMillis(1), guard -> {});
         equal(List.of("300000", "1000"), server.seen("Unlock", "keepMs"));
     }
 
     static void everyFallsBackOnlyForOneCallAndOneError(FakeServer server) throws Exception {
-        var unknown = "{'code':'invalid_argument','message':'unrecognized field name \\u0027schedule\\u0027 at line 1 column 9'}";
-        server.on("Lock", (request, count) -> hasSchedule(request) ? unknown : count == 2 ? QUEUED : YES);
+        var unknown =
+                "{'code':'invalid_argument','message':'unrecognized field name \\u0027schedule\\u0027 at line 1 column 9'}";
+        server.on(
+                "Lock",
+                (request, count) -> hasSchedule(request) ? unknown : count == 2 ? QUEUED : YES);
         var job = server.client().lock("a");
         equal(true, job.every(HOUR, guard -> {}));
         equal(1, server.seen("Lock", "requestId").size());
-        equal(List.of(true, false, false), server.calls("Lock").stream().limit(3).map(JobChecks::hasSchedule).toList());
+        equal(
+                List.of(true, false, false),
+                server.calls("Lock").stream().limit(3).map(JobChecks::hasSchedule).toList());
         long keep = server.calls("Unlock").get(0).number("keepMs");
         equal(true, keep > 2_900_000 && keep <= 3_000_000);
-        server.on("Lock", (request, count) -> hasSchedule(request) ? "{'code':'invalid_argument','message':'schedule: wrong'}" : YES);
+        server.on(
+                "Lock",
+                (request, count) ->
+                        hasSchedule(request)
+                                ? "{'code':'invalid_argument','message':'schedule: wrong'}"
+                                : YES);
         fails(Kind.INVALID, "schedule: wrong", () -> job.every(HOUR, guard -> {}));
     }
 
     static void everyReportsASkipAndRejectsInvalidValues(FakeServer server) throws Exception {
         server.on("Lock", (request, count) -> "{'done':true,'lastRunMs':'7000'}");
         var skips = new ArrayList<Duration>();
-        var job = server.client().lock("a").onSkip(skips::add).ttl(HOUR).waitAtMost(HOUR).withoutInterrupt();
+        var job =
+                server.client()
+                        .lock("a")
+                        .onSkip(skips::add)
+                        .ttl(HOUR)
+                        .waitAtMost(HOUR)
+                        .withoutInterrupt();
         equal(false, job.every(HOUR, guard -> {}));
         equal(List.of(Duration.ofSeconds(7)), skips);
         fails(Kind.INVALID, "got 0.015s", () -> job.every(Duration.ofMillis(15), guard -> {}));
@@ -72,10 +99,18 @@ final class JobChecks {
     static void leadOutlastsAFullClusterAndSaysWhyOnce(FakeServer server) throws Exception {
         var warnings = new CopyOnWriteArrayList<String>();
         var logger = Logger.getLogger("raftlock");
-        logger.setFilter(record -> !record.getMessage().contains("patient") || !warnings.add(record.getMessage()));
+        logger.setFilter(
+                record ->
+                        !record.getMessage().contains("patient")
+                                || !warnings.add(record.getMessage()));
         var reasons = List.of("LIMIT_REACHED", "QUEUE_FULL", "DISK_LOW");
         var times = new CopyOnWriteArrayList<Long>();
-        server.on("Lock", (request, count) -> times.add(Background.now()) && count <= 3 ? full(reasons.get(count - 1)) : YES);
+        server.on(
+                "Lock",
+                (request, count) ->
+                        times.add(Background.now()) && count <= 3
+                                ? full(reasons.get(count - 1))
+                                : YES);
         server.client().lock("patient").lead(guard -> {});
         logger.setFilter(null);
         equal(List.of("cannot join the election for patient: no room; retrying"), warnings);
@@ -87,8 +122,20 @@ final class JobChecks {
         server.on("Lock", (request, count) -> full(request.text("resourceId")));
         var client = server.client();
         fails(Kind.LIMIT, "no room", () -> client.lock("MESSAGE_TOO_LARGE").lead(guard -> {}));
-        fails(Kind.LIMIT, "no room", () -> client.lock("LIMIT_REACHED").waitAtMost(Duration.ofMillis(100)).lead(guard -> {}));
-        var candidate = spawn(() -> fails(Kind.CLOSED, "", () -> client.lock("DISK_LOW").lead(guard -> {})));
+        fails(
+                Kind.LIMIT,
+                "no room",
+                () ->
+                        client.lock("LIMIT_REACHED")
+                                .waitAtMost(Duration.ofMillis(100))
+                                .lead(guard -> {}));
+        var candidate =
+                spawn(
+                        () ->
+                                fails(
+                                        Kind.CLOSED,
+                                        "",
+                                        () -> client.lock("DISK_LOW").lead(guard -> {})));
         until(() -> server.seen("Lock", "resourceId").contains("DISK_LOW"));
         client.close();
         candidate.get();
@@ -99,6 +146,8 @@ final class JobChecks {
     }
 
     private static String full(String reason) {
-        return "{'code':'resource_exhausted','message':'no room','details':[{'debug':{'reason':'" + reason + "'}}]}";
+        return "{'code':'resource_exhausted','message':'no room','details':[{'debug':{'reason':'"
+                + reason
+                + "'}}]}";
     }
 }

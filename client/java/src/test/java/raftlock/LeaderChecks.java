@@ -48,13 +48,17 @@ final class LeaderChecks {
         var leader = named(new FakeServer(), "D");
         var testEnd = new CompletableFuture<Void>();
         String[] endpoints = {server.endpoint(), "slow:1", third.endpoint(), leader.endpoint()};
-        var builder = RaftLock.builder().endpoints(endpoints).resolver(host -> {
-            if (host.equals("slow")) {
-                testEnd.join();
-                throw new UnknownHostException(host);
-            }
-            return InetAddress.getAllByName(host);
-        });
+        var builder =
+                RaftLock.builder()
+                        .endpoints(endpoints)
+                        .resolver(
+                                host -> {
+                                    if (host.equals("slow")) {
+                                        testEnd.join();
+                                        throw new UnknownHostException(host);
+                                    }
+                                    return InetAddress.getAllByName(host);
+                                });
         var client = Checks.patient(builder);
         client.cluster.lookUpOnce();
         until(() -> client.cluster.servers().stream().filter(s -> s.address == null).count() == 1);
@@ -69,10 +73,11 @@ final class LeaderChecks {
 
     /** A client of the servers A, B and C that has started on A, and has moved to C. */
     private static RaftLock movedClient(FakeServer first) throws Exception {
-        var client = ServerOrderChecks.resolvedClient(
-            named(first, "A").endpoint(),
-            named(new FakeServer(), "B").endpoint(),
-            named(new FakeServer(), "C").endpoint());
+        var client =
+                ServerOrderChecks.resolvedClient(
+                        named(first, "A").endpoint(),
+                        named(new FakeServer(), "B").endpoint(),
+                        named(new FakeServer(), "C").endpoint());
         client.get("a"); // A move needs the cluster ID.
         moveTo(client, 2);
         return client;

@@ -11,12 +11,13 @@ import static raftlock.FakeServer.NO;
 import static raftlock.FakeServer.NO_LEADER;
 import static raftlock.FakeServer.YES;
 
+import raftlock.RaftLockException.Kind;
+
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
-import raftlock.RaftLockException.Kind;
 
 /** Extensions, metadata updates, done marks, lock delays and the maximum hold time. */
 final class LeaseChecks {
@@ -27,10 +28,13 @@ final class LeaseChecks {
 
     private LeaseChecks() {}
 
-    static void anExtensionIsConditionalAndLeavesTheLockDelayToTheServers(FakeServer server) throws Exception {
+    static void anExtensionIsConditionalAndLeavesTheLockDelayToTheServers(FakeServer server)
+            throws Exception {
         var guard = server.client().lock("a").ttl(MINUTE).lockDelay(MINUTE).acquire();
         equal(true, guard.remaining().toMillis() <= 54_000);
-        server.on("Renew", (request, count) -> "{'success':true,'remainingMs':'3660000','leaseVersion':'2'}");
+        server.on(
+                "Renew",
+                (request, count) -> "{'success':true,'remainingMs':'3660000','leaseVersion':'2'}");
         guard.extend(HOUR);
         equal(List.of("120000"), server.seen("Lock", "ttlMs"));
         equal(List.of("3660000"), server.seen("Renew", "atLeastMs"));
@@ -42,7 +46,8 @@ final class LeaseChecks {
         equal(Duration.ZERO, guard.remaining());
     }
 
-    static void theNewestLeaseVersionSetsTheDeadlineInEitherDirection(FakeServer server) throws Exception {
+    static void theNewestLeaseVersionSetsTheDeadlineInEitherDirection(FakeServer server)
+            throws Exception {
         var lease = lease(server.client(), "a", 30_000);
         long now = Background.now();
         lease.begin(now, 30_000);
@@ -53,14 +58,20 @@ final class LeaseChecks {
         equal(now + 90_010, lease.end());
         lease.extended(renewal(now, 50_000, 4), lease.terms);
         equal(now + 45_000, lease.end());
-        lease.extended(new Call.Answer(new Json(Map.of("remainingMs", "40000")), "", now, false), longer);
+        lease.extended(
+                new Call.Answer(new Json(Map.of("remainingMs", "40000")), "", now, false), longer);
         lease.extended(renewal(now + 30, 100_000, 5), longer);
         equal(now + 36_000, lease.end());
     }
 
-    static void anOlderClusterCannotExtendOrAnnotateAndTheLockStaysHeld(FakeServer server) throws Exception {
-        server.on("Renew", (request, count) -> request.number("atLeastMs") == 0 ? "{'success':true,'remainingMs':'60000'}"
-            : "{'code':'invalid_argument','message':'unrecognized field name atLeastMs'}");
+    static void anOlderClusterCannotExtendOrAnnotateAndTheLockStaysHeld(FakeServer server)
+            throws Exception {
+        server.on(
+                "Renew",
+                (request, count) ->
+                        request.number("atLeastMs") == 0
+                                ? "{'success':true,'remainingMs':'60000'}"
+                                : "{'code':'invalid_argument','message':'unrecognized field name atLeastMs'}");
         var guard = server.client().lock("a").ttl(MINUTE).acquire();
         guard.extend(TTL);
         fails(Kind.INVALID, "state machine version 3", () -> guard.extend(HOUR));
@@ -82,7 +93,10 @@ final class LeaseChecks {
     }
 
     static void metadataUpdatesAreNumberedAndCanRevealALoss(FakeServer server) throws Exception {
-        server.on("Annotate", (request, count) -> count == 1 ? NO_LEADER : request.number("sequence") == 1 ? YES : NO);
+        server.on(
+                "Annotate",
+                (request, count) ->
+                        count == 1 ? NO_LEADER : request.number("sequence") == 1 ? YES : NO);
         var guard = server.client().lock("a").acquire();
         guard.annotate(Map.of("rows", "5"));
         equal(List.of("1"), server.seen("Annotate", "sequence"));
@@ -96,30 +110,58 @@ final class LeaseChecks {
         var client = server.client();
         equal(true, client.lock("a").once(HOUR, guard -> guard.finish(MINUTE)));
         equal(List.of("60000"), server.seen("Unlock", "keepMs"));
-        fails(Kind.INVALID, "exclusive", () -> client.lock("b").shared().run(guard -> guard.finish(MINUTE)));
+        fails(
+                Kind.INVALID,
+                "exclusive",
+                () -> client.lock("b").shared().run(guard -> guard.finish(MINUTE)));
     }
 
     static void withoutAutoRenewalTheLeaseExpires(FakeServer server) throws Exception {
-        fails(Kind.LOST, "auto-renewal is off", () -> server.client().lock("a").ttl(TTL).withoutAutoRenew().run(guard -> {
-            server.calls("Renew").clear(); // A slow grant is confirmed by a renewal.
-            untilInterrupted();
-        }));
+        fails(
+                Kind.LOST,
+                "auto-renewal is off",
+                () ->
+                        server.client()
+                                .lock("a")
+                                .ttl(TTL)
+                                .withoutAutoRenew()
+                                .run(
+                                        guard -> {
+                                            server.calls("Renew")
+                                                    .clear(); // A slow grant is confirmed by a
+                                            // renewal.
+                                            untilInterrupted();
+                                        }));
         equal(List.of(), server.calls("Renew"));
     }
 
-    /** Tests the README's equivalent of Redisson's leaseTime: a fixed lease that is never released. */
-    static void aFixedLeaseExpiresWithoutAnInterruptAndCanBeAcquiredAgain(FakeServer unused) throws Exception {
+    /**
+     * Tests the README's equivalent of Redisson's leaseTime: a fixed lease that is never released.
+     */
+    static void aFixedLeaseExpiresWithoutAnInterruptAndCanBeAcquiredAgain(FakeServer unused)
+            throws Exception {
         try (var server = RaftLockTestServer.start()) {
-            var request = Checks.patient(RaftLock.builder().endpoints(server.endpoint())).lock("throttle")
-                .ttl(Duration.ofSeconds(1)).withoutAutoRenew().withoutInterrupt().waitAtMost(Duration.ofSeconds(Checks.LIMIT_SECONDS));
+            var request =
+                    Checks.patient(RaftLock.builder().endpoints(server.endpoint()))
+                            .lock("throttle")
+                            .ttl(Duration.ofSeconds(1))
+                            .withoutAutoRenew()
+                            .withoutInterrupt()
+                            .waitAtMost(Duration.ofSeconds(Checks.LIMIT_SECONDS));
             var first = request.tryAcquire().orElseThrow();
             equal(true, request.tryAcquire().orElseThrow().token() > first.token());
             equal(false, first.isHeld() || Thread.interrupted());
         }
     }
 
-    static void theMaximumHoldTimeStopsRenewalsAndOnlyTheHolderReleases(FakeServer server) throws Exception {
-        var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).defaultMaxHold(BRIEF).defaultTtl(Checks.SHORT_TTL));
+    static void theMaximumHoldTimeStopsRenewalsAndOnlyTheHolderReleases(FakeServer server)
+            throws Exception {
+        var client =
+                Checks.patient(
+                        RaftLock.builder()
+                                .endpoints(server.endpoint())
+                                .defaultMaxHold(BRIEF)
+                                .defaultTtl(Checks.SHORT_TTL));
         var guard = client.lock("a").withoutInterrupt().acquire();
         var other = client.lock("other").maxHold(HOUR).acquire();
         until(() -> !guard.isHeld());
@@ -132,14 +174,22 @@ final class LeaseChecks {
         other.check();
     }
 
-    static void aLockWithADelayIsNotReleasedAfterItsMaximumHoldTime(FakeServer server) throws Exception {
+    static void aLockWithADelayIsNotReleasedAfterItsMaximumHoldTime(FakeServer server)
+            throws Exception {
         try (var client = server.client()) {
-            loses(LossCause.MAX_HOLD, () -> client.lock("a").maxHold(BRIEF).lockDelay(MINUTE).run(guard -> untilInterrupted()));
+            loses(
+                    LossCause.MAX_HOLD,
+                    () ->
+                            client.lock("a")
+                                    .maxHold(BRIEF)
+                                    .lockDelay(MINUTE)
+                                    .run(guard -> untilInterrupted()));
         }
         equal(List.of(), server.calls("Unlock"));
     }
 
-    static void theMaximumHoldTimeEndsAnExtensionAndOutlastsClose(FakeServer server) throws Exception {
+    static void theMaximumHoldTimeEndsAnExtensionAndOutlastsClose(FakeServer server)
+            throws Exception {
         var client = server.client();
         var request = client.lock("a").ttl(HOUR).withoutInterrupt();
         var guard = request.maxHold(BRIEF).acquire();
@@ -154,18 +204,38 @@ final class LeaseChecks {
 
     static void theMaximumHoldTimeIsATermLimit(FakeServer server) throws Exception {
         var terms = new AtomicInteger();
-        fails(Kind.OTHER, "enough", () -> {
-            server.on("Lock", (request, count) -> terms.get() == 0 ? YES : "{'code':'internal','message':'enough'}");
-            server.client().lock("a").maxHold(BRIEF).lead(guard -> {
-                terms.incrementAndGet();
-                untilInterrupted();
-            });
-        });
+        fails(
+                Kind.OTHER,
+                "enough",
+                () -> {
+                    server.on(
+                            "Lock",
+                            (request, count) ->
+                                    terms.get() == 0
+                                            ? YES
+                                            : "{'code':'internal','message':'enough'}");
+                    server.client()
+                            .lock("a")
+                            .maxHold(BRIEF)
+                            .lead(
+                                    guard -> {
+                                        terms.incrementAndGet();
+                                        untilInterrupted();
+                                    });
+                });
         equal(true, server.seen("Unlock", "fencingToken").contains("9007199254740993"));
     }
 
     private static Call.Answer renewal(long sent, long remaining, long version) {
-        var json = new Json(Map.of("success", "true", "remainingMs", "" + remaining, "leaseVersion", "" + version));
+        var json =
+                new Json(
+                        Map.of(
+                                "success",
+                                "true",
+                                "remainingMs",
+                                "" + remaining,
+                                "leaseVersion",
+                                "" + version));
         return new Call.Answer(json, "", sent, false);
     }
 }

@@ -1,8 +1,9 @@
 package raftlock;
 
-import static java.util.stream.Collectors.joining;
 import static raftlock.Checks.equal;
 import static raftlock.Checks.until;
+
+import static java.util.stream.Collectors.joining;
 
 import java.net.URL;
 import java.net.URLClassLoader;
@@ -14,11 +15,13 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.function.LongConsumer;
 import java.util.regex.Pattern;
+
 import javax.tools.ToolProvider;
 
 /** Runs the README's periodic loop as written. The system property `readme` names the file. */
 final class ReadmeChecks {
     private static final String LOCK = "scheduler";
+
     /** The interval of the loop, in milliseconds. */
     private static final long INTERVAL = 1_000;
 
@@ -96,7 +99,9 @@ final class ReadmeChecks {
         var readme = Files.readString(Path.of(System.getProperty("readme")));
         var imports = readme.lines().filter(line -> line.startsWith("import ")).collect(joining());
         var blocks =
-                Pattern.compile("(?s)```java\n(.*?)```").matcher(readme).results()
+                Pattern.compile("(?s)```java\n(.*?)```")
+                        .matcher(readme)
+                        .results()
                         .map(match -> match.group(1))
                         .filter(code -> code.contains(".lead(") && code.contains("runNextJob"))
                         .toList();

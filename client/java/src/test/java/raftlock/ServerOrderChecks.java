@@ -18,9 +18,10 @@ import java.util.Queue;
  */
 final class ServerOrderChecks {
     private static final String QUEUE_BUSY =
-        "{'code':'unavailable','details':[{'debug':{'reason':'QUEUE_BUSY'}}]}";
+            "{'code':'unavailable','details':[{'debug':{'reason':'QUEUE_BUSY'}}]}";
     private static final String RATE_LIMITED =
-        "{'code':'resource_exhausted','details':[{'debug':{'reason':'RATE_LIMITED'}}]}";
+            "{'code':'resource_exhausted','details':[{'debug':{'reason':'RATE_LIMITED'}}]}";
+
     /** Stands for a response that never comes. */
     private static final String NEVER = "never";
 

@@ -5,6 +5,8 @@ import static raftlock.Checks.fails;
 import static raftlock.Checks.until;
 import static raftlock.FakeServer.NO;
 
+import raftlock.RaftLockException.Kind;
+
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.StandardCopyOption;
@@ -12,23 +14,31 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
-import raftlock.RaftLockException.Kind;
 
 /** Validation of client and lock options, and reloading of credential files. */
 final class SettingsChecks {
     private SettingsChecks() {}
 
     static void endpoints(FakeServer server) throws Exception {
-        equal("[n_1:1, [::1]:2]", Endpoint.parse(" HTTP://n_1:1/ ,[::1]:2,,n_1:1\r\n", false).toString());
-        for (var wrong : List.of("", "n1", "n1:0", "n1:70000", "n1:1/path", "u:p@n1:1", "n1:1 n2:1")) {
+        equal(
+                "[n_1:1, [::1]:2]",
+                Endpoint.parse(" HTTP://n_1:1/ ,[::1]:2,,n_1:1\r\n", false).toString());
+        for (var wrong :
+                List.of("", "n1", "n1:0", "n1:70000", "n1:1/path", "u:p@n1:1", "n1:1 n2:1")) {
             fails(Kind.INVALID, "host:port", () -> Endpoint.parse(wrong, false));
         }
         fails(Kind.INVALID, "ca.crt", () -> RaftLock.create("https://" + server.endpoint()));
-        fails(Kind.INVALID, "uses http://", () -> Endpoint.parse("http://" + server.endpoint(), true));
+        fails(
+                Kind.INVALID,
+                "uses http://",
+                () -> Endpoint.parse("http://" + server.endpoint(), true));
         equal(false, new Endpoint("127.0.0.1.invalid", 1).isThisMachine());
         // The same server, at an address that the client does not recognize as loopback.
         var mapped = server.endpoint().replace("127.0.0.1", "[::ffff:127.0.0.1]");
-        fails(Kind.INVALID, "auth token requires TLS", RaftLock.builder().endpoints(mapped).authToken("secret")::build);
+        fails(
+                Kind.INVALID,
+                "auth token requires TLS",
+                RaftLock.builder().endpoints(mapped).authToken("secret")::build);
     }
 
     static void wrongOptionsAskNoServer(FakeServer server) throws Exception {
@@ -37,22 +47,40 @@ final class SettingsChecks {
         fails(Kind.INVALID, "1 to 64", client::lock);
         fails(Kind.INVALID, "TTL", () -> client.lock("a").ttl(Duration.ofMillis(30)));
         fails(Kind.INVALID, "permits", () -> client.lock("a").permits(3, 2));
-        fails(Kind.INVALID, "keep", () -> client.lock("a").once(Duration.ofDays(367), Guard::check));
-        fails(Kind.INVALID, "exclusive", () -> client.lock("a").shared().once(Duration.ofDays(1), Guard::check));
+        fails(
+                Kind.INVALID,
+                "keep",
+                () -> client.lock("a").once(Duration.ofDays(367), Guard::check));
+        fails(
+                Kind.INVALID,
+                "exclusive",
+                () -> client.lock("a").shared().once(Duration.ofDays(1), Guard::check));
         equal(List.of(), server.calls("Lock"));
     }
 
-    /** A server would close the connection in the middle of a huge request, which looks like an outage. */
+    /**
+     * A server would close the connection in the middle of a huge request, which looks like an
+     * outage.
+     */
     static void oversizedTextAsksNoServer(FakeServer server) throws Exception {
         var client = server.client();
         var huge = "x".repeat(8 << 20);
         var guard = client.lock("n".repeat(512)).metadata(Map.of("k", "v".repeat(4_095))).acquire();
-        fails(Kind.INVALID, "metadata must be at most 4096 bytes, got 8388609", client.lock("a").metadata(Map.of("k", huge))::acquire);
+        fails(
+                Kind.INVALID,
+                "metadata must be at most 4096 bytes, got 8388609",
+                client.lock("a").metadata(Map.of("k", huge))::acquire);
         fails(Kind.INVALID, "got 4097", () -> guard.annotate(Map.of("k", "\u00e4".repeat(2_048))));
         fails(Kind.INVALID, "reason", () -> client.revoke("a", 1, huge));
-        for (var use : List.<Checks.Action>of(
-            client.lock("a", huge)::acquire, () -> client.get(huge), () -> client.holds(huge, 1), () -> client.revoke(huge, 1, ""),
-            () -> client.watch(huge), () -> client.list(huge), () -> client.watchAll(huge))) {
+        for (var use :
+                List.<Checks.Action>of(
+                        client.lock("a", huge)::acquire,
+                        () -> client.get(huge),
+                        () -> client.holds(huge, 1),
+                        () -> client.revoke(huge, 1, ""),
+                        () -> client.watch(huge),
+                        () -> client.list(huge),
+                        () -> client.watchAll(huge))) {
             fails(Kind.INVALID, "at most 512 bytes", use);
         }
         equal(1, server.calls("Lock").size());
@@ -77,8 +105,18 @@ final class SettingsChecks {
 
     static void theTokenFileIsReadAgain(FakeServer server) throws Exception {
         var file = Files.writeString(Files.createTempFile("token", ""), "\uFEFFfirst\r\n");
-        var builder = RaftLock.builder().environment(Map.of("RAFTLOCK_ENDPOINTS", server.endpoint(), "RAFTLOCK_TLS", "",
-            "RAFTLOCK_AUTH_TOKEN", "other", "RAFTLOCK_AUTH_TOKEN_FILE", file.toString()));
+        var builder =
+                RaftLock.builder()
+                        .environment(
+                                Map.of(
+                                        "RAFTLOCK_ENDPOINTS",
+                                        server.endpoint(),
+                                        "RAFTLOCK_TLS",
+                                        "",
+                                        "RAFTLOCK_AUTH_TOKEN",
+                                        "other",
+                                        "RAFTLOCK_AUTH_TOKEN_FILE",
+                                        file.toString()));
         var client = Checks.patient(builder);
         client.get("a");
         equal("Bearer first", server.authorization);
@@ -86,15 +124,23 @@ final class SettingsChecks {
             Files.writeString(file, text);
             long began = Background.now();
             client.get("a"); // Waits for the file, unless reading it is slow.
-            equal(true, server.authorization.equals("Bearer second") || Background.now() - began >= 250);
+            equal(
+                    true,
+                    server.authorization.equals("Bearer second")
+                            || Background.now() - began >= 250);
             while (!server.authorization.equals("Bearer second")) client.get("a");
         }
-        equal(false, fails(Kind.INVALID, "without spaces", builder.authToken("secret\nword")::build).toString().contains("secret"));
+        equal(
+                false,
+                fails(Kind.INVALID, "without spaces", builder.authToken("secret\nword")::build)
+                        .toString()
+                        .contains("secret"));
     }
 
     static void aTokenFileThatHangsStopsNoRenewal(FakeServer server) throws Exception {
         var file = Files.writeString(Files.createTempFile("token", ""), "first");
-        var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()).authTokenFile(file));
+        var client =
+                Checks.patient(RaftLock.builder().endpoints(server.endpoint()).authTokenFile(file));
         var guard = client.lock("a").ttl(Checks.SHORT_TTL).acquire();
         Files.writeString(file, "second");
         until(() -> server.authorization.equals("Bearer second"));
@@ -108,19 +154,40 @@ final class SettingsChecks {
         equal(List.of("a"), server.seen("Unlock", "resourceId"));
     }
 
-    static void explicitTlsSettingsConflictButTheEnvironmentYields(FakeServer server) throws Exception {
+    static void explicitTlsSettingsConflictButTheEnvironmentYields(FakeServer server)
+            throws Exception {
         var variables = Map.of("RAFTLOCK_ENDPOINTS", server.endpoint(), "RAFTLOCK_TLS", "missing");
         RaftLock.builder().tlsSystemRoots().environment(variables).build().close();
-        fails(Kind.INVALID, "ca.crt: file is missing", RaftLock.builder().environment(variables)::build);
-        fails(Kind.INVALID, "conflicting", RaftLock.builder().environment(variables).tls(Path.of("missing")).tlsSystemRoots()::build);
-        fails(Kind.INVALID, "requires tlsCa", RaftLock.builder().environment(variables).tlsIdentity("a", "b")::build);
-        fails(Kind.INVALID, "CA certificates: contains no", RaftLock.builder().environment(variables).tlsCa("")::build);
+        fails(
+                Kind.INVALID,
+                "ca.crt: file is missing",
+                RaftLock.builder().environment(variables)::build);
+        fails(
+                Kind.INVALID,
+                "conflicting",
+                RaftLock.builder().environment(variables).tls(Path.of("missing")).tlsSystemRoots()
+                        ::build);
+        fails(
+                Kind.INVALID,
+                "requires tlsCa",
+                RaftLock.builder().environment(variables).tlsIdentity("a", "b")::build);
+        fails(
+                Kind.INVALID,
+                "CA certificates: contains no",
+                RaftLock.builder().environment(variables).tlsCa("")::build);
     }
 
     static void theConnectTimeoutBoundsACall(FakeServer server) throws Exception {
         server.on("GetLock", (request, count) -> FakeServer.NO_LEADER);
-        var client = RaftLock.builder().endpoints(server.endpoint()).connectTimeout(Duration.ofMillis(7_000)).build();
-        client.cluster.silenceMin = Duration.ofHours(1).toMillis(); // Disables probes, whose timeout would replace the expected error.
+        var client =
+                RaftLock.builder()
+                        .endpoints(server.endpoint())
+                        .connectTimeout(Duration.ofMillis(7_000))
+                        .build();
+        client.cluster.silenceMin =
+                Duration.ofHours(1)
+                        .toMillis(); // Disables probes, whose timeout would replace the expected
+        // error.
         long began = Background.now();
         fails(Kind.UNAVAILABLE, "no leader", () -> client.get("a"));
         equal(true, Background.now() - began >= 7_000);
@@ -128,16 +195,27 @@ final class SettingsChecks {
 
     static void tlsFilesAreCheckedAndReadAgain(FakeServer server) throws Exception {
         var all = Files.createTempDirectory("tls").resolve("certs");
-        equal(0, new ProcessBuilder("raftlock", "cert", all.toString(), "--client", "a,b").start().waitFor());
+        equal(
+                0,
+                new ProcessBuilder("raftlock", "cert", all.toString(), "--client", "a,b")
+                        .start()
+                        .waitFor());
         var folder = all.resolve("a");
-        var credentials = RaftLock.builder().endpoints(server.endpoint()).tls(folder).build().cluster.credentials;
+        var credentials =
+                RaftLock.builder()
+                        .endpoints(server.endpoint())
+                        .tls(folder)
+                        .build()
+                        .cluster
+                        .credentials;
         var first = credentials.tls();
         equal(first, Tls.read(folder, first));
         var key = folder.resolve("tls.key");
         Files.writeString(key, "\uFEFF" + Files.readString(key).replace("\n", "\r\n"));
         Thread.sleep(1_100);
         long began = Background.now();
-        credentials.freshToken(); // The first call after an idle period uses the new files, unless reading them is slow.
+        credentials.freshToken(); // The first call after an idle period uses the new files, unless
+        // reading them is slow.
         equal(true, credentials.tls() != first || Background.now() - began >= 250);
         until(() -> credentials.tls() != first);
         var builder = RaftLock.builder().endpoints(server.endpoint()).tls(folder);

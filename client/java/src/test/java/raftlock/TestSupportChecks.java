@@ -6,12 +6,13 @@ import static raftlock.Checks.loses;
 import static raftlock.Checks.spawn;
 import static raftlock.Checks.throwsA;
 
+import raftlock.RaftLockException.Kind;
+
 import java.io.IOException;
 import java.nio.file.Files;
 import java.time.Duration;
 import java.util.Optional;
 import java.util.concurrent.atomic.AtomicInteger;
-import raftlock.RaftLockException.Kind;
 
 /** The stub and the server that applications use in their own tests. */
 final class TestSupportChecks {
@@ -27,26 +28,43 @@ final class TestSupportChecks {
         stub.grant("a");
         standby.get();
         equal(false, stub.isHeld("a"));
-        equal(true, stub.lock("a").every(HOUR, guard -> {
-            equal(2L, guard.token());
-            guard.extend(HOUR);
-        }));
+        equal(
+                true,
+                stub.lock("a")
+                        .every(
+                                HOUR,
+                                guard -> {
+                                    equal(2L, guard.token());
+                                    guard.extend(HOUR);
+                                }));
     }
 
     static void theHookHasSeenALossWhenTheStubReturns(FakeServer unused) throws Exception {
         var losses = new AtomicInteger();
-        var stub = new RaftLockStub(RaftLock.builder().onEvent(event -> losses.addAndGet(event instanceof LockEvent.Lost ? 1 : 0)));
-        loses(LossCause.EXPIRED, () -> stub.lock("a", "b").run(guard -> {
-            stub.lose("b");
-            equal(1, losses.get());
-            equal(false, guard.isHeld() || stub.isHeld("b"));
-        }));
+        var stub =
+                new RaftLockStub(
+                        RaftLock.builder()
+                                .onEvent(
+                                        event ->
+                                                losses.addAndGet(
+                                                        event instanceof LockEvent.Lost ? 1 : 0)));
+        loses(
+                LossCause.EXPIRED,
+                () ->
+                        stub.lock("a", "b")
+                                .run(
+                                        guard -> {
+                                            stub.lose("b");
+                                            equal(1, losses.get());
+                                            equal(false, guard.isHeld() || stub.isHeld("b"));
+                                        }));
         equal(false, Thread.interrupted());
     }
 
     static void theTestServerIsRealAndStops(FakeServer unused) throws Exception {
         RaftLockTestServer stopped;
-        try (var server = RaftLockTestServer.start(); var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()))) {
+        try (var server = RaftLockTestServer.start();
+                var client = Checks.patient(RaftLock.builder().endpoints(server.endpoint()))) {
             stopped = server;
             client.lock("a").run(guard -> equal(Optional.empty(), client.lock("a").tryAcquire()));
         }
