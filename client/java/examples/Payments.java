@@ -75,7 +75,9 @@ public record Payments(LockClient locks, DataSource pool, Provider provider) {
                         provider.charge(
                                 claim.get(0), Long.parseLong(claim.get(1)), Duration.ofSeconds(10));
                 var recorded = query(RECORD, approved ? "charged" : "declined", id, guard.token());
-                if (!recorded.isEmpty()) return recorded.get(0);
+                if (!recorded.isEmpty()) {
+                    return recorded.get(0);
+                }
             }
             String state =
                     query(STATE, RETRY_WINDOW, id).stream()
@@ -110,15 +112,19 @@ public record Payments(LockClient locks, DataSource pool, Provider provider) {
     private List<String> query(String sql, Object... parameters) throws SQLException {
         try (var connection = pool.getConnection();
                 var statement = connection.prepareStatement(sql)) {
-            if (!connection.getAutoCommit())
+            if (!connection.getAutoCommit()) {
                 throw new SQLException(
                         "payments cannot run inside a transaction: enable auto-commit");
-            for (int i = 0; i < parameters.length; i++) statement.setObject(i + 1, parameters[i]);
+            }
+            for (int i = 0; i < parameters.length; i++) {
+                statement.setObject(i + 1, parameters[i]);
+            }
             var values = new ArrayList<String>();
             var rows = statement.executeQuery();
             while (rows.next()) {
-                for (int i = 1; i <= rows.getMetaData().getColumnCount(); i++)
+                for (int i = 1; i <= rows.getMetaData().getColumnCount(); i++) {
                     values.add(rows.getString(i));
+                }
             }
             return values;
         }

@@ -97,11 +97,14 @@ public final class Driver {
             var in = new BufferedReader(new InputStreamReader(System.in, UTF_8));
             for (var line = in.readLine(); line != null; line = in.readLine()) {
                 var words = line.split(" ", -1);
-                if (words.length > 2 && !ON_HELD_LOCK.contains(words[1]))
+                if (words.length > 2 && !ON_HELD_LOCK.contains(words[1])) {
                     jobs.put(words[0], new Driver(client, words));
+                }
                 jobs.get(words[0]).start(words);
             }
-            for (var job : jobs.values()) job.start("-", "end");
+            for (var job : jobs.values()) {
+                job.start("-", "end");
+            }
         } catch (RaftLockException error) {
             OUT.println("- " + describe(error));
             System.exit(1);
@@ -113,7 +116,9 @@ public final class Driver {
     private static LockClient createClient(RaftLockTestServer server)
             throws IOException, GeneralSecurityException {
         var builder = RaftLock.builder().environment(System.getenv());
-        if (server != null) builder.endpoints(server.endpoint());
+        if (server != null) {
+            builder.endpoints(server.endpoint());
+        }
         variable("DRIVER_TTL").map(Driver::millis).ifPresent(builder::defaultTtl);
         variable("DRIVER_MAX_HOLD").map(Driver::millis).ifPresent(builder::defaultMaxHold);
         variable("DRIVER_CONNECT_TIMEOUT").map(Driver::millis).ifPresent(builder::connectTimeout);
@@ -159,15 +164,20 @@ public final class Driver {
     private static void observe(RaftLock.Builder builder, String mode) {
         LOG.setFilter(
                 record -> {
-                    if (record.getLevel() == Level.WARNING)
+                    if (record.getLevel() == Level.WARNING) {
                         OUT.println("log " + oneLine(record.getMessage()));
+                    }
                     return false;
                 });
         builder.onEvent(
                 event -> {
-                    if (mode.equals("block")) new CompletableFuture<Void>().join();
+                    if (mode.equals("block")) {
+                        new CompletableFuture<Void>().join();
+                    }
                     OUT.println("event " + oneLine(describe(event)));
-                    if (mode.equals("throw")) throw new IllegalStateException("told to throw");
+                    if (mode.equals("throw")) {
+                        throw new IllegalStateException("told to throw");
+                    }
                 });
     }
 
@@ -232,7 +242,9 @@ public final class Driver {
             case "get" -> say(client.get(words[2]));
             case "watch" -> {
                 try (var watch = client.watch(words[2])) {
-                    while (true) say(watch.next());
+                    while (true) {
+                        say(watch.next());
+                    }
                 }
             }
             case "watchall" -> {
@@ -313,7 +325,9 @@ public final class Driver {
     private void lock() throws InterruptedException {
         synchronized (this) {
             waiter = Thread.currentThread();
-            if (isCancelled) waiter.interrupt();
+            if (isCancelled) {
+                waiter.interrupt();
+            }
         }
         boolean isUnwanted;
         try {
@@ -335,12 +349,16 @@ public final class Driver {
 
     private synchronized void cancel() {
         isCancelled = true;
-        if (waiter != null) waiter.interrupt();
+        if (waiter != null) {
+            waiter.interrupt();
+        }
     }
 
     private void release() {
         try {
-            if (held != null) held.close();
+            if (held != null) {
+                held.close();
+            }
         } catch (LockLostException lost) {
             // The onLost listener reports losses.
         }
@@ -352,8 +370,9 @@ public final class Driver {
         }
         say("working " + guard.token());
         try {
-            if (!(isStubborn ? outcome.join() : outcome.get()))
+            if (!(isStubborn ? outcome.join() : outcome.get())) {
                 throw new IOException("told to fail");
+            }
         } finally {
             synchronized (this) {
                 waiter = null;
@@ -365,7 +384,9 @@ public final class Driver {
         var request = request(3).onSkip(sinceLastRun -> say("done " + sinceLastRun.toMillis()));
         if (gap == null
                 ? request.every(period, this::workUntilTold)
-                : request.every(period, gap, this::workUntilTold)) say("ran");
+                : request.every(period, gap, this::workUntilTold)) {
+            say("ran");
+        }
     }
 
     private void lead() throws Exception {
@@ -403,8 +424,9 @@ public final class Driver {
                                         }
                                     });
                 } catch (RaftLockException error) {
-                    if (!Set.of(Kind.LOST, Kind.UNAVAILABLE, Kind.BUSY).contains(error.kind()))
+                    if (!Set.of(Kind.LOST, Kind.UNAVAILABLE, Kind.BUSY).contains(error.kind())) {
                         throw error;
+                    }
                 }
             }
         }
@@ -415,7 +437,9 @@ public final class Driver {
         var request = client.lock(words[2].split(",", -1));
         var metadata = new HashMap<String, String>();
         for (var option : List.of(words).subList(firstOption, words.length)) {
-            if (option.isEmpty()) continue;
+            if (option.isEmpty()) {
+                continue;
+            }
             var parts = option.split(option.startsWith("meta=") ? "[=:]" : "[=/]", 3);
             switch (parts[0]) {
                 case "ttl" -> request = request.ttl(millis(parts[1]));
@@ -453,13 +477,18 @@ public final class Driver {
     }
 
     private static String describe(LockEvent event) {
-        if (event instanceof LockEvent.Acquired it)
+        if (event instanceof LockEvent.Acquired it) {
             return "acquired " + describe(it.names(), it.token(), it.waitTime());
-        if (event instanceof LockEvent.Released it)
+        }
+        if (event instanceof LockEvent.Released it) {
             return "released " + describe(it.names(), it.token(), it.holdTime());
-        if (event instanceof LockEvent.Skipped it) return "skipped " + it.name();
-        if (event instanceof LockEvent.Failover it)
+        }
+        if (event instanceof LockEvent.Skipped it) {
+            return "skipped " + it.name();
+        }
+        if (event instanceof LockEvent.Failover it) {
             return "failover " + it.endpoint() + " " + it.reason();
+        }
         var lost = (LockEvent.Lost) event;
         return "lost "
                 + describe(lost.names(), lost.token(), lost.holdTime())

@@ -28,7 +28,9 @@ final class Load {
             scheduler.execute(
                     () -> {
                         try {
-                            while (System.nanoTime() - end < 0) request.run(guard -> compute());
+                            while (System.nanoTime() - end < 0) {
+                                request.run(guard -> compute());
+                            }
                         } catch (InterruptedException | RaftLockException starved) {
                             // These failures do not matter: the suite checks only the locks that it
                             // requested.
@@ -41,12 +43,15 @@ final class Load {
     }
 
     private static void compute() {
-        for (long end = System.nanoTime() + STEP_NANOS; System.nanoTime() - end < 0; )
+        for (long end = System.nanoTime() + STEP_NANOS; System.nanoTime() - end < 0; ) {
             Thread.onSpinWait();
+        }
     }
 
     private static Executor scheduler() throws ReflectiveOperationException {
-        if (Runtime.version().feature() < 21) return ForkJoinPool.commonPool();
+        if (Runtime.version().feature() < 21) {
+            return ForkJoinPool.commonPool();
+        }
         return (Executor) Executors.class.getMethod("newVirtualThreadPerTaskExecutor").invoke(null);
     }
 }

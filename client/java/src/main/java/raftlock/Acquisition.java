@@ -95,11 +95,15 @@ final class Acquisition {
     Guard run() throws InterruptedException {
         var ended = client.finishBeforeClose(new CompletableFuture<Void>());
         try {
-            if (Thread.interrupted()) throw new InterruptedException();
+            if (Thread.interrupted()) {
+                throw new InterruptedException();
+            }
             client.checkOpen();
             names.forEach(Sizes::checkName);
             Sizes.checkMetadata(options.metadata);
-            if (waitEnd != 0) warnOfNesting();
+            if (waitEnd != 0) {
+                warnOfNesting();
+            }
             // The response to the last long poll arrives after the wait has ended. Even a short
             // wait gets the full connect timeout.
             var patience = client.cluster.setup.patience();
@@ -110,13 +114,16 @@ final class Acquisition {
             var releases = client.releases.of(names);
             // Otherwise this request could overtake the background releases, and find its lock
             // still held.
-            if (!releases.isDone()) client.await(releases);
+            if (!releases.isDone()) {
+                client.await(releases);
+            }
             obstacle = Collections.min(names, ORDER);
             while (!roundWithCapacity(deadline)) {
                 boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
                 var returned = giveBack();
-                if (hasGrants)
+                if (hasGrants) {
                     client.await(returned); // Otherwise the next round would find these locks still
+                }
                 // held.
                 if (refusal != null && Background.now() >= waitEnd) {
                     throw new NotAcquiredException(
@@ -145,7 +152,9 @@ final class Acquisition {
     private void warnOfNesting() {
         for (var name : names) {
             var guard = client.exclusiveGuards.get(name);
-            if (guard == null || !guard.belongsToThisThread()) continue;
+            if (guard == null || !guard.belongsToThisThread()) {
+                continue;
+            }
             client.events.warn(
                     "thread "
                             + Thread.currentThread().getName()
@@ -164,7 +173,9 @@ final class Acquisition {
             } catch (RaftLockException error) {
                 if (candidate == null
                         || !Candidate.isOutOfCapacity(error)
-                        || Background.now() >= waitEnd) throw error;
+                        || Background.now() >= waitEnd) {
+                    throw error;
+                }
                 giveBack();
                 client.await(candidate.pause(obstacle, error, waitEnd));
             }
@@ -173,16 +184,24 @@ final class Acquisition {
 
     private boolean round(LongSupplier deadline) throws InterruptedException {
         refusal = null;
-        if (++rounds % 2 == 0 && names.size() > 1 && waitEnd != 0) return orderedRound(deadline);
+        if (++rounds % 2 == 0 && names.size() > 1 && waitEnd != 0) {
+            return orderedRound(deadline);
+        }
         var first = obstacle;
-        if (!take(first, waitEnd, deadline)) return false;
+        if (!take(first, waitEnd, deadline)) {
+            return false;
+        }
         for (var name : names) {
-            if (!name.equals(first) && !take(name, 0, deadline)) return false;
+            if (!name.equals(first) && !take(name, 0, deadline)) {
+                return false;
+            }
         }
         // The last fencing token covers all locks, but only if the others were still held when it
         // was granted. A renewal proves that.
         for (var earlier : leases.subList(0, leases.size() - 1)) {
-            if (confirm(earlier, renew(earlier, deadline)).isEmpty()) return false;
+            if (confirm(earlier, renew(earlier, deadline)).isEmpty()) {
+                return false;
+            }
         }
         return leases.stream().noneMatch(Lease::hasExpired);
     }
@@ -191,8 +210,12 @@ final class Acquisition {
         long until = waitEnd;
         long asked = Background.now();
         for (var name : names.stream().sorted(ORDER).toList()) {
-            if (request(name, until, deadline).isEmpty()) return false;
-            if (leases.size() > 1) continue;
+            if (request(name, until, deadline).isEmpty()) {
+                return false;
+            }
+            if (leases.size() > 1) {
+                continue;
+            }
             long limit = Math.min(DEADLOCK_TIMEOUT_MAX, terms.ttl() / 3);
             long longest = Math.min(deadlockTimeout, limit);
             // The other queues are probably about as long as the first.
@@ -205,7 +228,9 @@ final class Acquisition {
         }
         var renewals = leases.stream().map(lease -> renew(lease, deadline)).toList();
         for (int at = 0; at < leases.size(); at++) {
-            if (!begin(leases.get(at), renewals.get(at))) return false;
+            if (!begin(leases.get(at), renewals.get(at))) {
+                return false;
+            }
         }
         return leases.stream().noneMatch(Lease::hasExpired);
     }
@@ -214,11 +239,14 @@ final class Acquisition {
     private boolean take(String name, long until, LongSupplier deadline)
             throws InterruptedException {
         var grant = request(name, until, deadline);
-        if (grant.isEmpty()) return false;
+        if (grant.isEmpty()) {
+            return false;
+        }
         var lease = leases.get(leases.size() - 1);
         // The client cannot tell when during a long call the lease began, so it renews first.
-        if (Background.now() - grant.get().sent() > terms.ttl() / 3)
+        if (Background.now() - grant.get().sent() > terms.ttl() / 3) {
             return begin(lease, renew(lease, deadline));
+        }
         lease.begin(grant.get().sent(), terms.onServer());
         return true;
     }
@@ -246,16 +274,22 @@ final class Acquisition {
             // The client has switched to a cluster on which it had already released this request
             // ID.
             if (error.getCause() instanceof Failure failure
-                    && failure.reason.equals("REQUEST_ID_FINISHED")) return Optional.empty();
+                    && failure.reason.equals("REQUEST_ID_FINISHED")) {
+                return Optional.empty();
+            }
             throw error;
         }
         var json = answer.json();
         if (!json.is("success")) {
-            if (until == 0 && !answer.isRepeat())
+            if (until == 0 && !answer.isRepeat()) {
                 leases.remove(lease); // There is nothing to release.
-            if (json.is("done") && scheduled != null) scheduled.skipped(json);
-            if (json.is("done"))
+            }
+            if (json.is("done") && scheduled != null) {
+                scheduled.skipped(json);
+            }
+            if (json.is("done")) {
                 throw new RaftLockException(Kind.DONE, name + ": " + json.text("message"), null);
+            }
             obstacle = name;
             refusal = json;
             return Optional.empty();
@@ -274,7 +308,9 @@ final class Acquisition {
         boolean triesFirst = until != 0 && client.cluster.isCrowded();
         if (triesFirst) {
             var tried = ask(lease, 0, deadline);
-            if (tried.json().is("success") || tried.json().is("done")) return tried;
+            if (tried.json().is("success") || tried.json().is("done")) {
+                return tried;
+            }
         }
         var call = new LockCall(client.cluster, lease, options.fields, scheduled, until);
         try {
@@ -282,8 +318,9 @@ final class Acquisition {
         } catch (RaftLockException error) {
             // There is nothing to release, and an Unlock after each attempt of `lead` would add to
             // a full lock table or disk.
-            if (Candidate.isOutOfCapacity(error) && !triesFirst && !call.wasRepeated())
+            if (Candidate.isOutOfCapacity(error) && !triesFirst && !call.wasRepeated()) {
                 leases.remove(lease);
+            }
             throw error;
         }
     }
@@ -300,13 +337,17 @@ final class Acquisition {
             lease.noteVersion(answer);
             return answer.json().is("success") ? Optional.of(answer) : Optional.empty();
         } catch (RaftLockException error) {
-            if (error.kind() == Kind.UNAVAILABLE) return Optional.empty();
+            if (error.kind() == Kind.UNAVAILABLE) {
+                return Optional.empty();
+            }
             throw error;
         }
     }
 
     private CompletableFuture<Void> giveBack() {
-        if (leases.isEmpty()) return CompletableFuture.completedFuture(null);
+        if (leases.isEmpty()) {
+            return CompletableFuture.completedFuture(null);
+        }
         long deadline =
                 Background.now() + (client.cluster.wasReached ? Call.PATIENCE : Call.ATTEMPT_LIMIT);
         var calls =

@@ -33,7 +33,9 @@ final class AsyncAcquisition {
 
     private static void deliver(Guard guard, CompletableFuture<Guard> result) {
         try {
-            if (!result.complete(guard)) guard.close();
+            if (!result.complete(guard)) {
+                guard.close();
+            }
         } catch (LockLostException lost) {
             // The loss is harmless, because the guard never reached the application.
         }

@@ -95,8 +95,11 @@ final class Background {
      * That is true of {@code java.util.concurrent} locks, and since Java 24 of monitors.
      */
     static void offload(Runnable task) {
-        if (WATCHDOG.isCurrentThread() || isVirtualThread()) TIMER.at(now(), task);
-        else task.run();
+        if (WATCHDOG.isCurrentThread() || isVirtualThread()) {
+            TIMER.at(now(), task);
+        } else {
+            task.run();
+        }
     }
 
     /**
@@ -113,8 +116,12 @@ final class Background {
      */
     static synchronized void reserve() {
         try {
-            for (var timers : List.of(WATCHDOG, TIMER)) timers.reserve();
-            for (var workers : List.of(INTERRUPTS, LISTENERS, LEASES, THREADS)) workers.reserve();
+            for (var timers : List.of(WATCHDOG, TIMER)) {
+                timers.reserve();
+            }
+            for (var workers : List.of(INTERRUPTS, LISTENERS, LEASES, THREADS)) {
+                workers.reserve();
+            }
         } catch (OutOfMemoryError limit) {
             throw new RaftLockException(
                     Kind.OTHER, "cannot start the client's threads: " + limit.getMessage(), limit);
@@ -137,9 +144,13 @@ final class Background {
      * returns true.
      */
     static boolean retireIfUnused(Runnable retire) {
-        if (isUsed()) return false;
+        if (isUsed()) {
+            return false;
+        }
         synchronized (Background.class) {
-            if (isUsed()) return false;
+            if (isUsed()) {
+                return false;
+            }
             retire.run();
             return true;
         }

@@ -49,7 +49,9 @@ final class Backoff {
 
     /** Called when the call has made progress or has finished. */
     void reset() {
-        if (rounds > 0) cluster.failing.decrementAndGet();
+        if (rounds > 0) {
+            cluster.failing.decrementAndGet();
+        }
         failures = 0;
         rounds = 0;
     }

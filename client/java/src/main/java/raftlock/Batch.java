@@ -80,9 +80,13 @@ final class Batch implements Runnable {
     public void run() {
         operations.addAll(batcher.collect(this));
         try {
-            if (!operations.isEmpty()) send();
+            if (!operations.isEmpty()) {
+                send();
+            }
         } catch (IOException | GeneralSecurityException | RuntimeException error) {
-            for (var operation : remaining()) operation.broke(error);
+            for (var operation : remaining()) {
+                operation.broke(error);
+            }
         } finally {
             batcher.progressed(this);
         }
@@ -107,8 +111,9 @@ final class Batch implements Runnable {
         try {
             var body = claimAll(open);
             response = begin(open) ? open.post("Batch", token, body, this::takeLine) : null;
-            if (response != null && response.isOk())
+            if (response != null && response.isOk()) {
                 takeLine(response); // The last line may lack its newline.
+            }
         } catch (IOException | RuntimeException error) {
             open.close();
             throw error;
@@ -117,16 +122,26 @@ final class Batch implements Runnable {
         }
         var failure = response == null || response.isOk() ? null : response.failure();
         boolean needsUnary = failure != null && needsUnaryCalls(response.status(), failure);
-        if (needsUnary) server.health.responded();
-        if (sawOutage || failure != null && !needsUnary && failure.isOutage())
+        if (needsUnary) {
+            server.health.responded();
+        }
+        if (sawOutage || failure != null && !needsUnary && failure.isOutage()) {
             batcher.pool.connections.putUnavailable(open);
-        else batcher.pool.connections.put(open);
+        } else {
+            batcher.pool.connections.put(open);
+        }
         // The last result may have let the client close before this connection was idle.
-        if (cluster.isClosed) batcher.pool.connections.closeIdle();
+        if (cluster.isClosed) {
+            batcher.pool.connections.closeIdle();
+        }
         for (var operation : remaining()) {
-            if (needsUnary) operation.resendAlone();
-            else if (failure != null) operation.rejected(failure, response.cluster());
-            else operation.broke(new IOException("the response ended without a result"));
+            if (needsUnary) {
+                operation.resendAlone();
+            } else if (failure != null) {
+                operation.rejected(failure, response.cluster());
+            } else {
+                operation.broke(new IOException("the response ended without a result"));
+            }
         }
     }
 
@@ -139,8 +154,11 @@ final class Batch implements Runnable {
         operations.removeIf(
                 operation -> {
                     var text = operation.claim(this, open);
-                    if (text == null) drop(operation);
-                    else body.add(text);
+                    if (text == null) {
+                        drop(operation);
+                    } else {
+                        body.add(text);
+                    }
                     return text == null;
                 });
         return body.toString();
@@ -148,7 +166,9 @@ final class Batch implements Runnable {
 
     /** False if nothing is left to send. */
     private synchronized boolean begin(Connection open) {
-        if (wanted.isEmpty()) return false;
+        if (wanted.isEmpty()) {
+            return false;
+        }
         connection = open;
         unanswered = operations.size();
         return true;
@@ -157,7 +177,9 @@ final class Batch implements Runnable {
     /** Ends the request. From here on, no other thread closes the connection. */
     private synchronized void end() {
         connection = null;
-        if (closer != null) closer.cancel(false);
+        if (closer != null) {
+            closer.cancel(false);
+        }
     }
 
     /**
@@ -177,10 +199,16 @@ final class Batch implements Runnable {
     }
 
     private void takeLine(Response line) {
-        if (line.text().isBlank()) return;
-        if (!hasResults) batcher.progressed(this);
+        if (line.text().isBlank()) {
+            return;
+        }
+        if (!hasResults) {
+            batcher.progressed(this);
+        }
         try {
-            for (var result : line.json().get("results").items()) deliver(result, line.cluster());
+            for (var result : line.json().get("results").items()) {
+                deliver(result, line.cluster());
+            }
         } catch (Failure failure) {
             sawOutage |= failure.isOutage();
             // The operations may have been executed, so this is not a rejection. If the error
@@ -193,8 +221,9 @@ final class Batch implements Runnable {
         }
         synchronized (this) {
             closeIfUnwanted();
-            if (unanswered == 0 && closer == null)
+            if (unanswered == 0 && closer == null) {
                 closer = Background.at(Background.now() + Call.ATTEMPT_LIMIT, this::close);
+            }
         }
     }
 
@@ -210,8 +239,11 @@ final class Batch implements Runnable {
         hasResults = true;
         sawOutage |= failure != null && failure.isOutage();
         var operation = settle((int) index);
-        if (failure == null) operation.answered(response, clusterId);
-        else operation.rejected(failure, clusterId);
+        if (failure == null) {
+            operation.answered(response, clusterId);
+        } else {
+            operation.rejected(failure, clusterId);
+        }
     }
 
     private synchronized Operation settle(int index) {
@@ -224,16 +256,22 @@ final class Batch implements Runnable {
     private List<Operation> remaining() {
         var remaining = new ArrayList<Operation>();
         for (var operation : operations) {
-            if (operation != null) remaining.add(operation);
+            if (operation != null) {
+                remaining.add(operation);
+            }
         }
         return remaining;
     }
 
     private void closeIfUnwanted() {
-        if (wanted.isEmpty() && unanswered > 0) close();
+        if (wanted.isEmpty() && unanswered > 0) {
+            close();
+        }
     }
 
     private synchronized void close() {
-        if (connection != null) connection.close();
+        if (connection != null) {
+            connection.close();
+        }
     }
 }

@@ -81,7 +81,9 @@ final class Batcher {
     synchronized void submit(Batch.Operation operation) {
         open.incrementAndGet();
         queue.add(operation);
-        if (!isCollecting) startCall();
+        if (!isCollecting) {
+            startCall();
+        }
     }
 
     /** Removes a queued operation. Returns false if a call has already taken it. */
@@ -101,19 +103,25 @@ final class Batcher {
                 queued.hasNext() && operations.size() < OPERATIONS_MAX; ) {
             var operation = queued.next();
             bytes += operation.bytes() + 1;
-            if (bytes > BYTES_MAX && !operations.isEmpty()) break;
+            if (bytes > BYTES_MAX && !operations.isEmpty()) {
+                break;
+            }
             operations.add(operation);
             queued.remove();
         }
         fresh.add(new Fresh(batch, System.nanoTime() + FRESH_NANOS));
         isCollecting = false;
-        if (!queue.isEmpty()) startCall();
+        if (!queue.isEmpty()) {
+            startCall();
+        }
         return operations;
     }
 
     /** Called when a call gets its first result or ends. It is then no longer fresh. */
     synchronized void progressed(Batch batch) {
-        if (fresh.removeIf(call -> call.batch == batch)) notifyAll();
+        if (fresh.removeIf(call -> call.batch == batch)) {
+            notifyAll();
+        }
     }
 
     private void startCall() {
@@ -125,8 +133,11 @@ final class Batcher {
         while (fresh.size() >= FRESH_MAX) {
             long left = fresh.element().until - System.nanoTime();
             try {
-                if (left > 0) TimeUnit.NANOSECONDS.timedWait(this, left);
-                else fresh.remove();
+                if (left > 0) {
+                    TimeUnit.NANOSECONDS.timedWait(this, left);
+                } else {
+                    fresh.remove();
+                }
             } catch (InterruptedException early) {
                 fresh.remove();
             }

@@ -181,13 +181,18 @@ final class Connection {
                 new StringBuilder("POST /raftlock.v1.RaftLock/")
                         .append(method)
                         .append(" HTTP/1.1\r\nhost: ");
-        if (host.contains(":")) text.append('[').append(host).append(']');
-        else text.append(host);
+        if (host.contains(":")) {
+            text.append('[').append(host).append(']');
+        } else {
+            text.append(host);
+        }
         text.append(':')
                 .append(endpoint.port())
                 .append("\r\ncontent-type: application/json\r\n")
                 .append(headers);
-        if (token != null) text.append("authorization: Bearer ").append(token).append("\r\n");
+        if (token != null) {
+            text.append("authorization: Bearer ").append(token).append("\r\n");
+        }
         text.append("content-length: ").append(body.getBytes(UTF_8).length).append("\r\n\r\n");
         return text.append(body).toString().getBytes(UTF_8);
     }
@@ -197,10 +202,14 @@ final class Connection {
         try {
             output.write(request);
             input.mark(1);
-            if (input.read() < 0) throw new SocketException("end of stream");
+            if (input.read() < 0) {
+                throw new SocketException("end of stream");
+            }
             input.reset();
         } catch (SocketException closed) {
-            if (isClosed) throw closed;
+            if (isClosed) {
+                throw closed;
+            }
             throw requests > 1
                     ? new StaleException()
                     : new IOException("closed without a response: " + Failure.PORT_HINT);
@@ -232,7 +241,9 @@ final class Connection {
             return new FilterInputStream(rawInput) {
                 @Override
                 public int read(byte[] bytes, int offset, int length) throws IOException {
-                    if (input != null) return in.read(bytes, offset, length);
+                    if (input != null) {
+                        return in.read(bytes, offset, length);
+                    }
                     beginWait();
                     try {
                         return in.read(bytes, offset, length);

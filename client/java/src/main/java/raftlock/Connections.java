@@ -52,7 +52,9 @@ final class Connections {
      */
     synchronized Connection take(Tls tls) {
         var connection = usable(ready, tls);
-        if (connection != null || spares.isEmpty()) return connection;
+        if (connection != null || spares.isEmpty()) {
+            return connection;
+        }
         if (isSparesTurn || Background.now() < nextReplacement) {
             isSparesTurn = false;
             return usable(spares, tls);
@@ -64,7 +66,9 @@ final class Connections {
 
     /** Takes back a connection that works, or that was opened and not needed. */
     synchronized void put(Connection connection) {
-        while (connection.requests() == 1 && !spares.isEmpty()) spares.remove().connection.close();
+        while (connection.requests() == 1 && !spares.isEmpty()) {
+            spares.remove().connection.close();
+        }
         isSparesTurn = false;
         keep(ready, connection);
     }
@@ -75,7 +79,9 @@ final class Connections {
      */
     synchronized void putUnavailable(Connection connection) {
         if (connection.requests() > 1) {
-            while (!ready.isEmpty()) spares.addFirst(ready.removeLast());
+            while (!ready.isEmpty()) {
+                spares.addFirst(ready.removeLast());
+            }
         } else if (connection.isReusable() && !spares.isEmpty()) {
             spares.removeLast().connection.close();
             isSparesTurn = false;
@@ -105,7 +111,9 @@ final class Connections {
     }
 
     private void sweepLater() {
-        if (isSweeping || ready.isEmpty() && spares.isEmpty()) return;
+        if (isSweeping || ready.isEmpty() && spares.isEmpty()) {
+            return;
+        }
         isSweeping = true;
         Background.at(Background.now() + IDLE_MAX / 2, this::sweep);
     }
@@ -118,7 +126,9 @@ final class Connections {
 
     private static Connection usable(Deque<Idle> list, Tls tls) {
         for (var idle = list.poll(); idle != null; idle = list.poll()) {
-            if (idle.connection.tls == tls && !idle.isExpired()) return idle.connection;
+            if (idle.connection.tls == tls && !idle.isExpired()) {
+                return idle.connection;
+            }
             idle.connection.close();
         }
         return null;
@@ -128,7 +138,9 @@ final class Connections {
         for (var list : List.of(ready, spares)) {
             for (var all = list.iterator(); all.hasNext(); ) {
                 var idle = all.next();
-                if (!condition.test(idle)) continue;
+                if (!condition.test(idle)) {
+                    continue;
+                }
                 idle.connection.close();
                 all.remove();
             }

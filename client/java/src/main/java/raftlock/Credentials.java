@@ -47,7 +47,9 @@ final class Credentials {
      * auth token to a server whose certificate has since been revoked.
      */
     String freshToken() {
-        if (tls instanceof Reloading<?> files) files.catchUp();
+        if (tls instanceof Reloading<?> files) {
+            files.catchUp();
+        }
         return tokenFile == null ? token : tokenFile.fresh();
     }
 
@@ -105,7 +107,9 @@ final class Credentials {
                             + token.length()
                             + " bytes do not fit in a request header");
         }
-        if (!token.isEmpty() && token.chars().allMatch(c -> c > ' ' && c <= '~')) return token;
+        if (!token.isEmpty() && token.chars().allMatch(c -> c > ' ' && c <= '~')) {
+            return token;
+        }
         throw RaftLockException.invalid(what + " must be non-empty printable ASCII without spaces");
     }
 }

@@ -31,7 +31,9 @@ final class Deadline {
     /** Changes the deadline, unless a thread has already seen it pass. */
     void moveTo(long time) {
         var before = state.get();
-        if (before.hasPassed || !state.compareAndSet(before, new State(time, false))) return;
+        if (before.hasPassed || !state.compareAndSet(before, new State(time, false))) {
+            return;
+        }
         timer.cancel(false);
         timer = Background.WATCHDOG.at(time, action);
     }
@@ -42,7 +44,9 @@ final class Deadline {
     }
 
     void cancelTimer() {
-        if (timer != null) timer.cancel(false);
+        if (timer != null) {
+            timer.cancel(false);
+        }
     }
 
     /** The deadline, or 0 before `start`. */
@@ -56,8 +60,12 @@ final class Deadline {
     boolean hasPassed() {
         while (true) {
             var seen = state.get();
-            if (seen.hasPassed) return true;
-            if (Background.now() < seen.time) return false;
+            if (seen.hasPassed) {
+                return true;
+            }
+            if (Background.now() < seen.time) {
+                return false;
+            }
             state.compareAndSet(seen, new State(seen.time, true));
         }
     }

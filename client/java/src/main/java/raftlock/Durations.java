@@ -35,16 +35,19 @@ final class Durations {
 
     static long minGap(Duration minGap, Duration period) {
         long gap = clamped(minGap);
-        if (gap >= 1 && gap < period.toMillis()) return gap;
+        if (gap >= 1 && gap < period.toMillis()) {
+            return gap;
+        }
         var rule = "minGap must be at least 1 ms and less than the period (" + format(period) + ")";
         throw RaftLockException.invalid(rule + ", got " + format(minGap));
     }
 
     /** Checks a duration that must be at least 1 ms and has no upper limit. */
     static long positive(Duration time, String setting) {
-        if (clamped(time) == 0)
+        if (clamped(time) == 0) {
             throw RaftLockException.invalid(
                     setting + " must be at least 1 ms, got " + format(time));
+        }
         return clamped(time);
     }
 
@@ -62,8 +65,9 @@ final class Durations {
     }
 
     private static long between(Duration time, Duration least, Duration most, String rule) {
-        if (time.compareTo(least) < 0 || time.compareTo(most) > 0)
+        if (time.compareTo(least) < 0 || time.compareTo(most) > 0) {
             throw RaftLockException.invalid(rule + ", got " + format(time));
+        }
         return time.toMillis();
     }
 }

@@ -17,18 +17,23 @@ record Endpoint(String host, int port) {
     static List<Endpoint> parse(String list, boolean hasTls) {
         var endpoints = new LinkedHashSet<Endpoint>();
         for (var text : list.split(",")) {
-            if (text.isBlank()) continue;
-            if (text.contains("@"))
+            if (text.isBlank()) {
+                continue;
+            }
+            if (text.contains("@")) {
                 throw RaftLockException.invalid(
                         "endpoints must not contain credentials (@); use host:port");
+            }
             var parts = FORM.matcher(text.strip());
             var it = "endpoint \"" + text.strip() + "\" ";
             int port = parts.matches() ? Integer.parseInt(parts.group(3)) : 0;
-            if (port < 1 || port > 65_535)
+            if (port < 1 || port > 65_535) {
                 throw RaftLockException.invalid(it + "is not a valid address; use " + FORMS);
+            }
             var scheme = parts.group(1);
-            if (hasTls && "http".equalsIgnoreCase(scheme))
+            if (hasTls && "http".equalsIgnoreCase(scheme)) {
                 throw RaftLockException.invalid(it + "uses http://, but TLS is configured");
+            }
             if (!hasTls && "https".equalsIgnoreCase(scheme)) {
                 throw RaftLockException.invalid(
                         it + "requires TLS; set a certificate directory containing ca.crt");
@@ -39,9 +44,10 @@ record Endpoint(String host, int port) {
                             host.contains("%") ? host : host.toLowerCase(Locale.ROOT),
                             port)); // A zone is case-sensitive.
         }
-        if (endpoints.isEmpty())
+        if (endpoints.isEmpty()) {
             throw RaftLockException.invalid(
                     "no endpoints configured; pass host:port or set RAFTLOCK_ENDPOINTS");
+        }
         return List.copyOf(endpoints);
     }
 

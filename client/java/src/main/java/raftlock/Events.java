@@ -36,7 +36,9 @@ final class Events {
 
     /** An event that is logged at debug level, if at all. */
     void routine(LockEvent event, boolean isLogged) {
-        if (isLogged) log(Level.DEBUG, event.toString(), null);
+        if (isLogged) {
+            log(Level.DEBUG, event.toString(), null);
+        }
         deliver(event);
     }
 
@@ -69,11 +71,14 @@ final class Events {
     }
 
     private void deliver(LockEvent event) {
-        if (hook == null || toHook.offer(() -> callHook(event))) return;
+        if (hook == null || toHook.offer(() -> callHook(event))) {
+            return;
+        }
         long count = dropped.incrementAndGet();
         // Warn only at powers of two, so that a hook that hangs does not flood the log.
-        if (Long.bitCount(count) == 1)
+        if (Long.bitCount(count) == 1) {
             warn("the event hook is too slow; events dropped so far: " + count);
+        }
     }
 
     private void callHook(LockEvent event) {

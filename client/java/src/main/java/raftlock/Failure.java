@@ -44,8 +44,9 @@ final class Failure extends Exception {
     }
 
     static Failure ofTransport(Throwable error) {
-        if (error instanceof ConnectException)
+        if (error instanceof ConnectException) {
             return silent("cannot connect; is the server running? (" + error.getMessage() + ")");
+        }
         // This package throws plain IOExceptions, whose messages need no class name.
         return silent(
                 error.getClass() == IOException.class ? error.getMessage() : error.toString());
@@ -60,11 +61,17 @@ final class Failure extends Exception {
         long delay = error.number("retryAfterMs");
         for (var detail : error.get("details").items()) {
             var debug = detail.get("debug");
-            if (reason.isEmpty()) reason = debug.text("reason");
+            if (reason.isEmpty()) {
+                reason = debug.text("reason");
+            }
             var seconds = debug.text("retryDelay").replace("s", "");
-            if (!seconds.isEmpty()) delay = Math.round(Double.parseDouble(seconds) * 1_000);
+            if (!seconds.isEmpty()) {
+                delay = Math.round(Double.parseDouble(seconds) * 1_000);
+            }
         }
-        if (delay == 0 && reason.equals("RATE_LIMITED")) delay = RATE_DELAY;
+        if (delay == 0 && reason.equals("RATE_LIMITED")) {
+            delay = RATE_DELAY;
+        }
         return new Failure(error.text("code"), reason, error.text("message"), delay);
     }
 

@@ -85,10 +85,12 @@ public final class Guard implements AutoCloseable {
         var guard = new Guard(client, hold);
         guard.closeListener = client.tellAtClose(guard::clientCloses);
         hold.reportAcquired(asked);
-        if (guard.interrupts != null && hold.options.isExclusive())
+        if (guard.interrupts != null && hold.options.isExclusive()) {
             hold.names.forEach(name -> client.exclusiveGuards.put(name, guard));
-        if (hold.limit < Background.NEVER)
+        }
+        if (hold.limit < Background.NEVER) {
             guard.limitTimer = Background.WATCHDOG.at(hold.limit, guard::noticeLoss);
+        }
         for (var lease : hold.leases) {
             lease.revoked.thenAccept(guard.revoked::complete);
             lease.lost.thenRun(guard::noticeLoss);
@@ -133,7 +135,9 @@ public final class Guard implements AutoCloseable {
      */
     public void check() {
         checkNotLost();
-        if (reportsClose()) throw RaftLockException.closed();
+        if (reportsClose()) {
+            throw RaftLockException.closed();
+        }
     }
 
     /**
@@ -162,7 +166,9 @@ public final class Guard implements AutoCloseable {
         update(
                 () -> {
                     var refusal = hold.extend(terms);
-                    if (refusal == null) return;
+                    if (refusal == null) {
+                        return;
+                    }
                     wasRefused = true;
                     throw refusal.toError(null);
                 });
@@ -197,7 +203,9 @@ public final class Guard implements AutoCloseable {
     public void finish(Duration keep) {
         hold.options.requireSingleExclusiveLock(hold.names.size(), "finish");
         long kept = Durations.keep(keep);
-        if (isEnded.get() && !isMarkedDone) checkNotLost();
+        if (isEnded.get() && !isMarkedDone) {
+            checkNotLost();
+        }
         finish(kept);
     }
 
@@ -249,7 +257,9 @@ public final class Guard implements AutoCloseable {
 
     /** `failure` is what the work has thrown, or null. */
     void close(Throwable failure) {
-        if (end(failure) && !release()) throw hold.lostBeforeRelease().toError(failure);
+        if (end(failure) && !release()) {
+            throw hold.lostBeforeRelease().toError(failure);
+        }
     }
 
     /**
@@ -276,7 +286,9 @@ public final class Guard implements AutoCloseable {
 
     /** Like `close`, but does not throw if the servers report that the lock was not held. */
     void resign() {
-        if (end(null)) release();
+        if (end(null)) {
+            release();
+        }
     }
 
     /**
@@ -296,17 +308,26 @@ public final class Guard implements AutoCloseable {
 
     /** Marks the lock done, unless the work has done that itself. */
     private void finish(long keep) {
-        if (isMarkedDone) return;
-        if (!end(null)) throw mayRunAgain("the task released the lock early");
+        if (isMarkedDone) {
+            return;
+        }
+        if (!end(null)) {
+            throw mayRunAgain("the task released the lock early");
+        }
         var lease = hold.leases.get(0);
         try {
             var answer = lease.unlock(keep, lease.end()).join().json();
             isMarkedDone = answer.is("success");
             reportRelease(isMarkedDone);
-            if (!isMarkedDone) throw mayRunAgain(answer.text("message"));
+            if (!isMarkedDone) {
+                throw mayRunAgain(answer.text("message"));
+            }
         } catch (CompletionException failed) {
-            if (lease.hasExpired()) hold.reportLost(lease.loss());
-            else release();
+            if (lease.hasExpired()) {
+                hold.reportLost(lease.loss());
+            } else {
+                release();
+            }
             throw mayRunAgain(failed.getCause().getMessage());
         } finally {
             released.complete(null);
@@ -328,13 +349,17 @@ public final class Guard implements AutoCloseable {
     }
 
     private boolean reportsClose() {
-        if (client.isClosed()) hasReportedClose = true;
+        if (client.isClosed()) {
+            hasReportedClose = true;
+        }
         return hasReportedClose;
     }
 
     private void checkNotLost() {
         var loss = loss();
-        if (loss != null) throw loss.toError(null);
+        if (loss != null) {
+            throw loss.toError(null);
+        }
     }
 
     /**
@@ -355,7 +380,9 @@ public final class Guard implements AutoCloseable {
             checkUpdatable();
             throw error;
         } catch (InterruptedException interrupted) {
-            if (hold.loss() == null) throw interrupted;
+            if (hold.loss() == null) {
+                throw interrupted;
+            }
             Thread.currentThread().interrupt(); // `close` clears it.
         }
         checkUpdatable();
@@ -363,21 +390,32 @@ public final class Guard implements AutoCloseable {
 
     /** Ends the guard. Returns false if it had already ended, and throws if the lock was lost. */
     private boolean end(Throwable failure) {
-        if (isEnded.getAndSet(true)) return false;
+        if (isEnded.getAndSet(true)) {
+            return false;
+        }
         interruption.compareAndSet(null, CompletableFuture.completedFuture(null));
         var loss = hold.loss();
         var sent = interruption.get().join();
-        if (sent != null) interrupts.withdraw(sent);
+        if (sent != null) {
+            interrupts.withdraw(sent);
+        }
         if (loss != null) {
             signal(loss);
             hold.awaitReport(); // The loss must precede the holder's next event.
         }
         boolean releases = loss == null || hold.isReleasableAfter(loss);
-        if (releases) client.finishBeforeClose(released);
+        if (releases) {
+            client.finishBeforeClose(released);
+        }
         detach();
-        if (loss == null) return true;
-        if (releases) release();
-        else abandon();
+        if (loss == null) {
+            return true;
+        }
+        if (releases) {
+            release();
+        } else {
+            abandon();
+        }
         throw loss.toError(failure);
     }
 
@@ -413,8 +451,11 @@ public final class Guard implements AutoCloseable {
     }
 
     private void reportRelease(boolean wasHeld) {
-        if (wasHeld) hold.reportReleased();
-        else hold.reportLost(hold.lostBeforeRelease());
+        if (wasHeld) {
+            hold.reportReleased();
+        } else {
+            hold.reportLost(hold.lostBeforeRelease());
+        }
     }
 
     private static CompletableFuture<Call.Answer> unlock(Lease lease) {
@@ -429,9 +470,13 @@ public final class Guard implements AutoCloseable {
     private void noticeLoss() {
         interrupt();
         var loss = hold.loss();
-        if (isEnded.get()) return;
+        if (isEnded.get()) {
+            return;
+        }
         signal(loss);
-        if (hold.isReleasableAfter(loss)) return;
+        if (hold.isReleasableAfter(loss)) {
+            return;
+        }
         detach();
         abandon();
     }
@@ -445,10 +490,13 @@ public final class Guard implements AutoCloseable {
     }
 
     private void detach() {
-        if (limitTimer != null) limitTimer.cancel(false);
+        if (limitTimer != null) {
+            limitTimer.cancel(false);
+        }
         hold.cancelUpdates();
-        if (interrupts != null)
+        if (interrupts != null) {
             hold.names.forEach(name -> client.exclusiveGuards.remove(name, this));
+        }
         client.forget(closeListener);
     }
 
@@ -459,20 +507,25 @@ public final class Guard implements AutoCloseable {
     }
 
     private void clientCloses() {
-        if (belongsToThisThread())
+        if (belongsToThisThread()) {
             return; // The holder itself is closing the client, and must not wait for its own
+        }
         // release.
         client.finishBeforeClose(released);
         interrupt();
     }
 
     private void interrupt() {
-        if (interrupts != null) Background.INTERRUPTS.execute(interruptTask);
+        if (interrupts != null) {
+            Background.INTERRUPTS.execute(interruptTask);
+        }
     }
 
     private void sendInterrupt() {
         var sent = new CompletableFuture<Interrupts.Round>();
-        if (!interruption.compareAndSet(null, sent)) return;
+        if (!interruption.compareAndSet(null, sent)) {
+            return;
+        }
         try {
             sent.complete(interrupts.raise());
         } finally {

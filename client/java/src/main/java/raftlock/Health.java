@@ -107,7 +107,9 @@ final class Health {
      * round trip to the server, and at least one between servers.
      */
     synchronized void connected(long roundTrip) {
-        if (!hasLatency) latency = Math.min(2 * roundTrip, LATENCY_MAX);
+        if (!hasLatency) {
+            latency = Math.min(2 * roundTrip, LATENCY_MAX);
+        }
     }
 
     /** Records any response, even an error. */
@@ -130,7 +132,9 @@ final class Health {
 
     /** Marks the server as silent and returns true, unless it has served a call since `time`. */
     boolean suspectSince(long time) {
-        if (served >= time) return false;
+        if (served >= time) {
+            return false;
+        }
         isSilent = true;
         return true;
     }
@@ -140,19 +144,27 @@ final class Health {
      * the server.
      */
     synchronized void recheck(String name) {
-        if (server.address == null || Background.now() < nextRecheck) return;
+        if (server.address == null || Background.now() < nextRecheck) {
+            return;
+        }
         startProbe(name);
     }
 
     private long due(Pending request) {
         long tolerance = hasResponded ? request.tolerance() : SILENCE_FIRST;
-        if (served > request.sent()) return served + scaled(Math.max(tolerance, SILENCE_QUEUED));
+        if (served > request.sent()) {
+            return served + scaled(Math.max(tolerance, SILENCE_QUEUED));
+        }
         return request.sent() + scaled(tolerance);
     }
 
     private void checkAt(long time) {
-        if (time >= timerDue) return;
-        if (timer != null) timer.cancel(false);
+        if (time >= timerDue) {
+            return;
+        }
+        if (timer != null) {
+            timer.cancel(false);
+        }
         timerDue = time;
         timer = Background.at(time, this::check);
     }
@@ -161,15 +173,24 @@ final class Health {
         timerDue = Background.NEVER;
         Pending first = null;
         for (var request : pending) {
-            if (first == null || due(request) < due(first)) first = request;
+            if (first == null || due(request) < due(first)) {
+                first = request;
+            }
         }
-        if (first == null) return;
-        if (Background.now() < due(first)) checkAt(due(first));
-        else startProbe(first.name());
+        if (first == null) {
+            return;
+        }
+        if (Background.now() < due(first)) {
+            checkAt(due(first));
+        } else {
+            startProbe(first.name());
+        }
     }
 
     private void startProbe(String name) {
-        if (probe != null) return;
+        if (probe != null) {
+            return;
+        }
         nextRecheck = Background.now() + SILENCE;
         probe = new Probe(name);
         Background.THREADS.execute(probe::run);
@@ -183,15 +204,23 @@ final class Health {
     private void conclude(Probe concluded, Failure failure, boolean isTimeout) {
         List<Pending> failed;
         synchronized (this) {
-            if (probe != concluded) return;
+            if (probe != concluded) {
+                return;
+            }
             probe = null;
             checkAt(Background.now() + SILENCE_FIRST);
-            if (failure == null || served >= concluded.began) return;
+            if (failure == null || served >= concluded.began) {
+                return;
+            }
             failed = List.copyOf(pending);
         }
-        if (isTimeout && suspectSince(concluded.began)) server.closeIdle();
+        if (isTimeout && suspectSince(concluded.began)) {
+            server.closeIdle();
+        }
         cluster.failed(server, failure);
-        for (var request : failed) request.fail(failure);
+        for (var request : failed) {
+            request.fail(failure);
+        }
     }
 
     /**
@@ -224,14 +253,18 @@ final class Health {
             long limit = scaled(PROBE_LIMIT);
             long left = limit - (connection == null ? 0 : connection.silence());
             synchronized (Health.this) {
-                if (probe != this) return;
+                if (probe != this) {
+                    return;
+                }
             }
-            if (left > 0) Background.at(Background.now() + left, this::check);
-            else
+            if (left > 0) {
+                Background.at(Background.now() + left, this::check);
+            } else {
                 conclude(
                         this,
                         Failure.silent("no response to a probe within " + limit + " ms"),
                         true);
+            }
         }
 
         private void send() throws Failure, IOException, GeneralSecurityException {
@@ -245,7 +278,9 @@ final class Health {
                         open.post("GetLock", cluster.credentials.cachedToken(), request, null);
                 linger.cancel(false);
                 responded();
-                if (!response.cluster().isEmpty()) cluster.reached();
+                if (!response.cluster().isEmpty()) {
+                    cluster.reached();
+                }
                 response.json();
                 timed(Background.now() - sent);
             } catch (Failure failure) {

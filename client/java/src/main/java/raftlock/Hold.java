@@ -90,8 +90,12 @@ final class Hold {
             var answer = send(LeaseUpdate.extension(client.cluster, lease, terms));
             boolean isExtended = lease.extended(answer, terms);
             var refusal = lease.refusal();
-            if (refusal != null) return refusal;
-            if (!isExtended) throw LeaseUpdate.unsupported("extending a lease beyond its TTL");
+            if (refusal != null) {
+                return refusal;
+            }
+            if (!isExtended) {
+                throw LeaseUpdate.unsupported("extending a lease beyond its TTL");
+            }
         }
         return null;
     }
@@ -100,7 +104,9 @@ final class Hold {
         long number = sequence.incrementAndGet();
         for (var lease : leases) {
             var json = send(LeaseUpdate.annotation(client.cluster, lease, metadata, number)).json();
-            if (!json.is("success")) lease.lose(LossCause.NOT_HOLDER, json.text("message"));
+            if (!json.is("success")) {
+                lease.lose(LossCause.NOT_HOLDER, json.text("message"));
+            }
         }
     }
 
@@ -144,7 +150,9 @@ final class Hold {
 
     /** A hold reports one release or one loss, whichever comes first. */
     private void report(Runnable enqueue) {
-        if (isReported.getAndSet(true)) return;
+        if (isReported.getAndSet(true)) {
+            return;
+        }
         try {
             enqueue.run();
         } finally {
@@ -157,11 +165,14 @@ final class Hold {
         var result = call.result;
         updates.add(result);
         try {
-            if (!takesUpdates || loss() != null) result.cancel(false);
+            if (!takesUpdates || loss() != null) {
+                result.cancel(false);
+            }
             return client.await(call.start(firstToEnd().end()));
         } catch (RaftLockException error) {
-            if (error.getCause() instanceof Failure failure && failure.isUnknownMethod())
+            if (error.getCause() instanceof Failure failure && failure.isUnknownMethod()) {
                 throw LeaseUpdate.unsupported("annotate");
+            }
             throw error;
         } finally {
             updates.remove(result);
@@ -171,7 +182,9 @@ final class Hold {
     private Lease firstToEnd() {
         var first = leases.get(0);
         for (var lease : leases) {
-            if (lease.end() < first.end()) first = lease;
+            if (lease.end() < first.end()) {
+                first = lease;
+            }
         }
         return first;
     }

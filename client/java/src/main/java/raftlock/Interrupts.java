@@ -62,7 +62,9 @@ final class Interrupts {
 
     /** Interrupts the thread. Returns the argument for `withdraw`. */
     synchronized Round raise() {
-        if (current.raised++ == 0) current.wasSetByOthers = thread.isInterrupted();
+        if (current.raised++ == 0) {
+            current.wasSetByOthers = thread.isInterrupted();
+        }
         thread.interrupt();
         return current;
     }
@@ -73,9 +75,14 @@ final class Interrupts {
      */
     synchronized void withdraw(Round round) {
         round.raised--;
-        if (thread != Thread.currentThread()) return;
-        if (round.raised > 0 || current.raised > 0 || round.wasSetByOthers) thread.interrupt();
-        else Thread.interrupted();
+        if (thread != Thread.currentThread()) {
+            return;
+        }
+        if (round.raised > 0 || current.raised > 0 || round.wasSetByOthers) {
+            thread.interrupt();
+        } else {
+            Thread.interrupted();
+        }
     }
 
     /**
@@ -83,6 +90,8 @@ final class Interrupts {
      * closed, so they must no longer count.
      */
     private synchronized void beginRoundIfHandled() {
-        if (current.raised > 0 && !thread.isInterrupted()) current = new Round();
+        if (current.raised > 0 && !thread.isInterrupted()) {
+            current = new Round();
+        }
     }
 }

@@ -21,8 +21,10 @@ record Json(Object value) {
     static Json parse(String text) {
         try {
             var parser = new Parser(text);
-            if (parser.value(0) instanceof Map<?, ?> object && text.substring(parser.at).isBlank())
+            if (parser.value(0) instanceof Map<?, ?> object
+                    && text.substring(parser.at).isBlank()) {
                 return new Json(object);
+            }
         } catch (IndexOutOfBoundsException cut) {
             throw new IllegalArgumentException("response contains truncated JSON");
         }
@@ -60,7 +62,9 @@ record Json(Object value) {
     }
 
     Map<String, String> texts() {
-        if (!(value instanceof Map<?, ?> map)) return Map.of();
+        if (!(value instanceof Map<?, ?> map)) {
+            return Map.of();
+        }
         return map.keySet().stream()
                 .map(Object::toString)
                 .collect(Collectors.toUnmodifiableMap(key -> key, this::text));
@@ -70,7 +74,9 @@ record Json(Object value) {
         if (value instanceof Map<?, ?> map) {
             int first = text.append('{').length();
             for (var entry : map.entrySet()) {
-                if (text.length() > first) text.append(',');
+                if (text.length() > first) {
+                    text.append(',');
+                }
                 quote(entry.getKey().toString(), text);
                 write(entry.getValue(), text.append(':'));
             }
@@ -89,7 +95,9 @@ record Json(Object value) {
             char c = string.charAt(at);
             // Surrogates are escaped, because an unpaired one would become '?' in UTF-8, and so
             // name a different lock.
-            if (c >= ' ' && c != '"' && c != '\\' && !Character.isSurrogate(c)) continue;
+            if (c >= ' ' && c != '"' && c != '\\' && !Character.isSurrogate(c)) {
+                continue;
+            }
             text.append(string, start, at).append(String.format("\\u%04x", (int) c));
             start = at + 1;
         }
@@ -106,7 +114,9 @@ record Json(Object value) {
 
         Object value(int depth) {
             require(depth < DEPTH_MAX);
-            if (take('"')) return string();
+            if (take('"')) {
+                return string();
+            }
             if (take('[')) {
                 var list = new ArrayList<Object>();
                 while (!take(']')) {
@@ -127,37 +137,52 @@ record Json(Object value) {
             }
             int start = at;
             while (Character.isLetterOrDigit(text.charAt(at))
-                    || "+-.".indexOf(text.charAt(at)) >= 0) at++;
+                    || "+-.".indexOf(text.charAt(at)) >= 0) {
+                at++;
+            }
             require(at > start);
             return text.startsWith("null", start) ? null : text.substring(start, at);
         }
 
         private String string() {
             int start = at;
-            while (text.charAt(at) != '"' && text.charAt(at) != '\\') at++;
-            if (text.charAt(at) == '"') return text.substring(start, at++);
+            while (text.charAt(at) != '"' && text.charAt(at) != '\\') {
+                at++;
+            }
+            if (text.charAt(at) == '"') {
+                return text.substring(start, at++);
+            }
             var string = new StringBuilder().append(text, start, at);
-            for (char c = text.charAt(at++); c != '"'; c = text.charAt(at++))
+            for (char c = text.charAt(at++); c != '"'; c = text.charAt(at++)) {
                 string.append(c == '\\' ? escaped() : c);
+            }
             return string.toString();
         }
 
         private char escaped() {
             char c = text.charAt(at++);
-            if (c != 'u') return "\"\\/\b\f\n\r\t".charAt("\"\\/bfnrt".indexOf(c));
+            if (c != 'u') {
+                return "\"\\/\b\f\n\r\t".charAt("\"\\/bfnrt".indexOf(c));
+            }
             at += 4;
             return (char) Integer.parseInt(text, at - 4, at, 16);
         }
 
         private boolean take(char wanted) {
-            while (text.charAt(at) <= ' ') at++;
-            if (text.charAt(at) != wanted) return false;
+            while (text.charAt(at) <= ' ') {
+                at++;
+            }
+            if (text.charAt(at) != wanted) {
+                return false;
+            }
             at++;
             return true;
         }
 
         private static void require(boolean isRight) {
-            if (!isRight) throw new IllegalArgumentException("response is not valid JSON");
+            if (!isRight) {
+                throw new IllegalArgumentException("response is not valid JSON");
+            }
         }
     }
 }

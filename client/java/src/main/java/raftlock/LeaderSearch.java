@@ -31,11 +31,15 @@ final class LeaderSearch {
     /** Counts a grant, and starts a search if one is due. */
     void granted(Cluster cluster, String name) {
         long now = Background.now(), end = windowEnd.get(), at = due.get();
-        if (now >= end && windowEnd.compareAndSet(end, now + BUSY_WINDOW)) grants.set(0);
+        if (now >= end && windowEnd.compareAndSet(end, now + BUSY_WINDOW)) {
+            grants.set(0);
+        }
         if (grants.incrementAndGet() < BUSY_GRANTS
                 || cluster.size() < 2
                 || now < at
-                || !due.compareAndSet(at, Background.NEVER)) return;
+                || !due.compareAndSet(at, Background.NEVER)) {
+            return;
+        }
         Background.THREADS.execute(
                 () -> {
                     search(cluster, cluster.current(), name);
@@ -45,16 +49,23 @@ final class LeaderSearch {
 
     private static void search(Cluster cluster, Server from, String name) {
         var current = probe(cluster, from, name);
-        if (current.isOk() || !current.failure().reason.equals("NOT_LEADER")) return;
+        if (current.isOk() || !current.failure().reason.equals("NOT_LEADER")) {
+            return;
+        }
         for (var server : cluster.servers()) {
             if (server == from
                     || Background.now() < server.failedAt + AVOID_FAILED
-                    || cluster.isClosed) continue;
+                    || cluster.isClosed) {
+                continue;
+            }
             var response = probe(cluster, server, name);
             // Behind a load balancer, one connection may reach the leader by chance.
-            for (int again = 0; again < 2 && response.isOk(); again++)
+            for (int again = 0; again < 2 && response.isOk(); again++) {
                 response = probe(cluster, server, name);
-            if (response.isOk() && cluster.move(from, server, response.cluster())) return;
+            }
+            if (response.isOk() && cluster.move(from, server, response.cluster())) {
+                return;
+            }
         }
     }
 
@@ -63,7 +74,9 @@ final class LeaderSearch {
      * so that no call is affected.
      */
     private static Response probe(Cluster cluster, Server server, String name) {
-        if (server.address == null) return NO_RESPONSE;
+        if (server.address == null) {
+            return NO_RESPONSE;
+        }
         var connection =
                 new Connection(
                         server.endpoint, server.address, cluster.credentials.tls(), cluster.setup);

@@ -140,10 +140,15 @@ final class Lease {
 
     /** Why the lease has ended, or null. */
     Loss loss() {
-        if (!hasExpired()) return null;
-        if (refusal != null) return refusal;
-        if (!terms.renews())
+        if (!hasExpired()) {
+            return null;
+        }
+        if (refusal != null) {
+            return refusal;
+        }
+        if (!terms.renews()) {
             return Loss.of(name, LossCause.EXPIRED, "the lease expired, and auto-renewal is off");
+        }
         return Loss.of(
                 name,
                 LossCause.EXPIRED,
@@ -164,8 +169,12 @@ final class Lease {
         offloadAndWait(
                 () -> {
                     synchronized (this) {
-                        if (!isLive()) return;
-                        if (refusal == null) refusal = Loss.of(name, cause, why);
+                        if (!isLive()) {
+                            return;
+                        }
+                        if (refusal == null) {
+                            refusal = Loss.of(name, cause, why);
+                        }
                         end.passNow();
                     }
                     expire();
@@ -181,7 +190,9 @@ final class Lease {
     /** Ends timers and renewals. */
     void stop() {
         isOver = true;
-        if (!isRunning.getAndSet(false)) return;
+        if (!isRunning.getAndSet(false)) {
+            return;
+        }
         client.cluster.held.decrementAndGet();
         Background.release();
         stopRenewing();
@@ -233,8 +244,12 @@ final class Lease {
     CompletableFuture<Call.Answer> unlock(long keep, long deadline) {
         stop();
         var fields = new HashMap<>(key);
-        if (token != 0) fields.put("fencingToken", Long.toUnsignedString(token));
-        if (keep != 0) fields.put("keepMs", keep);
+        if (token != 0) {
+            fields.put("fencingToken", Long.toUnsignedString(token));
+        }
+        if (keep != 0) {
+            fields.put("keepMs", keep);
+        }
         return client.finishBeforeClose(new LeaseCall("Unlock", fields).start(deadline));
     }
 
@@ -245,7 +260,9 @@ final class Lease {
      */
     void shortenToDelay() {
         stop();
-        if (version == 0) return;
+        if (version == 0) {
+            return;
+        }
         long wanted = Math.max(terms.delay(), TTL_MIN);
         long deadline = Background.now() + Call.PATIENCE;
         // An in-flight renewal can make the lease version stale. The response then contains the
@@ -283,7 +300,9 @@ final class Lease {
         // This writes `undone` and then reads `token`, and `accept` does the reverse, so at least
         // one of them sees the other's write.
         undone.add(clusterId);
-        if (token != 0) return; // Another attempt was granted, perhaps by that very cluster.
+        if (token != 0) {
+            return; // Another attempt was granted, perhaps by that very cluster.
+        }
         client.finishBeforeClose(new Call(client.cluster, "Unlock", key).startAt(foreign));
     }
 
@@ -292,7 +311,9 @@ final class Lease {
      * grant is only a duplicate.
      */
     void undoLateGrant(Server server, long lateToken) {
-        if (!isOver || lateToken == token) return;
+        if (!isOver || lateToken == token) {
+            return;
+        }
         var fields = new HashMap<>(key);
         fields.put("fencingToken", Long.toUnsignedString(lateToken));
         client.finishBeforeClose(new LeaseCall("Unlock", fields).startAt(server));
@@ -303,24 +324,35 @@ final class Lease {
     }
 
     private synchronized void scheduleRenewal() {
-        if (renewalTimer != null) renewalTimer.cancel(false);
+        if (renewalTimer != null) {
+            renewalTimer.cancel(false);
+        }
         long due = sent + length / 3;
-        if (renews)
+        if (renews) {
             renewalTimer = Background.at(due - due % Math.max(1, length / STEPS), this::renew);
+        }
     }
 
     private void cancelRenewal() {
         Future<?> pending;
         synchronized (this) {
-            if (!isRunning.get()) end.cancelTimer();
-            if (renewalTimer != null) renewalTimer.cancel(false);
+            if (!isRunning.get()) {
+                end.cancelTimer();
+            }
+            if (renewalTimer != null) {
+                renewalTimer.cancel(false);
+            }
             pending = renewal;
         }
-        if (pending != null) pending.cancel(false);
+        if (pending != null) {
+            pending.cancel(false);
+        }
     }
 
     private void expire() {
-        if (!isRunning.get() || !hasExpired()) return;
+        if (!isRunning.get() || !hasExpired()) {
+            return;
+        }
         lost.complete(null); // This comes first, because it interrupts the holder.
         stop();
     }
@@ -328,7 +360,9 @@ final class Lease {
     private void renew() {
         var call = renewCall();
         synchronized (this) {
-            if (!isLive() || !renews || refusal != null || renewal != null) return;
+            if (!isLive() || !renews || refusal != null || renewal != null) {
+                return;
+            }
             renewal = call.result;
         }
         call.start(Background.NEVER)
@@ -349,19 +383,27 @@ final class Lease {
         var json = answer.json();
         long remaining = json.number("remainingMs");
         synchronized (this) {
-            if (!isLive()) return;
+            if (!isLive()) {
+                return;
+            }
             if (json.is("success")) {
-                if (refusal == null) renewed(answer, confirmedTtl);
+                if (refusal == null) {
+                    renewed(answer, confirmedTtl);
+                }
                 return;
             }
             var cause =
                     remaining > 0 || !json.text("revokedBy").isEmpty()
                             ? LossCause.REVOKED
                             : LossCause.NOT_HOLDER;
-            if (refusal == null) refusal = Loss.of(name, cause, json.text("message"));
+            if (refusal == null) {
+                refusal = Loss.of(name, cause, json.text("message"));
+            }
             end.moveTo(Math.min(end(), answer.sent() + safe(withoutDelay(remaining))));
         }
-        if (remaining > 0) revoked.complete(revocation(json));
+        if (remaining > 0) {
+            revoked.complete(revocation(json));
+        }
     }
 
     /**

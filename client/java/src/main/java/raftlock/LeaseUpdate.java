@@ -34,7 +34,9 @@ final class LeaseUpdate extends Call {
     @Override
     Map<String, ?> fields(Server server) {
         var fields = new HashMap<>(super.fields(server));
-        if (isAtLeastUnknown) fields.remove("atLeastMs");
+        if (isAtLeastUnknown) {
+            fields.remove("atLeastMs");
+        }
         return fields;
     }
 
@@ -58,8 +60,9 @@ final class LeaseUpdate extends Call {
      */
     @Override
     boolean adapt(Server server, Map<String, ?> request, String refusal) {
-        if (!request.containsKey("atLeastMs") || !refusal.contains("unrecognized field name"))
+        if (!request.containsKey("atLeastMs") || !refusal.contains("unrecognized field name")) {
             return false;
+        }
         isAtLeastUnknown = true;
         return true;
     }

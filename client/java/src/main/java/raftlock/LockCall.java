@@ -63,16 +63,23 @@ final class LockCall extends Call {
     @Override
     Map<String, ?> fields(Server server) {
         var fields = new HashMap<>(terms);
-        if (omitsMarksDone) fields.remove("marksDone");
+        if (omitsMarksDone) {
+            fields.remove("marksDone");
+        }
         fields.putAll(lease.key);
         fields.put("ttlMs", lease.terms.onServer());
-        if (scheduled != null) fields.putAll(scheduled.fields());
-        if (waitEnd == 0) return fields;
+        if (scheduled != null) {
+            fields.putAll(scheduled.fields());
+        }
+        if (waitEnd == 0) {
+            return fields;
+        }
         // Never send 0, which would leave the waiter from an earlier poll in the queue.
         fields.put("waitMs", Math.max(1, Math.min(waitEnd - Background.now(), server.waitMax)));
         // The next poll must arrive before the wait expires.
-        if (Background.now() >= server.refusesPartsUntil)
+        if (Background.now() >= server.refusesPartsUntil) {
             fields.put("answerMs", Math.min(PART, server.waitMax / 2));
+        }
         return fields;
     }
 
@@ -87,13 +94,17 @@ final class LockCall extends Call {
      */
     @Override
     Batcher batcher(Server server, Map<String, ?> request) {
-        if (waitEnd == 0) return server.batchedTries;
+        if (waitEnd == 0) {
+            return server.batchedTries;
+        }
         return request.containsKey("answerMs") ? server.batchedWaits : null;
     }
 
     @Override
     void unwanted(Server server, Json response) {
-        if (response.is("success")) lease.undoLateGrant(server, response.number("fencingToken"));
+        if (response.is("success")) {
+            lease.undoLateGrant(server, response.number("fencingToken"));
+        }
     }
 
     @Override
@@ -125,7 +136,9 @@ final class LockCall extends Call {
 
     @Override
     boolean adapt(Server server, Map<String, ?> request, String refusal) {
-        if (scheduled != null && scheduled.adapt(request, refusal)) return true;
+        if (scheduled != null && scheduled.adapt(request, refusal)) {
+            return true;
+        }
         if (request.containsKey("marksDone")
                 && refusal.contains("unrecognized field name 'marksDone'")) {
             omitsMarksDone = true;
@@ -140,7 +153,9 @@ final class LockCall extends Call {
                 words.find()
                         && request.get("waitMs") instanceof Long asked
                         && Long.parseLong(words.group(1)) < asked;
-        if (isLower) server.waitMax = Long.parseLong(words.group(1));
+        if (isLower) {
+            server.waitMax = Long.parseLong(words.group(1));
+        }
         return isLower;
     }
 

@@ -56,10 +56,12 @@ public final class LockRequest {
     }
 
     static LockRequest of(RaftLock client, List<String> names, Options defaults) {
-        if (names.isEmpty() || names.size() > NAMES_MAX)
+        if (names.isEmpty() || names.size() > NAMES_MAX) {
             throw RaftLockException.invalid("expected 1 to 64 names, got " + names.size());
-        if (Set.copyOf(names).size() < names.size())
+        }
+        if (Set.copyOf(names).size() < names.size()) {
             throw RaftLockException.invalid("duplicate lock name in " + names);
+        }
         return new LockRequest(client, names, defaults);
     }
 
@@ -127,9 +129,10 @@ public final class LockRequest {
      * @param capacity the semaphore's total number of permits
      */
     public LockRequest permits(int permits, int capacity) {
-        if (permits < 1 || permits > capacity)
+        if (permits < 1 || permits > capacity) {
             throw RaftLockException.invalid(
                     "permits must be 1 to " + capacity + ", got " + permits);
+        }
         return with(
                 copy ->
                         copy.fields.putAll(
@@ -365,8 +368,9 @@ public final class LockRequest {
                 guard.resign();
                 return;
             } catch (LockLostException lost) {
-                if (!guard.wasLost())
+                if (!guard.wasLost()) {
                     throw lost; // The work lost some other lock that it had acquired.
+                }
                 client.events.warn(lost.getMessage() + "; waiting to regain leadership");
             }
         }
@@ -389,9 +393,12 @@ public final class LockRequest {
             throws E, InterruptedException {
         options.requireSingleExclusiveLock(names.size(), "every");
         boolean ran = runUnlessDone(jobAcquisition().of(scheduled), work, scheduled::keep);
-        if (!ran && scheduled.isUnexpectedSkip())
+        if (!ran && scheduled.isUnexpectedSkip()) {
             client.events.warn(scheduled.describeSkip(names.get(0)));
-        if (!ran) options.onSkip.accept(scheduled.sinceLastRun());
+        }
+        if (!ran) {
+            options.onSkip.accept(scheduled.sinceLastRun());
+        }
         return ran;
     }
 
@@ -403,7 +410,9 @@ public final class LockRequest {
         try {
             guard = acquisition.run();
         } catch (RaftLockException error) {
-            if (error.kind() != Kind.DONE) throw error;
+            if (error.kind() != Kind.DONE) {
+                throw error;
+            }
             client.events.routine(new LockEvent.Skipped(names.get(0)), Events.logsRoutine());
             return false;
         }

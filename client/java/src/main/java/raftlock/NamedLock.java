@@ -65,8 +65,11 @@ public final class NamedLock implements Lock {
     @Override
     public void unlock() {
         var entry = entry();
-        if (entry.count > 1) entries.put(key(), new Entry(entry.guard, entry.count - 1));
-        else entries.remove(key()).guard.close();
+        if (entry.count > 1) {
+            entries.put(key(), new Entry(entry.guard, entry.count - 1));
+        } else {
+            entries.remove(key()).guard.close();
+        }
     }
 
     /**
@@ -104,11 +107,14 @@ public final class NamedLock implements Lock {
 
     private boolean enter(long wait) throws InterruptedException {
         var entry = entries.get(key());
-        if (entry != null)
+        if (entry != null) {
             checkReentry(
                     entry.guard); // This comes first, because a pending interrupt may signal this
+        }
         // loss.
-        if (Thread.interrupted()) throw new InterruptedException();
+        if (Thread.interrupted()) {
+            throw new InterruptedException();
+        }
         try {
             var guard =
                     entry != null
@@ -146,14 +152,17 @@ public final class NamedLock implements Lock {
                 }
             }
         } finally {
-            if (wasInterrupted) Thread.currentThread().interrupt();
+            if (wasInterrupted) {
+                Thread.currentThread().interrupt();
+            }
         }
     }
 
     private Entry entry() {
         var entry = entries.get(key());
-        if (entry == null)
+        if (entry == null) {
             throw new IllegalMonitorStateException("lock " + name + " is not held by this thread");
+        }
         return entry;
     }
 

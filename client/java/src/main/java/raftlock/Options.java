@@ -44,7 +44,8 @@ final class Options {
     }
 
     void requireSingleExclusiveLock(int names, String method) {
-        if (names > 1 || !isExclusive())
+        if (names > 1 || !isExclusive()) {
             throw RaftLockException.invalid(method + " requires a single exclusive lock");
+        }
     }
 }

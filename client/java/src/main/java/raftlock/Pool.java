@@ -41,7 +41,9 @@ final class Pool {
     void submit(long call, Runnable task) {
         synchronized (this) {
             queue.put(call, task);
-            if (free == 0) return;
+            if (free == 0) {
+                return;
+            }
             free--;
             count();
         }
@@ -64,7 +66,9 @@ final class Pool {
      */
     void markOverdue(Runnable task) {
         synchronized (this) {
-            if (overdue.size() == size || !running.remove(task)) return;
+            if (overdue.size() == size || !running.remove(task)) {
+                return;
+            }
             overdue.add(task);
             count();
         }
@@ -81,7 +85,9 @@ final class Pool {
         boolean wasOverdue = overdue.remove(finished);
         running.remove(finished);
         if (wasOverdue || queue.isEmpty()) {
-            if (!wasOverdue) free++;
+            if (!wasOverdue) {
+                free++;
+            }
             count();
             return null;
         }

@@ -81,11 +81,16 @@ public final class PrefixWatch implements AutoCloseable {
     }
 
     private Change poll() {
-        if (unread.isEmpty()) return null;
+        if (unread.isEmpty()) {
+            return null;
+        }
         var name = unread.keySet().iterator().next();
         var state = unread.remove(name);
-        if (state.equals(FREE)) reported.remove(name);
-        else reported.put(name, state);
+        if (state.equals(FREE)) {
+            reported.remove(name);
+        } else {
+            reported.put(name, state);
+        }
         return new Change(name, state);
     }
 
@@ -94,7 +99,9 @@ public final class PrefixWatch implements AutoCloseable {
      * back in time.
      */
     private void takeLine(Json line, int stream) {
-        if (stream < currentStream) return;
+        if (stream < currentStream) {
+            return;
+        }
         if (stream > currentStream) {
             currentStream = stream;
             unlisted.clear();
@@ -105,19 +112,25 @@ public final class PrefixWatch implements AutoCloseable {
             unlisted.remove(lock.text("resourceId"));
             offer(lock.text("resourceId"), LockState.of(lock));
         }
-        if (!line.is("complete") || unlisted.isEmpty()) return;
+        if (!line.is("complete") || unlisted.isEmpty()) {
+            return;
+        }
         unlisted.forEach(name -> offer(name, FREE));
         unlisted.clear();
     }
 
     private void offer(String name, LockState state) {
-        if (state.equals(reported.getOrDefault(name, FREE))) unread.remove(name);
-        else unread.put(name, state);
+        if (state.equals(reported.getOrDefault(name, FREE))) {
+            unread.remove(name);
+        } else {
+            unread.put(name, state);
+        }
     }
 
     private static RaftLockException toError(Throwable error) {
-        if (!(error instanceof Failure failure && failure.code.equals("unimplemented")))
+        if (!(error instanceof Failure failure && failure.code.equals("unimplemented"))) {
             return Failure.toError(error);
+        }
         return new RaftLockException(
                 Kind.OTHER,
                 "this server cannot stream a prefix watch as JSON; upgrade it, or poll with list",

@@ -175,7 +175,9 @@ public final class RaftLock implements LockClient, AutoCloseable {
         boolean wasOpen = !isClosed.getAndSet(true);
         for (long key : listeners.keys()) {
             var listener = listeners.remove(key);
-            if (listener != null) listener.run();
+            if (listener != null) {
+                listener.run();
+            }
         }
         var work = unfinished.members().toArray(CompletableFuture<?>[]::new);
         var all = CompletableFuture.allOf(work).exceptionally(endsWithItsLease -> null);
@@ -184,7 +186,9 @@ public final class RaftLock implements LockClient, AutoCloseable {
         timer.cancel(false);
         cluster.close();
         events.flush();
-        if (wasOpen) Background.release();
+        if (wasOpen) {
+            Background.release();
+        }
     }
 
     @Override
@@ -207,7 +211,9 @@ public final class RaftLock implements LockClient, AutoCloseable {
     }
 
     void checkOpen() {
-        if (isClosed()) throw RaftLockException.closed();
+        if (isClosed()) {
+            throw RaftLockException.closed();
+        }
     }
 
     /**
@@ -216,7 +222,9 @@ public final class RaftLock implements LockClient, AutoCloseable {
      */
     long tellAtClose(Runnable listener) {
         long key = listeners.add(listener);
-        if (isClosed() && listeners.remove(key) != null) throw RaftLockException.closed();
+        if (isClosed() && listeners.remove(key) != null) {
+            throw RaftLockException.closed();
+        }
         return key;
     }
 
@@ -311,8 +319,9 @@ public final class RaftLock implements LockClient, AutoCloseable {
          */
         public Builder owner(String owner) {
             int bytes = owner.getBytes(UTF_8).length;
-            if (bytes < 1 || bytes > 256)
+            if (bytes < 1 || bytes > 256) {
                 throw RaftLockException.invalid("owner must be 1 to 256 bytes, got " + bytes);
+            }
             this.owner = owner;
             return this;
         }

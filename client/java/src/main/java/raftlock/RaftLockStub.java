@@ -133,11 +133,13 @@ public final class RaftLockStub implements LockClient {
      * the client caps at its TTL.
      */
     private Json respond(Call call) {
-        if (!(call instanceof LockCall lock))
+        if (!(call instanceof LockCall lock)) {
             return new Json(
                     Map.of("success", "true", "remainingMs", "" + Durations.TTL_MAX.toMillis()));
-        if (denied.contains(lock.lease.name))
+        }
+        if (denied.contains(lock.lease.name)) {
             return new Json(Map.of("holder", "stub", "message", "denied by RaftLockStub"));
+        }
         granted.removeIf(Lease::isOver);
         granted.add(lock.lease);
         return new Json(

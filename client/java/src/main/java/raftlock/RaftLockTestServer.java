@@ -76,7 +76,9 @@ public final class RaftLockTestServer implements AutoCloseable {
             isReady = true;
             return server;
         } finally {
-            if (!isReady) server.close();
+            if (!isReady) {
+                server.close();
+            }
         }
     }
 
@@ -137,8 +139,9 @@ public final class RaftLockTestServer implements AutoCloseable {
                         anyPort,
                         "--http-listen",
                         anyPort);
-        if (settings.serverTls != null)
+        if (settings.serverTls != null) {
             command.command().addAll(List.of("--tls", settings.serverTls.toString()));
+        }
         // These variables could make the server join a real cluster, or require TLS.
         command.environment()
                 .keySet()
@@ -160,7 +163,9 @@ public final class RaftLockTestServer implements AutoCloseable {
         try {
             var address = endpoint.get(START_LIMIT.toSeconds(), TimeUnit.SECONDS);
             var builder = RaftLock.builder().endpoints(address).connectTimeout(START_LIMIT);
-            if (settings.clientTls != null) builder.tls(settings.clientTls);
+            if (settings.clientTls != null) {
+                builder.tls(settings.clientTls);
+            }
             try (var client = builder.build()) {
                 client.get("ready"); // Retried until the server has elected itself.
             }
@@ -180,8 +185,12 @@ public final class RaftLockTestServer implements AutoCloseable {
         try (var log = process.inputReader(UTF_8)) {
             for (var line = log.readLine(); line != null; line = log.readLine()) {
                 var listen = LISTEN.matcher(line);
-                if (listen.find()) endpoint.complete(listen.group(1));
-                if (!line.isBlank()) last = line;
+                if (listen.find()) {
+                    endpoint.complete(listen.group(1));
+                }
+                if (!line.isBlank()) {
+                    last = line;
+                }
             }
             endpoint.completeExceptionally(new IOException(last));
         } catch (IOException closed) {
@@ -195,9 +204,13 @@ public final class RaftLockTestServer implements AutoCloseable {
     }
 
     private synchronized void deleteData() {
-        if (!Files.exists(directory)) return;
+        if (!Files.exists(directory)) {
+            return;
+        }
         try (var files = Files.walk(directory)) {
-            for (var file : files.sorted(Comparator.reverseOrder()).toList()) Files.delete(file);
+            for (var file : files.sorted(Comparator.reverseOrder()).toList()) {
+                Files.delete(file);
+            }
         } catch (IOException error) {
             throw new UncheckedIOException(error);
         }

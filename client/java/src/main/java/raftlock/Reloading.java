@@ -36,7 +36,9 @@ final class Reloading<T> implements Supplier<T> {
     /** Never waits. Starts a read if the last one began at least `interval` ago. */
     @Override
     public synchronized T get() {
-        if (Background.now() - lastRead >= interval) read();
+        if (Background.now() - lastRead >= interval) {
+            read();
+        }
         return value;
     }
 
@@ -56,7 +58,9 @@ final class Reloading<T> implements Supplier<T> {
     }
 
     private synchronized CompletableFuture<Void> read() {
-        if (isReading) return settled;
+        if (isReading) {
+            return settled;
+        }
         isReading = true;
         lastRead = Background.now();
         var read = new CompletableFuture<Void>();
@@ -73,10 +77,11 @@ final class Reloading<T> implements Supplier<T> {
                     boolean isNews = endRead(problem);
                     overdue.cancel(false);
                     read.complete(null);
-                    if (isNews)
+                    if (isNews) {
                         Background.LOG.log(
                                 System.Logger.Level.WARNING,
                                 problem + "; continuing with the previous credentials");
+                    }
                 });
         return read;
     }
@@ -87,7 +92,9 @@ final class Reloading<T> implements Supplier<T> {
      */
     private synchronized boolean endRead(String problem) {
         isReading = false;
-        if (problem == null || problem.equals(warning)) return false;
+        if (problem == null || problem.equals(warning)) {
+            return false;
+        }
         warning = problem;
         return true;
     }

@@ -13,7 +13,9 @@ record Response(int status, String cluster, String text) {
     Json json() throws Failure {
         var json = body();
         var error = isOk() ? json.get("error") : json;
-        if (error.value() != null) throw Failure.of(error);
+        if (error.value() != null) {
+            throw Failure.of(error);
+        }
         return json;
     }
 

@@ -48,8 +48,11 @@ final class ResponseReader {
             readHeaders();
         } while (status < 200);
         var sink = status == 200 ? lines : null;
-        if (isChunked) readChunks(sink);
-        else readBody(length, sink);
+        if (isChunked) {
+            readChunks(sink);
+        } else {
+            readBody(length, sink);
+        }
         return takeMessage();
     }
 
@@ -64,12 +67,14 @@ final class ResponseReader {
         input.mark(1);
         int first = input.read();
         input.reset();
-        if (first == TLS_ALERT)
+        if (first == TLS_ALERT) {
             throw new IOException(
                     "server requires TLS; set a certificate directory or RAFTLOCK_TLS");
+        }
         var line = first == 'H' ? readLine() : "";
-        if (!line.startsWith("HTTP/1.") || line.length() < 12)
+        if (!line.startsWith("HTTP/1.") || line.length() < 12) {
             throw new IOException("not an HTTP/1.1 response: " + Failure.PORT_HINT);
+        }
         status = (int) number(line.substring(9, 12), 10);
         keepsAlive = line.startsWith("HTTP/1.1");
     }
@@ -93,40 +98,58 @@ final class ResponseReader {
         while (true) {
             headBytes = 0;
             long size = number(readLine().split(";", 2)[0].strip(), 16);
-            if (size == 0) break;
+            if (size == 0) {
+                break;
+            }
             readBody(size, lines);
-            if (!readLine().isEmpty())
+            if (!readLine().isEmpty()) {
                 throw new IOException("response has a chunk of the wrong size");
+            }
         }
-        while (!readLine().isEmpty()) continue; // Trailers.
+        while (!readLine().isEmpty()) {
+            continue; // Trailers.
+        }
     }
 
     private void readBody(long size, Consumer<Response> lines) throws IOException {
         var buffer = new byte[512];
         for (long left = size == UNTIL_CLOSED ? Long.MAX_VALUE : size; left > 0; ) {
             int count = input.read(buffer, 0, (int) Math.min(left, buffer.length));
-            if (count < 0 && size == UNTIL_CLOSED) return;
-            if (count < 0) throw truncated();
+            if (count < 0 && size == UNTIL_CLOSED) {
+                return;
+            }
+            if (count < 0) {
+                throw truncated();
+            }
             left -= count;
             int start = 0;
             for (int at = 0; lines != null && at < count; at++) {
-                if (buffer[at] != '\n') continue;
+                if (buffer[at] != '\n') {
+                    continue;
+                }
                 message.write(buffer, start, at - start);
                 lines.accept(takeMessage());
                 start = at + 1;
             }
             message.write(buffer, start, count - start);
-            if (message.size() > MESSAGE_BYTES_MAX) throw new IOException("response is too large");
+            if (message.size() > MESSAGE_BYTES_MAX) {
+                throw new IOException("response is too large");
+            }
         }
     }
 
     private String readLine() throws IOException {
         var line = new StringBuilder();
         for (int next = input.read(); next != '\n'; next = input.read()) {
-            if (next < 0) throw truncated();
-            if (++headBytes > HEAD_BYTES_MAX)
+            if (next < 0) {
+                throw truncated();
+            }
+            if (++headBytes > HEAD_BYTES_MAX) {
                 throw new IOException("response headers are too large");
-            if (next != '\r') line.append((char) next);
+            }
+            if (next != '\r') {
+                line.append((char) next);
+            }
         }
         return line.toString();
     }

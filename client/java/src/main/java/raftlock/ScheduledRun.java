@@ -32,7 +32,9 @@ final class ScheduledRun {
 
     /** The fields for an attempt that is sent now. */
     Map<String, ?> fields() {
-        if (isUnsupported) return Map.of();
+        if (isUnsupported) {
+            return Map.of();
+        }
         return Map.of(
                 "schedule",
                 Map.of(
@@ -46,7 +48,9 @@ final class ScheduledRun {
 
     /** Whether the request should be retried without its schedule. */
     boolean adapt(Map<String, ?> request, String rejection) {
-        if (!request.containsKey("schedule") || !rejection.contains(UNKNOWN_FIELD)) return false;
+        if (!request.containsKey("schedule") || !rejection.contains(UNKNOWN_FIELD)) {
+            return false;
+        }
         isUnsupported = true;
         return true;
     }

@@ -27,7 +27,9 @@ final class SerialQueue {
 
     /** False if the queue is full. */
     boolean offer(Runnable task) {
-        if (unfinished.get() > TASKS_MAX) return false;
+        if (unfinished.get() > TASKS_MAX) {
+            return false;
+        }
         add(task);
         return true;
     }
@@ -37,7 +39,9 @@ final class SerialQueue {
      * interrupt flag as it is.
      */
     void flush(long deadline) {
-        if (unfinished.get() == 0 || runner == Thread.currentThread()) return;
+        if (unfinished.get() == 0 || runner == Thread.currentThread()) {
+            return;
+        }
         var reached = new CompletableFuture<Void>();
         Runnable complete = () -> reached.complete(null);
         var timer = Background.at(deadline, complete);
@@ -48,7 +52,9 @@ final class SerialQueue {
 
     private void add(Runnable task) {
         tasks.add(task);
-        if (unfinished.getAndIncrement() == 0) Background.THREADS.execute(this::drain);
+        if (unfinished.getAndIncrement() == 0) {
+            Background.THREADS.execute(this::drain);
+        }
     }
 
     private void drain() {

@@ -83,7 +83,9 @@ final class Server {
             throws IOException, GeneralSecurityException {
         var tls = cluster.credentials.tls();
         var connection = idle.take(tls);
-        if (connection != null) return connection;
+        if (connection != null) {
+            return connection;
+        }
         cluster.setup.begin();
         try {
             connection = new Connection(endpoint, address, tls, cluster.setup);
@@ -92,7 +94,9 @@ final class Server {
             health.connected(connection.roundTrip());
             return connection;
         } catch (IOException | GeneralSecurityException | RuntimeException error) {
-            if (connection != null) connection.close();
+            if (connection != null) {
+                connection.close();
+            }
             throw error;
         } finally {
             cluster.setup.end();
@@ -104,7 +108,8 @@ final class Server {
     }
 
     void closeIdle() {
-        for (var idle : List.of(leases.connections, calls.connections, waits.connections, probes))
+        for (var idle : List.of(leases.connections, calls.connections, waits.connections, probes)) {
             idle.closeIdle();
+        }
     }
 }

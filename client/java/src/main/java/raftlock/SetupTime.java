@@ -54,7 +54,9 @@ final class SetupTime {
     }
 
     private void count(int change) {
-        if (clock.isOver) return;
+        if (clock.isOver) {
+            return;
+        }
         synchronized (this) {
             clock =
                     new Clock(

@@ -30,8 +30,9 @@ final class Sizes {
 
     static void checkMetadata(Map<String, String> metadata) {
         long total = 0;
-        for (var entry : metadata.entrySet())
+        for (var entry : metadata.entrySet()) {
             total += bytes(entry.getKey()) + bytes(entry.getValue());
+        }
         check("metadata", total, METADATA_BYTES_MAX);
     }
 
@@ -40,8 +41,9 @@ final class Sizes {
     }
 
     private static void check(String what, long bytes, int most) {
-        if (bytes > most)
+        if (bytes > most) {
             throw RaftLockException.invalid(
                     what + " must be at most " + most + " bytes, got " + bytes);
+        }
     }
 }

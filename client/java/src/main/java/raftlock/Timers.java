@@ -44,24 +44,32 @@ final class Timers {
     }
 
     void reserve() {
-        if (!isRunning) Background.startThread(name, this::run);
+        if (!isRunning) {
+            Background.startThread(name, this::run);
+        }
         isRunning = true;
     }
 
     Future<?> at(long time, Runnable action) {
         // Canceling an incomplete CompletableFuture would create an exception, with its stack
         // trace, for every endless wait.
-        if (time >= Background.NEVER) return CompletableFuture.completedFuture(null);
+        if (time >= Background.NEVER) {
+            return CompletableFuture.completedFuture(null);
+        }
         var key = new Key(time, numbers.incrementAndGet());
         var task =
                 new FutureTask<Void>(action, null) {
                     @Override
                     protected void done() {
-                        if (isCancelled()) tasks.remove(key);
+                        if (isCancelled()) {
+                            tasks.remove(key);
+                        }
                     }
                 };
         tasks.put(key, task);
-        if (time < wakesAt) LockSupport.unpark(thread);
+        if (time < wakesAt) {
+            LockSupport.unpark(thread);
+        }
         return task;
     }
 
@@ -73,9 +81,14 @@ final class Timers {
         thread = Thread.currentThread();
         while (true) {
             var first = tasks.firstEntry();
-            if (first == null && Background.retireIfUnused(retire)) return;
-            if (first == null || first.getKey().time > Background.now()) sleep();
-            else if (tasks.remove(first.getKey()) != null) first.getValue().run();
+            if (first == null && Background.retireIfUnused(retire)) {
+                return;
+            }
+            if (first == null || first.getKey().time > Background.now()) {
+                sleep();
+            } else if (tasks.remove(first.getKey()) != null) {
+                first.getValue().run();
+            }
         }
     }
 

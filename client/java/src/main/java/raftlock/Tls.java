@@ -71,12 +71,16 @@ final class Tls {
         var files = new HashMap<String, String>();
         for (var name : List.of("ca.crt", "tls.crt", "tls.key", "crl.pem")) {
             boolean isNeeded = before != null && before.files.containsKey(name);
-            if (isNeeded || !Files.notExists(folder.resolve(name)))
+            if (isNeeded || !Files.notExists(folder.resolve(name))) {
                 files.put(name, Credentials.read(folder.resolve(name)));
+            }
         }
-        if (before != null && before.files.equals(files)) return before;
-        if (!files.containsKey("ca.crt"))
+        if (before != null && before.files.equals(files)) {
+            return before;
+        }
+        if (!files.containsKey("ca.crt")) {
             throw RaftLockException.invalid(folder.resolve("ca.crt") + ": file is missing");
+        }
         return new Tls(files, file -> folder.resolve(file).toString());
     }
 
@@ -113,11 +117,14 @@ final class Tls {
             trust.init(files.containsKey(file) ? trustStore() : null);
             authorities = (X509TrustManager) trust.getTrustManagers()[0];
             file = "crl.pem";
-            if (files.containsKey(file))
+            if (files.containsKey(file)) {
                 revoked.addAll(
                         CertificateFactory.getInstance("X.509")
                                 .generateCRLs(items(file, "X509 CRL")));
-            if (!files.containsKey("tls.crt") && !files.containsKey("tls.key")) return;
+            }
+            if (!files.containsKey("tls.crt") && !files.containsKey("tls.key")) {
+                return;
+            }
             file = "tls.crt";
             var chain = certificates(file);
             chain[0].checkValidity();
@@ -148,18 +155,23 @@ final class Tls {
                                 .createSocket(socket, address, endpoint.port(), true);
         var parameters = new SSLParameters(null, new String[] {"TLSv1.3"});
         parameters.setEndpointIdentificationAlgorithm("HTTPS");
-        if (name != null) parameters.setServerNames(List.of(new SNIHostName(name)));
+        if (name != null) {
+            parameters.setServerNames(List.of(new SNIHostName(name)));
+        }
         secured.setSSLParameters(parameters);
         secured.startHandshake();
-        if (given != null)
+        if (given != null) {
             checkName((X509Certificate) secured.getSession().getPeerCertificates()[0], name);
+        }
         return secured;
     }
 
     synchronized SSLContext context(Endpoint endpoint, String name)
             throws GeneralSecurityException {
         var context = given != null ? given : contexts.get(endpoint);
-        if (context != null) return context;
+        if (context != null) {
+            return context;
+        }
         context = SSLContext.getInstance("TLSv1.3");
         context.init(identity, new TrustManager[] {new Verifier(name)}, null);
         contexts.put(endpoint, context);
@@ -188,8 +200,9 @@ final class Tls {
 
     private KeyStore trustStore() throws GeneralSecurityException, IOException {
         var store = emptyStore();
-        for (var authority : certificates("ca.crt"))
+        for (var authority : certificates("ca.crt")) {
             store.setCertificateEntry("ca" + store.size(), authority);
+        }
         return store;
     }
 
@@ -209,20 +222,25 @@ final class Tls {
     }
 
     private ByteArrayInputStream items(String file, String kind) throws IOException {
-        if (!files.containsKey(file)) throw new IOException("file is missing");
+        if (!files.containsKey(file)) {
+            throw new IOException("file is missing");
+        }
         var bytes = new ByteArrayOutputStream();
         PEM.matcher(files.get(file))
                 .results()
                 .filter(item -> item.group(1).endsWith(kind))
                 .forEach(item -> bytes.writeBytes(Base64.getMimeDecoder().decode(item.group(2))));
-        if (bytes.size() == 0) throw new IOException("contains no complete PEM " + kind + " block");
+        if (bytes.size() == 0) {
+            throw new IOException("contains no complete PEM " + kind + " block");
+        }
         return new ByteArrayInputStream(bytes.toByteArray());
     }
 
     private PrivateKey key(PublicKey certified) throws GeneralSecurityException, IOException {
         var text = files.getOrDefault("tls.key", "");
-        if (text.contains("ENCRYPTED"))
+        if (text.contains("ENCRYPTED")) {
             throw new IOException("key is encrypted; decrypt it with `openssl pkey -in tls.key`");
+        }
         var bytes = items("tls.key", "PRIVATE KEY").readAllBytes();
         var spec =
                 new PKCS8EncodedKeySpec(
@@ -240,7 +258,9 @@ final class Tls {
         var signed = signature.sign();
         signature.initVerify(certified);
         signature.update(certified.getEncoded());
-        if (!signature.verify(signed)) throw new IOException("key does not match tls.crt");
+        if (!signature.verify(signed)) {
+            throw new IOException("key does not match tls.crt");
+        }
         return key;
     }
 
@@ -259,10 +279,16 @@ final class Tls {
         int length = Arrays.stream(parts).mapToInt(part -> part.length).sum();
         var bytes = new ByteArrayOutputStream();
         bytes.write(tag);
-        if (length > 0x7f) bytes.write(length > 0xff ? 0x82 : 0x81);
-        if (length > 0xff) bytes.write(length >> 8);
+        if (length > 0x7f) {
+            bytes.write(length > 0xff ? 0x82 : 0x81);
+        }
+        if (length > 0xff) {
+            bytes.write(length >> 8);
+        }
         bytes.write(length);
-        for (var part : parts) bytes.writeBytes(part);
+        for (var part : parts) {
+            bytes.writeBytes(part);
+        }
         return bytes.toByteArray();
     }
 
@@ -289,8 +315,9 @@ final class Tls {
                         wrong);
             }
             for (var list : revoked) {
-                if (Arrays.stream(chain).anyMatch(list::isRevoked))
+                if (Arrays.stream(chain).anyMatch(list::isRevoked)) {
                     throw new CertificateException("server certificate is revoked");
+                }
             }
             checkName(chain[0], name);
         }

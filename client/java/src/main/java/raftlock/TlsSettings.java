@@ -48,11 +48,14 @@ final class TlsSettings {
             throw RaftLockException.invalid(
                     "conflicting TLS settings; use only one of tls, tlsCa, tlsSystemRoots and tlsContext");
         }
-        if (pem.containsKey("tls.key") && !hasRoots)
+        if (pem.containsKey("tls.key") && !hasRoots) {
             throw RaftLockException.invalid("tlsIdentity requires tlsCa or tlsSystemRoots");
+        }
         var fixed =
                 context != null ? new Tls(context) : hasRoots ? Tls.ofPem(Map.copyOf(pem)) : null;
-        if (fixed != null || directory == null) return () -> fixed;
+        if (fixed != null || directory == null) {
+            return () -> fixed;
+        }
         var files = directory; // Copied, because the builder can be changed later.
         return new Reloading<Tls>(before -> Tls.read(files, before), READ_INTERVAL);
     }

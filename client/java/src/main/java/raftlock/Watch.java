@@ -72,8 +72,11 @@ public final class Watch implements AutoCloseable {
                 .whenCompleteAsync(
                         (never, error) -> {
                             if (error instanceof Failure failure
-                                    && failure.code.equals("unimplemented")) poll(POLLS_MAX);
-                            else subscription.end(Failure.toError(error));
+                                    && failure.code.equals("unimplemented")) {
+                                poll(POLLS_MAX);
+                            } else {
+                                subscription.end(Failure.toError(error));
+                            }
                         },
                         Background.THREADS);
     }
@@ -92,14 +95,18 @@ public final class Watch implements AutoCloseable {
                         Background.THREADS)
                 .whenCompleteAsync(
                         (nothing, error) -> {
-                            if (error != null) subscription.end(Failure.toError(error.getCause()));
+                            if (error != null) {
+                                subscription.end(Failure.toError(error.getCause()));
+                            }
                         },
                         Background.THREADS);
     }
 
     private void takeLine(Json line, String clusterId) {
         // After a failover, the new server may lag behind the previous one.
-        if (cluster.equals(clusterId) && line.number("revision") < revision) return;
+        if (cluster.equals(clusterId) && line.number("revision") < revision) {
+            return;
+        }
         for (var lock : line.get("locks").items()) {
             cluster = clusterId;
             revision = line.number("revision");
@@ -108,9 +115,13 @@ public final class Watch implements AutoCloseable {
     }
 
     private void offer(LockState state) {
-        if (state.equals(last)) return;
+        if (state.equals(last)) {
+            return;
+        }
         last = state;
-        if (states.size() == STATES_MAX) states.remove();
+        if (states.size() == STATES_MAX) {
+            states.remove();
+        }
         states.add(state);
     }
 }

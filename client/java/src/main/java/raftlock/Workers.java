@@ -51,7 +51,9 @@ final class Workers implements Executor {
     }
 
     void reserve() {
-        if (threads.get() == 0) start();
+        if (threads.get() == 0) {
+            start();
+        }
     }
 
     @Override
@@ -61,10 +63,15 @@ final class Workers implements Executor {
     }
 
     private void summon() {
-        if (tasks.isEmpty()) return;
+        if (tasks.isEmpty()) {
+            return;
+        }
         var thread = idle.poll();
-        if (thread != null) LockSupport.unpark(thread);
-        else if (!isGrowing.getAndSet(true)) grow();
+        if (thread != null) {
+            LockSupport.unpark(thread);
+        } else if (!isGrowing.getAndSet(true)) {
+            grow();
+        }
     }
 
     private void grow() {
@@ -123,7 +130,9 @@ final class Workers implements Executor {
         long end = Background.now() + Background.IDLE_MAX;
         idle.push(Thread.currentThread());
         Thread.interrupted();
-        if (tasks.isEmpty()) LockSupport.parkNanos(this, (Background.IDLE_MAX + 1) * 1_000_000);
+        if (tasks.isEmpty()) {
+            LockSupport.parkNanos(this, (Background.IDLE_MAX + 1) * 1_000_000);
+        }
         return !idle.remove(Thread.currentThread()) || Background.now() < end;
     }
 

@@ -31,7 +31,9 @@ final class Balancer {
         this.target = target;
         Checks.spawn(
                 () -> {
-                    while (true) forward(listener.accept());
+                    while (true) {
+                        forward(listener.accept());
+                    }
                 });
     }
 

@@ -30,9 +30,13 @@ final class BatchChecks {
                         .toList();
         var calls = new ArrayList<CompletableFuture<Call.Answer>>();
         synchronized (client.cluster.current().batchedRenewals) {
-            for (var lease : leases) calls.add(lease.renewCall().start(Background.NEVER));
+            for (var lease : leases) {
+                calls.add(lease.renewCall().start(Background.NEVER));
+            }
         }
-        for (var call : calls) call.get();
+        for (var call : calls) {
+            call.get();
+        }
         equal(
                 Batcher.OPERATIONS_MAX,
                 batches(server).stream().mapToInt(List::size).max().orElseThrow());
@@ -43,8 +47,12 @@ final class BatchChecks {
                 IntStream.range(0, 40)
                         .mapToObj(number -> number + "\u20ac".repeat(1_000))
                         .toArray(String[]::new);
-        for (var call : together(connected(server), 0, names)) call.get();
-        for (var batch : batches(server)) equal(true, batch.size() * 3_000 < 60 << 10);
+        for (var call : together(connected(server), 0, names)) {
+            call.get();
+        }
+        for (var batch : batches(server)) {
+            equal(true, batch.size() * 3_000 < 60 << 10);
+        }
     }
 
     static void resultsMayBeReorderedSplitAndSparse(FakeServer server) throws Exception {
@@ -59,8 +67,9 @@ final class BatchChecks {
                                 + FLUSH
                                 + "\n");
         var holders = new ArrayList<String>();
-        for (var call : together(connected(server), 0, "a", "b", "c"))
+        for (var call : together(connected(server), 0, "a", "b", "c")) {
             holders.add(call.get().json().text("holder"));
+        }
         equal(List.of("a", "b", ""), holders);
     }
 
@@ -137,8 +146,9 @@ final class BatchChecks {
     static void aParkedWaitDelaysNothing(FakeServer server) throws Exception {
         server.on("Lock", (request, count) -> isFor(request, "free") ? YES : never());
         var client = connected(server);
-        for (int call = 0; call < 5; call++)
+        for (int call = 0; call < 5; call++) {
             together(client, Background.NEVER, "busy", "free").get(1).get();
+        }
         client.lock("free").acquire().close();
     }
 
@@ -149,7 +159,9 @@ final class BatchChecks {
                 "Lock",
                 (request, count) -> {
                     cancelled.await();
-                    if (isFor(request, "b")) until(() -> !server.calls("Unlock").isEmpty());
+                    if (isFor(request, "b")) {
+                        until(() -> !server.calls("Unlock").isEmpty());
+                    }
                     return "{'success':true,'fencingToken':'7'}";
                 });
         var client = connected(server);
@@ -176,7 +188,9 @@ final class BatchChecks {
         var client = connected(server);
         var calls = together(client, Background.NEVER, "a", "b");
         until(() -> server.calls("Lock").size() == 2);
-        for (var call : calls) call.cancel(false);
+        for (var call : calls) {
+            call.cancel(false);
+        }
         until(() -> client.cluster.current().waits.threads() == 0);
         equal(0, client.cluster.current().batchedWaits.open.get());
     }

@@ -68,8 +68,9 @@ final class CallChecks {
         server.on(
                 "Lock",
                 (request, count) -> {
-                    if (server.seen("Lock", "requestId").indexOf(request.text("requestId")) > 0)
+                    if (server.seen("Lock", "requestId").indexOf(request.text("requestId")) > 0) {
                         return YES;
+                    }
                     Thread.sleep(SHORT_TTL.toMillis() / 3 + 100);
                     return "{'success':true,'fencingToken':'1'}";
                 });
@@ -97,8 +98,12 @@ final class CallChecks {
         server.on(
                 "Lock",
                 (request, count) -> {
-                    if (request.text("resourceId").equals("a")) return YES;
-                    if (request.number("waitMs") == 0) return NO;
+                    if (request.text("resourceId").equals("a")) {
+                        return YES;
+                    }
+                    if (request.number("waitMs") == 0) {
+                        return NO;
+                    }
                     freed.complete(server.seen("Unlock", "resourceId"));
                     return YES;
                 });
@@ -200,9 +205,13 @@ final class CallChecks {
                                             }
                                         })
                         .toList();
-        for (int number = 65; number >= 2; number--) calls.get(number).start(Background.NEVER);
+        for (int number = 65; number >= 2; number--) {
+            calls.get(number).start(Background.NEVER);
+        }
         until(() -> server.calls("Renew").size() == 64);
-        for (int number = 1; number >= 0; number--) calls.get(number).start(Background.NEVER);
+        for (int number = 1; number >= 0; number--) {
+            calls.get(number).start(Background.NEVER);
+        }
         answers.release();
         until(() -> server.calls("Renew").size() > 64);
         equal("0", server.calls("Renew").get(64).text("resourceId"));
@@ -227,7 +236,9 @@ final class CallChecks {
     static void inACrowdOnlyABusyLockIsWaitedFor(FakeServer server) throws Exception {
         server.on("Watch", (request, count) -> never());
         try (var client = server.client()) {
-            for (int i = 0; i < 64; i++) client.watch("a");
+            for (int i = 0; i < 64; i++) {
+                client.watch("a");
+            }
             until(() -> server.calls("Watch").size() >= 64);
             client.lock("free").acquire().close();
             equal(List.of(""), server.seen("Lock", "waitMs"));

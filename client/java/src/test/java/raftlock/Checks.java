@@ -42,9 +42,15 @@ final class Checks {
         var tests = new HashMap<String, Future<?>>();
         for (var suite : suites()) {
             for (var test : suite.getDeclaredMethods()) {
-                if (Modifier.isPrivate(test.getModifiers())) continue;
-                if (!List.of(test.getParameterTypes()).equals(List.of(FakeServer.class))) continue;
-                if (arguments.length > 0 && !List.of(arguments).contains(test.getName())) continue;
+                if (Modifier.isPrivate(test.getModifiers())) {
+                    continue;
+                }
+                if (!List.of(test.getParameterTypes()).equals(List.of(FakeServer.class))) {
+                    continue;
+                }
+                if (arguments.length > 0 && !List.of(arguments).contains(test.getName())) {
+                    continue;
+                }
                 tests.put(
                         test.getName(), threads.submit(() -> test.invoke(null, new FakeServer())));
             }
@@ -97,15 +103,18 @@ final class Checks {
     }
 
     static void equal(Object expected, Object actual) {
-        if (!expected.equals(actual))
+        if (!expected.equals(actual)) {
             throw new AssertionError("expected " + expected + ", not " + actual);
+        }
     }
 
     static RaftLockException fails(Kind kind, String words, Action action) throws Exception {
         try {
             action.run();
         } catch (RaftLockException error) {
-            if (error.kind() == kind && error.getMessage().contains(words)) return error;
+            if (error.kind() == kind && error.getMessage().contains(words)) {
+                return error;
+            }
             throw error;
         }
         throw new AssertionError("expected " + kind + " " + words);
@@ -119,7 +128,9 @@ final class Checks {
         try {
             action.run();
         } catch (Exception error) {
-            if (type.isInstance(error)) return;
+            if (type.isInstance(error)) {
+                return;
+            }
             throw error;
         }
         throw new AssertionError("expected " + type);
@@ -182,7 +193,9 @@ final class Checks {
     static void until(BooleanSupplier condition) {
         long end = Background.now() + LIMIT_SECONDS * 1_000;
         while (!condition.getAsBoolean()) {
-            if (Background.now() > end) throw new AssertionError("it did not happen");
+            if (Background.now() > end) {
+                throw new AssertionError("it did not happen");
+            }
             new CompletableFuture<Void>().completeOnTimeout(null, 10, TimeUnit.MILLISECONDS).join();
         }
     }

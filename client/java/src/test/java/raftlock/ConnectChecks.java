@@ -68,7 +68,9 @@ final class ConnectChecks {
                                                 .close()),
                         spawn(() -> client.lock("e").lead(Guard::check)),
                         spawn(() -> client.lock("f").acquire().close()));
-        for (var call : calls) call.get();
+        for (var call : calls) {
+            call.get();
+        }
         equal(true, lookups.get() <= 2); // On a slow machine, a timeout refreshes the name.
     }
 
@@ -98,7 +100,9 @@ final class ConnectChecks {
                         .endpoints("n1:" + server.port(), "n2:" + other.port())
                         .resolver(
                                 host -> {
-                                    if (isDead.get()) throw new UnknownHostException(host);
+                                    if (isDead.get()) {
+                                        throw new UnknownHostException(host);
+                                    }
                                     resolved.add(host);
                                     return loopback();
                                 })
@@ -150,9 +154,13 @@ final class ConnectChecks {
                             .health
                             .isSilent()); // A dial that merely fails would not cause this.
             // A slow response can cause another failover.
-            while (client.cluster.current().endpoint.port() != server.port()) client.get("a");
+            while (client.cluster.current().endpoint.port() != server.port()) {
+                client.get("a");
+            }
         } finally {
-            for (var plug : plugs) plug.close();
+            for (var plug : plugs) {
+                plug.close();
+            }
         }
     }
 
@@ -212,8 +220,9 @@ final class ConnectChecks {
         var healthy = new FakeServer();
         healthy.on("Watch", (request, count) -> "{'revision':'1','locks':[{'queueLength':3}]}\n");
         balancer.target = healthy;
-        for (var method : List.of("Lock", "Renew", "Unlock", "GetLock", "Watch"))
+        for (var method : List.of("Lock", "Renew", "Unlock", "GetLock", "Watch")) {
             server.on(method, (request, count) -> NO_LEADER);
+        }
         client.get("a");
         client.lock("b").acquire().close();
         try (var watch = client.watch("a")) {
@@ -239,7 +248,9 @@ final class ConnectChecks {
         server.on("Lock", (request, count) -> NO_LEADER);
         long began = Background.now();
         try (var client = Checks.patient(balancer.builder())) {
-            for (int wait = 0; wait < 20; wait++) spawn(() -> client.lock("a").acquire());
+            for (int wait = 0; wait < 20; wait++) {
+                spawn(() -> client.lock("a").acquire());
+            }
             until(() -> server.calls("Lock").size() > 200);
             equal(true, balancer.accepted.get() < 30 + (Background.now() - began) / 50);
         }
@@ -263,7 +274,9 @@ final class ConnectChecks {
                                                 .renewCall()
                                                 .start(Background.NEVER))
                         .toList();
-        for (var call : calls) call.get();
+        for (var call : calls) {
+            call.get();
+        }
         balancer.target = new FakeServer();
         server.on("Renew", (request, count) -> never());
         lease(client, "a", 30_000).renewCall().start(Background.now() + 9_000).get();
@@ -272,9 +285,13 @@ final class ConnectChecks {
     static void connectionsAreReusedReplacedAndClosed(FakeServer server) throws Exception {
         var balancer = new Balancer(server);
         try (var client = Checks.patient(balancer.builder())) {
-            for (int call = 0; call < 20; call++) client.get("a");
+            for (int call = 0; call < 20; call++) {
+                client.get("a");
+            }
             equal(true, balancer.accepted.get() < 10);
-            for (var socket : balancer.open) socket.close();
+            for (var socket : balancer.open) {
+                socket.close();
+            }
             client.get("a");
         }
         until(balancer.open::isEmpty);

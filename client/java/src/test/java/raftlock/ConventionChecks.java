@@ -112,8 +112,12 @@ final class ConventionChecks {
         for (int round = 0; round < 200; round++) {
             var name = "a" + round;
             var future = stub.lock(name).acquireAsync();
-            while (!stub.isHeld(name)) Thread.yield();
-            if (!future.cancel(false)) future.get().close();
+            while (!stub.isHeld(name)) {
+                Thread.yield();
+            }
+            if (!future.cancel(false)) {
+                future.get().close();
+            }
             until(() -> !stub.isHeld(name));
         }
     }

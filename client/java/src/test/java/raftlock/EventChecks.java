@@ -50,9 +50,10 @@ final class EventChecks {
                                                     event instanceof LockEvent.Lost lost
                                                             ? lost.cause().name()
                                                             : event.getClass().getSimpleName());
-                                            if (events.size() == 1)
+                                            if (events.size() == 1) {
                                                 throw new IllegalStateException(
                                                         "this hook is meant to fail");
+                                            }
                                         }))) {
             client.lock("a").once(TTL, Guard::check);
             loses(
@@ -110,8 +111,9 @@ final class EventChecks {
                                             untilInterrupted();
                                         }));
         untilLogged("WARNING lock rejected was lost: " + why);
-        for (int sent = 0; sent < SerialQueue.TASKS_MAX + 4; sent++)
+        for (int sent = 0; sent < SerialQueue.TASKS_MAX + 4; sent++) {
             client.events.routine(new LockEvent.Skipped("a"), false);
+        }
         untilLogged("WARNING the event hook is too slow; events dropped so far: 4");
         client.close();
     }

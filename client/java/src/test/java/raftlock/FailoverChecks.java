@@ -59,7 +59,9 @@ final class FailoverChecks {
         until(() -> server.calls("Lock").size() + other.calls("Lock").size() >= 20);
         int probes = server.calls("GetLock").size();
         server.on("GetLock", (request, count) -> never());
-        for (var wait : waits) wait.get();
+        for (var wait : waits) {
+            wait.get();
+        }
         equal(true, server.calls("GetLock").size() - probes < 10);
         equal(List.of("1"), server.seen("GetLock", "fencingToken"));
         equal(true, other.seen("Lock", "requestId").containsAll(server.seen("Lock", "requestId")));
@@ -115,7 +117,9 @@ final class FailoverChecks {
                         .mapToObj(number -> lease(client, "a", 30_000).renewCall())
                         .toList();
         long deadline = Background.now() + 9_000; // Before the first attempts are closed.
-        for (var answer : calls.stream().map(call -> call.start(deadline)).toList()) answer.get();
+        for (var answer : calls.stream().map(call -> call.start(deadline)).toList()) {
+            answer.get();
+        }
     }
 
     static void aLeaseIsRetriedFasterAsItRunsOut(FakeServer server) throws Exception {
@@ -154,7 +158,9 @@ final class FailoverChecks {
         other.on(
                 "Lock",
                 (request, count) -> {
-                    if (count > 1) return YES;
+                    if (count > 1) {
+                        return YES;
+                    }
                     // The first server counts as silent until the client has read its response.
                     until(
                             () ->

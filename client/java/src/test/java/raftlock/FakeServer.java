@@ -96,8 +96,9 @@ final class FakeServer {
                         .endpoints(endpoint(), "second:" + second.port())
                         .resolver(
                                 host -> {
-                                    if (host.equals("second"))
+                                    if (host.equals("second")) {
                                         Checks.until(() -> !calls(method).isEmpty());
+                                    }
                                     return InetAddress.getAllByName("127.0.0.1");
                                 })
                         .connectTimeout(Duration.ofSeconds(12))
@@ -165,8 +166,9 @@ final class FakeServer {
                         hasStatus
                                 ? Integer.parseInt(text.substring(0, 3))
                                 : text.startsWith("{'code'") ? 400 : 200);
-                for (var piece : text.substring(hasStatus ? 4 : 0).split(FLUSH))
+                for (var piece : text.substring(hasStatus ? 4 : 0).split(FLUSH)) {
                     write(exchange, piece);
+                }
                 if (text.endsWith(STAY_OPEN)) {
                     never();
                 }
@@ -203,7 +205,9 @@ final class FakeServer {
                                 run(
                                         Character.toUpperCase(kind.charAt(0)) + kind.substring(1),
                                         operation.get(kind));
-                        if (text == null) return results.add("");
+                        if (text == null) {
+                            return results.add("");
+                        }
                         return results.add(
                                 index
                                         + (text.startsWith("{'code'")
@@ -213,8 +217,12 @@ final class FakeServer {
         }
         for (int sent = 0; sent < operations.size(); sent++) {
             var result = results.take();
-            if (result.isEmpty()) throw new IOException("the script closes the connection");
-            if (sent == 0) respond(exchange, 200);
+            if (result.isEmpty()) {
+                throw new IOException("the script closes the connection");
+            }
+            if (sent == 0) {
+                respond(exchange, 200);
+            }
             write(exchange, "{'results':[{" + result + "}]}\n");
         }
     }
@@ -236,7 +244,9 @@ final class FakeServer {
     }
 
     private void respond(HttpExchange exchange, int status) throws IOException {
-        if (cluster != null) exchange.getResponseHeaders().set("raftlock-cluster-id", cluster);
+        if (cluster != null) {
+            exchange.getResponseHeaders().set("raftlock-cluster-id", cluster);
+        }
         exchange.sendResponseHeaders(status, 0);
     }
 

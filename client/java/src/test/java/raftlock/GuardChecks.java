@@ -80,7 +80,9 @@ final class GuardChecks {
         stub.lock("a")
                 .lead(
                         guard -> {
-                            if (terms.incrementAndGet() > 2) return;
+                            if (terms.incrementAndGet() > 2) {
+                                return;
+                            }
                             stub.lose("a");
                             untilInterrupted();
                         });
@@ -110,7 +112,9 @@ final class GuardChecks {
         server.on(
                 "Renew",
                 (request, count) -> {
-                    if (count == 1) return "{'code':'unauthenticated'}";
+                    if (count == 1) {
+                        return "{'code':'unauthenticated'}";
+                    }
                     until(() -> server.calls("Renew").size() > count);
                     return YES;
                 });
@@ -137,7 +141,9 @@ final class GuardChecks {
                 .ttl(TTL)
                 .lead(
                         guard -> {
-                            if (terms.incrementAndGet() > 1) return;
+                            if (terms.incrementAndGet() > 1) {
+                                return;
+                            }
                             guard.onRevoked(told::complete);
                             server.on("Renew", (request, count) -> told.isDone() ? YES : revoked);
                             untilInterrupted();

@@ -16,8 +16,9 @@ final class Ipv6Checks {
     private Ipv6Checks() {}
 
     static void ipv6EndpointsAreParsed(FakeServer unused) throws Exception {
-        for (var text : List.of("[::1]:1", "[0:0:0:0:0:0:0:1]:1"))
+        for (var text : List.of("[::1]:1", "[0:0:0:0:0:0:0:1]:1")) {
             equal(true, Endpoint.parse(text, false).get(0).isThisMachine());
+        }
         for (var text : List.of("[::]:1", "[1::1]:1", "[fe80::1%enP1]:1", "[fe80::1%br-0]:1")) {
             equal(text, Endpoint.parse(text, false).get(0).toString());
             fails(
@@ -31,11 +32,15 @@ final class Ipv6Checks {
     }
 
     static void aServerOnIpv6IsReachedWithoutTls(FakeServer unused) throws Exception {
-        if (hasIpv6()) reachOnIpv6(new RaftLockTestServer.Settings());
+        if (hasIpv6()) {
+            reachOnIpv6(new RaftLockTestServer.Settings());
+        }
     }
 
     static void aServerOnIpv6IsReachedWithTls(FakeServer unused) throws Exception {
-        if (hasIpv6()) reachOnIpv6(Checks.withTls());
+        if (hasIpv6()) {
+            reachOnIpv6(Checks.withTls());
+        }
     }
 
     static void aServerOnIpv4IsReachedByANameWithBothFamilies(FakeServer server) throws Exception {
@@ -70,8 +75,9 @@ final class Ipv6Checks {
     /** A builder for the endpoint n1, which resolves to these addresses. */
     private static RaftLock.Builder named(int port, String... addresses) throws IOException {
         var resolved = new InetAddress[addresses.length];
-        for (int at = 0; at < addresses.length; at++)
+        for (int at = 0; at < addresses.length; at++) {
             resolved[at] = InetAddress.getByName(addresses[at]);
+        }
         return RaftLock.builder().endpoints("n1:" + port).resolver(host -> resolved);
     }
 
@@ -81,7 +87,9 @@ final class Ipv6Checks {
             new ServerSocket(0, 1, InetAddress.getByName("::1")).close();
             return true;
         } catch (IOException missing) {
-            if ("true".equals(System.getenv("CI"))) throw missing;
+            if ("true".equals(System.getenv("CI"))) {
+                throw missing;
+            }
             System.out.println("skipped a test, because this host has no IPv6 loopback");
             return false;
         }

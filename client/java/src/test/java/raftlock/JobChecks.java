@@ -50,8 +50,9 @@ final class JobChecks {
 
     static void everyKeepsAtLeastATwelfthOfThePeriodAndASecond(FakeServer server) throws Exception {
         var request = server.client().lock("a");
-        for (var period : List.of(HOUR, Duration.ofSeconds(2)))
+        for (var period : List.of(HOUR, Duration.ofSeconds(2))) {
             request.every(period, Duration.ofMillis(1), guard -> {});
+        }
         equal(List.of("300000", "1000"), server.seen("Unlock", "keepMs"));
     }
 

@@ -49,8 +49,9 @@ final class QueryChecks {
         server.on(
                 "Watch",
                 (request, count) -> {
-                    if (count == 1)
+                    if (count == 1) {
                         return "{'locks':[" + held("a") + "," + held("b") + "],'complete':true}\n";
+                    }
                     hasRead.await();
                     return count == 2
                             ? "{'locks':["

@@ -50,7 +50,9 @@ final class ReleaseChecks {
         server.on(
                 "Unlock",
                 (request, count) -> {
-                    if (count == 1) return null;
+                    if (count == 1) {
+                        return null;
+                    }
                     Thread.sleep(REACTION);
                     isFree.set(true);
                     return NO;
@@ -77,8 +79,9 @@ final class ReleaseChecks {
         var client = server.client();
         var guard = client.lock("last").releaseInBackground().acquire();
         var others = new CompletableFuture<Void>();
-        for (int number = 0; number < Releases.PENDING_MAX; number++)
+        for (int number = 0; number < Releases.PENDING_MAX; number++) {
             client.releases.start("a", () -> others);
+        }
         var closing = spawn(guard::close);
         Thread.sleep(REACTION);
         equal(false, closing.isDone());

@@ -128,7 +128,9 @@ final class SettingsChecks {
                     true,
                     server.authorization.equals("Bearer second")
                             || Background.now() - began >= 250);
-            while (!server.authorization.equals("Bearer second")) client.get("a");
+            while (!server.authorization.equals("Bearer second")) {
+                client.get("a");
+            }
         }
         equal(
                 false,
