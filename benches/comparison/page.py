@@ -75,10 +75,6 @@ def overview(results: Medians) -> str:
         theirs = results.get(rival, cell)
         return f"{rounded(ours)} vs. {rounded(theirs)} (**{rounded(ours / theirs)}×**)"
 
-    def shares(cells: Sequence[str]) -> str:
-        ratios = [share(results, client, cell) for client in JSON_CLIENTS for cell in cells]
-        return f"{min(ratios):.2f} to {max(ratios):.2f}"
-
     rows = [
         [CLIENTS[client], LIBRARIES[rival][0] if rival else "-", *(against(client, rival, cell) for cell in SHARED)]
         for client, rivals in (RIVALS | {"javascript": [""]}).items()
@@ -92,8 +88,8 @@ Each system runs on three servers and fsyncs each change. Servers and callers sh
 {table(["Language", "Other library", *(COLUMNS[cell] for cell in SHARED)], rows)}
 
 A handover passes one lock among 64 waiters; Redlock has no queue. In `raftlock bench`, a pair takes {latency} ms, and failover after a leader crash takes {failover} ms.
-The table shows clients connected to the leader; starting on a follower, Go, Java and JavaScript reach {shares(LISTED)} times these pair rates if they know all servers,
-and {shares(FOLLOWER)} times if they must stay on the follower, as they usually do behind a Kubernetes Service.
+The table shows clients connected to the leader. Busy Go, Java and JavaScript clients find the leader if they know all servers.
+With only a load balancer's address, they can stay on a follower, which [can cost throughput](benches/RESULTS.md#starting-on-a-follower).
 All figures are medians from one run of `benches/compare`. The [full results](benches/RESULTS.md) have the
 ranges, the method, and a comparison of the servers alone, including those that are faster than RaftLock. To benchmark RaftLock on your machine, run `cargo bench` (criterion).
 """
@@ -191,7 +187,8 @@ same library on the leader.
 {follower_table(results)}
 
 - **Go, Java and JavaScript** look for the leader once they are busy, and send new calls there. With one address they cannot move, so the "One follower" rows
-  show the cost behind a Kubernetes Service or a load balancer that picks a follower.
+  show the cost behind a load balancer that picks a follower, or with a Kubernetes Service as the only endpoint. The
+  [recommended endpoints](../docs/operations/kubernetes.md#endpoints) also list the pods, so clients can move.
 - **etcd's client** does not stay on one server. It sends its calls to all three in turn, so two in three go through a follower.
 - **Curator** keeps its session on the server that it connected to.
 - **Rust and Python** are not in the table. They look for the leader only on their first stream, so they can use a follower after an election.
@@ -220,6 +217,9 @@ Measured with `raftlock bench`, which uses the Rust client. For frozen leaders a
 A pair waits for two consecutive fsyncs. `raftlock bench floor` measures your own disk.
 
 {operations_table(results)}
+
+The p99 with one caller [mostly measures our virtual machines](profile.md#tail-latency), where even three bare fsync loops stall together for up to 19 ms
+every 100 ms. With the data in memory, that p99 is 2.1 to 2.7 ms.
 
 ## Method
 
