@@ -19,6 +19,9 @@ LONG_TTL = 600
 #: For a lease whose end a test waits for.
 SHORT_TTL = 5
 
+#: Since Python 3.12, `os.fork` prints this while the client's threads are running, as the README says.
+FORK_WARNING = r"This process \(pid=\d+\) is multi-threaded, use of fork\(\) may lead to deadlocks in the child"
+
 
 def pytest_report_header() -> str:
     """tests/runtimes/run checks this."""
@@ -67,6 +70,7 @@ class Program:
         start = "import raftlock, signal, sys, os, threading, time; signal.signal(signal.SIGINT, signal.default_int_handler)"
         # By default, a program that exits waits only a second for its releases and events.
         start += f"; raftlock._client.EXIT_LIMIT = {WAIT_SECONDS}"
+        start += f"; import warnings; warnings.filterwarnings('ignore', {FORK_WARNING!r}, DeprecationWarning)"
         source = f"{start}\nclient = raftlock.Client(connect_timeout={WAIT_SECONDS}, default_ttl={LONG_TTL}); name = {name!r}\n{source}"
         self.process = subprocess.Popen(
             [sys.executable, "-c", source],

@@ -92,8 +92,7 @@ print(os.waitpid(child, 0)[1], idle() == inherited)
 def test_a_signal_handler_forks_while_a_call_is_waiting(servers: Cluster, name: str) -> None:
     """The parent stays in its handler until the child has seen the ring and exited, so a child that takes the wake-up blocks the parent."""
     source = f"""
-import select, warnings
-warnings.simplefilter("ignore", DeprecationWarning)
+import select
 guard = client.lock(name).acquire()
 inherited, parent, poll = idle(), os.getpid(), select.poll
 def fork(*_):
@@ -122,8 +121,6 @@ print(status)
 
 def test_a_thread_forks_while_another_is_waiting(servers: Cluster, name: str) -> None:
     source = f"""
-import warnings
-warnings.simplefilter("ignore", DeprecationWarning)
 guard = client.lock(name).acquire()
 inherited = idle()
 waiter = threading.Thread(target=guard.wait_until_lost)
