@@ -90,9 +90,8 @@ public final class Driver {
                         variable("DRIVER_FIXTURE").isPresent() ? RaftLockTestServer.start() : null;
                 var client = createClient(server)) {
             THREADS.prestartAllCoreThreads();
-            new CompletableFuture<Void>()
-                    .completeOnTimeout(null, 1, TimeUnit.MILLISECONDS)
-                    .join(); // Starts the JDK's timer thread.
+            // Starts the JDK's timer thread.
+            new CompletableFuture<Void>().completeOnTimeout(null, 1, TimeUnit.MILLISECONDS).join();
             OUT.println("- ready " + System.getProperty("java.version"));
             var in = new BufferedReader(new InputStreamReader(System.in, UTF_8));
             for (var line = in.readLine(); line != null; line = in.readLine()) {

@@ -122,9 +122,9 @@ final class Acquisition {
                 boolean hasGrants = leases.stream().anyMatch(lease -> lease.token != 0);
                 var returned = giveBack();
                 if (hasGrants) {
-                    client.await(returned); // Otherwise the next round would find these locks still
+                    // Otherwise the next round would find these locks still held.
+                    client.await(returned);
                 }
-                // held.
                 if (refusal != null && Background.now() >= waitEnd) {
                     throw new NotAcquiredException(
                             obstacle + ": " + refusal.text("message"), refusal.text("holder"));

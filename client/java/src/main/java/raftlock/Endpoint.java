@@ -39,10 +39,9 @@ record Endpoint(String host, int port) {
                         it + "requires TLS; set a certificate directory containing ca.crt");
             }
             var host = parts.group(2);
+            // A zone is case-sensitive.
             endpoints.add(
-                    new Endpoint(
-                            host.contains("%") ? host : host.toLowerCase(Locale.ROOT),
-                            port)); // A zone is case-sensitive.
+                    new Endpoint(host.contains("%") ? host : host.toLowerCase(Locale.ROOT), port));
         }
         if (endpoints.isEmpty()) {
             throw RaftLockException.invalid(

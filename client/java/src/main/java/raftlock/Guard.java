@@ -508,9 +508,9 @@ public final class Guard implements AutoCloseable {
 
     private void clientCloses() {
         if (belongsToThisThread()) {
-            return; // The holder itself is closing the client, and must not wait for its own
+            // The holder itself is closing the client, and must not wait for its own release.
+            return;
         }
-        // release.
         client.finishBeforeClose(released);
         interrupt();
     }

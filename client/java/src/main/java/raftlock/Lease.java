@@ -365,9 +365,10 @@ final class Lease {
             }
             renewal = call.result;
         }
+        // `stopRenewing` cancels the call.
         call.start(Background.NEVER)
                 .thenAccept(
-                        answer -> { // `stopRenewing` cancels the call.
+                        answer -> {
                             synchronized (this) {
                                 renewal = null;
                             }

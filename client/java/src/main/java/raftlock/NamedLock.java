@@ -108,10 +108,9 @@ public final class NamedLock implements Lock {
     private boolean enter(long wait) throws InterruptedException {
         var entry = entries.get(key());
         if (entry != null) {
-            checkReentry(
-                    entry.guard); // This comes first, because a pending interrupt may signal this
+            // This comes first, because a pending interrupt may signal this loss.
+            checkReentry(entry.guard);
         }
-        // loss.
         if (Thread.interrupted()) {
             throw new InterruptedException();
         }

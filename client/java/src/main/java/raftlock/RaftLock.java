@@ -471,8 +471,8 @@ public final class RaftLock implements LockClient, AutoCloseable {
                         "an auth token requires TLS for non-loopback endpoints; set a certificate directory");
             }
             Connection.initializeJdk();
-            UUID.randomUUID(); // Also initialized early, because its first use needs a file
-            // descriptor.
+            // Also initialized early, because its first use needs a file descriptor.
+            UUID.randomUUID();
             var credentials = new Credentials(tls.open(), token, tokenFile);
             var cluster =
                     new Cluster(servers, credentials, resolver, connectTimeout, new Events(hook));

@@ -93,8 +93,8 @@ final class Timers {
     }
 
     private void sleep() {
-        wakesAt = Long.MAX_VALUE; // Set first, so that any task added after the next line unparks
-        // this thread.
+        // Set first, so that any task added after the queue is read unparks this thread.
+        wakesAt = Long.MAX_VALUE;
         var first = tasks.firstEntry();
         long now = Background.now();
         long until =

@@ -207,9 +207,8 @@ final class Tls {
     }
 
     private static KeyStore emptyStore() throws GeneralSecurityException, IOException {
-        var store =
-                KeyStore.getInstance(
-                        "JKS"); // The store stays in memory, and PKCS12 encryption would be slow.
+        // The store stays in memory, and PKCS12 encryption would be slow.
+        var store = KeyStore.getInstance("JKS");
         store.load(null, null);
         return store;
     }

@@ -270,9 +270,8 @@ final class CallChecks {
         other.cluster = "foreign";
         var client = server.clientBefore(other, "Unlock");
         client.lock("a").acquire().close();
-        client.cluster.silenceMin =
-                client.cluster.attemptLimitMin; // Disables probes, whose timeout would replace the
-        // expected error.
+        // Disables probes, whose timeout would replace the expected error.
+        client.cluster.silenceMin = client.cluster.attemptLimitMin;
         server.on("GetLock", (request, count) -> null);
         fails(Kind.UNAVAILABLE, "another cluster", () -> client.get("a"));
     }

@@ -35,9 +35,8 @@ final class Checks {
     private Checks() {}
 
     public static void main(String[] arguments) throws Exception {
-        System.out.println(
-                "runtime: "
-                        + System.getProperty("java.version")); // tests/runtimes/run checks this.
+        // tests/runtimes/run checks this.
+        System.out.println("runtime: " + System.getProperty("java.version"));
         var threads = Executors.newFixedThreadPool(16);
         var tests = new HashMap<String, Future<?>>();
         for (var suite : suites()) {

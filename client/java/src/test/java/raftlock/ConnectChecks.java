@@ -90,9 +90,8 @@ final class ConnectChecks {
 
     static void failoverWorksAfterDnsHasDied(FakeServer server) throws Exception {
         var other = new FakeServer();
-        server.client()
-                .get("a"); // A slow first response would make the client resolve the second name
-        // anyway.
+        // A slow first response would make the client resolve the second name anyway.
+        server.client().get("a");
         var resolved = ConcurrentHashMap.<String>newKeySet();
         var isDead = new AtomicBoolean();
         var client =
@@ -112,10 +111,8 @@ final class ConnectChecks {
         until(() -> resolved.size() == 2);
         isDead.set(true);
         server.on("Lock", (request, count) -> NO_LEADER);
-        other.on(
-                "Lock",
-                (request, count) ->
-                        count < 12 ? NO_LEADER : YES); // Long enough for a refresh to fail.
+        // Long enough for a refresh to fail.
+        other.on("Lock", (request, count) -> count < 12 ? NO_LEADER : YES);
         client.lock("a").acquire().close();
     }
 
@@ -146,13 +143,8 @@ final class ConnectChecks {
                             .endpoints("127.0.0.1:" + hole.getLocalPort(), server.endpoint())
                             .build();
             client.lock("a").acquire().close();
-            equal(
-                    true,
-                    client.cluster
-                            .servers()
-                            .get(0)
-                            .health
-                            .isSilent()); // A dial that merely fails would not cause this.
+            // A dial that merely fails would not cause this.
+            equal(true, client.cluster.servers().get(0).health.isSilent());
             // A slow response can cause another failover.
             while (client.cluster.current().endpoint.port() != server.port()) {
                 client.get("a");

@@ -127,9 +127,8 @@ final class FailoverChecks {
         server.on("Renew", (request, count) -> never());
         var lease = lease(client, "a", 30_000);
         equal(Call.ATTEMPT_LIMIT, lease.renewCall().limit(Map.of()));
-        lease.begin(
-                Background.now() - 25_100,
-                30_000); // Less than the usual attempt timeout is left of the lease.
+        // Less than the usual attempt timeout is left of the lease.
+        lease.begin(Background.now() - 25_100, 30_000);
         equal(true, lease.renewCall().limit(Map.of()) < 500 && lease.renewCall().pauseMax() < 500);
         lease.stop();
     }

@@ -127,9 +127,8 @@ final class LeaseChecks {
                                 .withoutAutoRenew()
                                 .run(
                                         guard -> {
-                                            server.calls("Renew")
-                                                    .clear(); // A slow grant is confirmed by a
-                                            // renewal.
+                                            // A slow grant is confirmed by a renewal.
+                                            server.calls("Renew").clear();
                                             untilInterrupted();
                                         }));
         equal(List.of(), server.calls("Renew"));

@@ -186,10 +186,8 @@ final class SettingsChecks {
                         .endpoints(server.endpoint())
                         .connectTimeout(Duration.ofMillis(7_000))
                         .build();
-        client.cluster.silenceMin =
-                Duration.ofHours(1)
-                        .toMillis(); // Disables probes, whose timeout would replace the expected
-        // error.
+        // Disables probes, whose timeout would replace the expected error.
+        client.cluster.silenceMin = Duration.ofHours(1).toMillis();
         long began = Background.now();
         fails(Kind.UNAVAILABLE, "no leader", () -> client.get("a"));
         equal(true, Background.now() - began >= 7_000);
@@ -216,8 +214,8 @@ final class SettingsChecks {
         Files.writeString(key, "\uFEFF" + Files.readString(key).replace("\n", "\r\n"));
         Thread.sleep(1_100);
         long began = Background.now();
-        credentials.freshToken(); // The first call after an idle period uses the new files, unless
-        // reading them is slow.
+        // The first call after an idle period uses the new files, unless reading them is slow.
+        credentials.freshToken();
         equal(true, credentials.tls() != first || Background.now() - began >= 250);
         until(() -> credentials.tls() != first);
         var builder = RaftLock.builder().endpoints(server.endpoint()).tls(folder);
