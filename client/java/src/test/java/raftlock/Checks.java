@@ -81,11 +81,11 @@ final class Checks {
                                 GuardChecks.class,
                                 Ipv6Checks.class,
                                 JobChecks.class,
+                                LeaderChecks.class,
                                 LeaseChecks.class,
                                 QueryChecks.class,
                                 ReleaseChecks.class,
                                 ServerOrderChecks.class,
-                                LeaderChecks.class,
                                 SettingsChecks.class,
                                 TestSupportChecks.class));
         if (Boolean.getBoolean("unary")) {
