@@ -217,7 +217,7 @@ final class Health {
         if (isTimeout && suspectSince(concluded.began)) {
             server.closeIdle();
         }
-        cluster.failed(server, failure);
+        cluster.failOver(server, failure);
         for (var request : failed) {
             request.fail(failure);
         }
