@@ -56,7 +56,7 @@ final class Server {
      * The cluster ID that the server last reported. Empty if it did not respond, and null if
      * untried. Guarded by the cluster's monitor.
      */
-    String named;
+    String reportedId;
 
     volatile String failure;
     volatile long failedAt = -Background.NEVER;
