@@ -106,11 +106,13 @@ final class Acquisition {
             }
             // The response to the last long poll arrives after the wait has ended. Even a short
             // wait gets the full connect timeout.
-            var patience = client.cluster.setup.patience();
+            var callDeadline = client.cluster.setup.callDeadline();
             LongSupplier deadline =
                     waitEnd == 0
-                            ? patience
-                            : () -> Math.max(waitEnd + Call.ATTEMPT_LIMIT, patience.getAsLong());
+                            ? callDeadline
+                            : () ->
+                                    Math.max(
+                                            waitEnd + Call.ATTEMPT_LIMIT, callDeadline.getAsLong());
             var releases = client.releases.of(names);
             // Otherwise this request could overtake the background releases, and find its lock
             // still held.
@@ -349,7 +351,8 @@ final class Acquisition {
             return CompletableFuture.completedFuture(null);
         }
         long deadline =
-                Background.now() + (client.cluster.wasReached ? Call.PATIENCE : Call.ATTEMPT_LIMIT);
+                Background.now()
+                        + (client.cluster.wasReached ? Call.CALL_TIMEOUT : Call.ATTEMPT_LIMIT);
         var calls =
                 leases.stream()
                         .map(lease -> lease.unlock(0, deadline))

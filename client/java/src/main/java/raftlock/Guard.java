@@ -459,7 +459,7 @@ public final class Guard implements AutoCloseable {
     }
 
     private static CompletableFuture<Call.Answer> unlock(Lease lease) {
-        return lease.unlock(0, Math.min(lease.end(), Background.now() + Call.PATIENCE));
+        return lease.unlock(0, Math.min(lease.end(), Background.now() + Call.CALL_TIMEOUT));
     }
 
     /**

@@ -264,7 +264,7 @@ final class Lease {
             return;
         }
         long wanted = Math.max(terms.delay(), TTL_MIN);
-        long deadline = Background.now() + Call.PATIENCE;
+        long deadline = Background.now() + Call.CALL_TIMEOUT;
         // An in-flight renewal can make the lease version stale. The response then contains the
         // current version.
         client.finishBeforeClose(

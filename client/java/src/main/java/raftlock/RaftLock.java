@@ -181,7 +181,7 @@ public final class RaftLock implements LockClient, AutoCloseable {
         }
         var work = unfinished.members().toArray(CompletableFuture<?>[]::new);
         var all = CompletableFuture.allOf(work).exceptionally(endsWithItsLease -> null);
-        var timer = Background.at(Background.now() + Call.PATIENCE, () -> all.complete(null));
+        var timer = Background.at(Background.now() + Call.CALL_TIMEOUT, () -> all.complete(null));
         all.join();
         timer.cancel(false);
         cluster.close();
@@ -257,7 +257,7 @@ public final class RaftLock implements LockClient, AutoCloseable {
 
     private Json ask(String method, Map<String, ?> request) throws InterruptedException {
         checkOpen();
-        return await(new Call(cluster, method, request).start(cluster.setup.patience())).json();
+        return await(new Call(cluster, method, request).start(cluster.setup.callDeadline())).json();
     }
 
     /** Configures a client. If a setting is specified more than once, the last value applies. */
@@ -266,7 +266,7 @@ public final class RaftLock implements LockClient, AutoCloseable {
         private final TlsSettings tls = new TlsSettings();
         private String endpoints = "";
         private String owner;
-        private long connectTimeout = Call.PATIENCE;
+        private long connectTimeout = Call.CALL_TIMEOUT;
         private Consumer<LockEvent> hook;
         private String token;
         private Path tokenFile;

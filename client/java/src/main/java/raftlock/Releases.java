@@ -10,7 +10,7 @@ import java.util.function.Supplier;
 
 /**
  * A client's background releases: Unlock calls that no thread waits for. Each completes or times
- * out within Call.PATIENCE.
+ * out within Call.CALL_TIMEOUT.
  */
 final class Releases {
     /**

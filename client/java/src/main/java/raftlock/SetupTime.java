@@ -47,7 +47,7 @@ final class SetupTime {
      * The deadline for a call that starts now and does not wait for a lock. It is extended while
      * the setup clock runs.
      */
-    LongSupplier patience() {
+    LongSupplier callDeadline() {
         long end = Background.now() + connectTimeout;
         long before = clock.total();
         return () -> end + Math.min(clock.total() - before, ALLOWANCE_MAX);
