@@ -112,7 +112,8 @@ final class Acquisition {
                             ? callDeadline
                             : () ->
                                     Math.max(
-                                            waitEnd + Call.ATTEMPT_LIMIT, callDeadline.getAsLong());
+                                            waitEnd + Call.ATTEMPT_TIMEOUT,
+                                            callDeadline.getAsLong());
             var releases = client.releases.of(names);
             // Otherwise this request could overtake the background releases, and find its lock
             // still held.
@@ -352,7 +353,7 @@ final class Acquisition {
         }
         long deadline =
                 Background.now()
-                        + (client.cluster.wasReached ? Call.CALL_TIMEOUT : Call.ATTEMPT_LIMIT);
+                        + (client.cluster.wasReached ? Call.CALL_TIMEOUT : Call.ATTEMPT_TIMEOUT);
         var calls =
                 leases.stream()
                         .map(lease -> lease.unlock(0, deadline))

@@ -222,7 +222,7 @@ final class Batch implements Runnable {
         synchronized (this) {
             closeIfUnwanted();
             if (unanswered == 0 && closer == null) {
-                closer = Background.at(Background.now() + Call.ATTEMPT_LIMIT, this::close);
+                closer = Background.at(Background.now() + Call.ATTEMPT_TIMEOUT, this::close);
             }
         }
     }

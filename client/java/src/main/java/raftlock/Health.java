@@ -33,7 +33,7 @@ final class Health {
      */
     private static final long SILENCE_FIRST = 100;
 
-    private static final long PROBE_LIMIT = 300;
+    private static final long PROBE_TIMEOUT = 300;
 
     /**
      * How long a probe stays open. A late response still marks the server as responsive, and
@@ -89,8 +89,8 @@ final class Health {
     }
 
     /** Raises a timeout that is too short for this server's latency. */
-    long scaled(long limit) {
-        return Math.max(Math.max(limit, cluster.silenceMin), LATENCY_FACTOR * latency);
+    long scaled(long timeout) {
+        return Math.max(Math.max(timeout, cluster.silenceMin), LATENCY_FACTOR * latency);
     }
 
     synchronized void add(Pending request) {
@@ -194,7 +194,7 @@ final class Health {
         nextRecheck = Background.now() + SILENCE;
         probe = new Probe(name);
         Background.THREADS.execute(probe::run);
-        Background.at(Background.now() + scaled(PROBE_LIMIT), probe::check);
+        Background.at(Background.now() + scaled(PROBE_TIMEOUT), probe::check);
     }
 
     /**
@@ -250,8 +250,8 @@ final class Health {
         }
 
         void check() {
-            long limit = scaled(PROBE_LIMIT);
-            long left = limit - (connection == null ? 0 : connection.silence());
+            long timeout = scaled(PROBE_TIMEOUT);
+            long left = timeout - (connection == null ? 0 : connection.silence());
             synchronized (Health.this) {
                 if (probe != this) {
                     return;
@@ -262,7 +262,7 @@ final class Health {
             } else {
                 conclude(
                         this,
-                        Failure.silent("no response to a probe within " + limit + " ms"),
+                        Failure.silent("no response to a probe within " + timeout + " ms"),
                         true);
             }
         }

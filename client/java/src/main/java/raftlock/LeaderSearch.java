@@ -80,7 +80,7 @@ final class LeaderSearch {
         var connection =
                 new Connection(
                         server.endpoint, server.address, cluster.credentials.tls(), cluster.setup);
-        var limit = Background.at(Background.now() + Call.ATTEMPT_LIMIT, connection::close);
+        var timer = Background.at(Background.now() + Call.ATTEMPT_TIMEOUT, connection::close);
         try {
             connection.headers = "raftlock-no-forward: 1\r\n";
             connection.open();
@@ -90,7 +90,7 @@ final class LeaderSearch {
         } catch (IOException | GeneralSecurityException | RuntimeException unreachable) {
             return NO_RESPONSE;
         } finally {
-            limit.cancel(false);
+            timer.cancel(false);
             connection.close();
         }
     }

@@ -471,8 +471,8 @@ final class Lease {
         }
 
         @Override
-        long limit(Map<String, ?> request) {
-            return hurried(Math.min(ATTEMPT_LIMIT, length / 6));
+        long attemptTimeout(Map<String, ?> request) {
+            return hurried(Math.min(ATTEMPT_TIMEOUT, length / 6));
         }
 
         @Override

@@ -108,9 +108,9 @@ final class LockCall extends Call {
     }
 
     @Override
-    long limit(Map<String, ?> request) {
+    long attemptTimeout(Map<String, ?> request) {
         long wait = request.get("waitMs") instanceof Long given ? given : 0;
-        return ATTEMPT_LIMIT + (request.containsKey("answerMs") ? Math.min(wait, PART) : wait);
+        return ATTEMPT_TIMEOUT + (request.containsKey("answerMs") ? Math.min(wait, PART) : wait);
     }
 
     @Override

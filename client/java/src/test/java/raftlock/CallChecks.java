@@ -195,7 +195,7 @@ final class CallChecks {
                                                 "Renew",
                                                 Map.of("resourceId", "" + number)) {
                                             @Override
-                                            long limit(Map<String, ?> request) {
+                                            long attemptTimeout(Map<String, ?> request) {
                                                 return 60_000;
                                             }
 
@@ -271,7 +271,7 @@ final class CallChecks {
         var client = server.clientBefore(other, "Unlock");
         client.lock("a").acquire().close();
         // Disables probes, whose timeout would replace the expected error.
-        client.cluster.silenceMin = client.cluster.attemptLimitMin;
+        client.cluster.silenceMin = client.cluster.attemptTimeoutMin;
         server.on("GetLock", (request, count) -> null);
         fails(Kind.UNAVAILABLE, "another cluster", () -> client.get("a"));
     }

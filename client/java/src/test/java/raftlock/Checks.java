@@ -140,7 +140,7 @@ final class Checks {
      * failover.
      */
     static RaftLock withoutAttemptTimeouts(RaftLock client) {
-        client.cluster.attemptLimitMin = Duration.ofHours(1).toMillis();
+        client.cluster.attemptTimeoutMin = Duration.ofHours(1).toMillis();
         return client;
     }
 
@@ -152,7 +152,7 @@ final class Checks {
         var client =
                 withoutAttemptTimeouts(
                         builder.connectTimeout(Duration.ofSeconds(LIMIT_SECONDS)).build());
-        client.cluster.silenceMin = client.cluster.attemptLimitMin;
+        client.cluster.silenceMin = client.cluster.attemptTimeoutMin;
         return client;
     }
 

@@ -126,10 +126,13 @@ final class FailoverChecks {
         var client = server.client();
         server.on("Renew", (request, count) -> never());
         var lease = lease(client, "a", 30_000);
-        equal(Call.ATTEMPT_LIMIT, lease.renewCall().limit(Map.of()));
+        equal(Call.ATTEMPT_TIMEOUT, lease.renewCall().attemptTimeout(Map.of()));
         // Less than the usual attempt timeout is left of the lease.
         lease.begin(Background.now() - 25_100, 30_000);
-        equal(true, lease.renewCall().limit(Map.of()) < 500 && lease.renewCall().pauseMax() < 500);
+        equal(
+                true,
+                lease.renewCall().attemptTimeout(Map.of()) < 500
+                        && lease.renewCall().pauseMax() < 500);
         lease.stop();
     }
 

@@ -126,7 +126,7 @@ final class FakeServer {
                                                                                 .get(0)
                                                                                 .failure
                                                                                 .contains("probe"));
-                                                cluster.silenceMin = cluster.attemptLimitMin;
+                                                cluster.silenceMin = cluster.attemptTimeoutMin;
                                             }
                                             return InetAddress.getAllByName("127.0.0.1");
                                         })

@@ -157,7 +157,7 @@ final class ServerOrderChecks {
             cluster.silenceMin = 0;
             health.recheck("a");
             until(health::isSilent);
-            cluster.silenceMin = cluster.attemptLimitMin;
+            cluster.silenceMin = cluster.attemptTimeoutMin;
         }
     }
 }
