@@ -19,7 +19,8 @@ final class LockCall extends Call {
      */
     private static final long REFUSAL_MEMORY = 60_000;
 
-    private static final long PART = 3_000;
+    /** How long the server may hold one long poll before it responds. */
+    private static final long LONG_POLL = 3_000;
 
     /**
      * How long an overdue attempt stays open if its server never recovers. No server keeps a call
@@ -77,8 +78,8 @@ final class LockCall extends Call {
         // Never send 0, which would leave the waiter from an earlier poll in the queue.
         fields.put("waitMs", Math.max(1, Math.min(waitEnd - Background.now(), server.waitMax)));
         // The next poll must arrive before the wait expires.
-        if (Background.now() >= server.refusesPartsUntil) {
-            fields.put("answerMs", Math.min(PART, server.waitMax / 2));
+        if (Background.now() >= server.refusesLongPollsUntil) {
+            fields.put("answerMs", Math.min(LONG_POLL, server.waitMax / 2));
         }
         return fields;
     }
@@ -110,7 +111,8 @@ final class LockCall extends Call {
     @Override
     long attemptTimeout(Map<String, ?> request) {
         long wait = request.get("waitMs") instanceof Long given ? given : 0;
-        return ATTEMPT_TIMEOUT + (request.containsKey("answerMs") ? Math.min(wait, PART) : wait);
+        return ATTEMPT_TIMEOUT
+                + (request.containsKey("answerMs") ? Math.min(wait, LONG_POLL) : wait);
     }
 
     @Override
@@ -145,7 +147,7 @@ final class LockCall extends Call {
             return true;
         }
         if (request.containsKey("answerMs") && refusal.contains("answerMs")) {
-            server.refusesPartsUntil = Background.now() + REFUSAL_MEMORY;
+            server.refusesLongPollsUntil = Background.now() + REFUSAL_MEMORY;
             return true;
         }
         var words = TOO_LONG.matcher(refusal);

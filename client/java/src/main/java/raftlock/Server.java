@@ -41,7 +41,7 @@ final class Server {
     volatile long refusesBatchesUntil;
 
     /** Until this time, requests to the server do not use long polling (answerMs). */
-    volatile long refusesPartsUntil;
+    volatile long refusesLongPollsUntil;
 
     /**
      * The longest wait that the server accepts: the cluster's wait_ms_max limit, which an operator

@@ -23,7 +23,7 @@ import java.util.stream.IntStream;
 final class CallChecks {
     private CallChecks() {}
 
-    static void lostAnswersAndPartsKeepTheRequestId(FakeServer server) throws Exception {
+    static void lostAnswersAndLongPollsKeepTheRequestId(FakeServer server) throws Exception {
         server.on(
                 "Lock",
                 (request, count) ->
@@ -36,7 +36,7 @@ final class CallChecks {
         equal(List.of("9007199254740993"), server.seen("Unlock", "fencingToken"));
     }
 
-    static void aWaitWithoutPartsLeavesAFrozenServer(FakeServer server) throws Exception {
+    static void aWaitWithoutLongPollsLeavesAFrozenServer(FakeServer server) throws Exception {
         var refusal = "{'code':'invalid_argument','message':'unrecognized field name answerMs'}";
         server.on(
                 "Lock", (request, count) -> request.text("answerMs").isEmpty() ? never() : refusal);
