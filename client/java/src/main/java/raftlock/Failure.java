@@ -19,7 +19,7 @@ final class Failure extends Exception {
     private static final long serialVersionUID = 1;
 
     /** Caps the retry delay that a server asks for. */
-    private static final long DELAY_MAX = 10_000;
+    private static final long RETRY_DELAY_MAX = 10_000;
 
     /**
      * The retry delay after a rate limit error from an older server, which does not specify one.
@@ -36,7 +36,7 @@ final class Failure extends Exception {
         super(message, null, false, false);
         this.code = code;
         this.reason = reason;
-        this.delay = Math.min(delay, DELAY_MAX);
+        this.delay = Math.min(delay, RETRY_DELAY_MAX);
     }
 
     static Failure silent(String message) {
