@@ -297,7 +297,7 @@ final class Acquisition {
             refusal = json;
             return Optional.empty();
         }
-        client.cluster.search.granted(client.cluster, name);
+        client.cluster.search.countGrant(client.cluster, name);
         return lease.accept(answer) ? Optional.of(answer) : Optional.empty();
     }
 

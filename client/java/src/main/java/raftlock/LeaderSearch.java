@@ -17,7 +17,7 @@ final class LeaderSearch {
      * The minimum time between searches. Jitter of up to 100% keeps a fleet from moving all at
      * once.
      */
-    private static final long PAUSE = 5_000;
+    private static final long SEARCH_PAUSE = 5_000;
 
     /** How long searches skip a server that has failed, so that the client does not flap. */
     private static final long AVOID_FAILED = 45_000;
@@ -29,7 +29,7 @@ final class LeaderSearch {
             due = new AtomicLong();
 
     /** Counts a grant, and starts a search if one is due. */
-    void granted(Cluster cluster, String name) {
+    void countGrant(Cluster cluster, String name) {
         long now = Background.now(), end = windowEnd.get(), at = due.get();
         if (now >= end && windowEnd.compareAndSet(end, now + BUSY_WINDOW)) {
             grants.set(0);
@@ -42,13 +42,13 @@ final class LeaderSearch {
         }
         Background.THREADS.execute(
                 () -> {
-                    search(cluster, cluster.current(), name);
-                    due.set(Background.now() + PAUSE / 2 + Background.around(PAUSE));
+                    findLeader(cluster, cluster.current(), name);
+                    due.set(Background.now() + SEARCH_PAUSE / 2 + Background.around(SEARCH_PAUSE));
                 });
     }
 
-    private static void search(Cluster cluster, Server from, String name) {
-        var current = probe(cluster, from, name);
+    private static void findLeader(Cluster cluster, Server from, String name) {
+        var current = probeLeader(cluster, from, name);
         if (current.isOk() || !current.failure().reason.equals("NOT_LEADER")) {
             return;
         }
@@ -58,12 +58,12 @@ final class LeaderSearch {
                     || cluster.isClosed) {
                 continue;
             }
-            var response = probe(cluster, server, name);
+            var response = probeLeader(cluster, server, name);
             // Behind a load balancer, one connection may reach the leader by chance.
             for (int again = 0; again < 2 && response.isOk(); again++) {
-                response = probe(cluster, server, name);
+                response = probeLeader(cluster, server, name);
             }
-            if (response.isOk() && cluster.move(from, server, response.cluster())) {
+            if (response.isOk() && cluster.moveToLeader(from, server, response.cluster())) {
                 return;
             }
         }
@@ -73,7 +73,7 @@ final class LeaderSearch {
      * Reads a lock without forwarding, which succeeds only on the leader. Uses its own connection,
      * so that no call is affected.
      */
-    private static Response probe(Cluster cluster, Server server, String name) {
+    private static Response probeLeader(Cluster cluster, Server server, String name) {
         if (server.address == null) {
             return NO_RESPONSE;
         }

@@ -92,7 +92,7 @@ final class LeaderChecks {
 
     private static void moveTo(RaftLock client, int leader) {
         var cluster = client.cluster;
-        equal(true, cluster.move(cluster.current(), cluster.servers().get(leader), "ours"));
+        equal(true, cluster.moveToLeader(cluster.current(), cluster.servers().get(leader), "ours"));
     }
 
     private static int currentIndex(RaftLock client) {
