@@ -231,8 +231,8 @@ final class Lease {
             }
 
             @Override
-            boolean isFinal(Failure failure) {
-                return false;
+            boolean isRetryable(Failure failure) {
+                return true;
             }
         };
     }

@@ -50,8 +50,9 @@ final class LeaseUpdate extends Call {
     }
 
     @Override
-    boolean isFinal(Failure failure) {
-        return super.isFinal(failure) || method.equals("Annotate") && failure.isUnknownMethod();
+    boolean isRetryable(Failure failure) {
+        boolean isUnsupported = method.equals("Annotate") && failure.isUnknownMethod();
+        return super.isRetryable(failure) && !isUnsupported;
     }
 
     /**
