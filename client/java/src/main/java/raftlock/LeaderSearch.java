@@ -10,8 +10,10 @@ import java.util.concurrent.atomic.AtomicLong;
  * Takes no monitor on a caller's thread.
  */
 final class LeaderSearch {
-    /** A client searches for the leader only after this many grants within this window. */
-    private static final long BUSY_GRANTS = 100, BUSY_WINDOW = 15_000;
+    /** A client searches for the leader only after this many grants within BUSY_WINDOW. */
+    private static final long BUSY_GRANTS = 100;
+
+    private static final long BUSY_WINDOW = 15_000;
 
     /**
      * The minimum time between searches. Jitter of up to 100% keeps a fleet from moving all at
@@ -24,27 +26,45 @@ final class LeaderSearch {
 
     private static final Response NO_RESPONSE = new Response(0, "", "");
 
-    private final AtomicLong grants = new AtomicLong(),
-            windowEnd = new AtomicLong(),
-            due = new AtomicLong();
+    /** The number of grants in the window that ends at `windowEnd`. */
+    private final AtomicLong grants = new AtomicLong();
+
+    private final AtomicLong windowEnd = new AtomicLong();
+
+    /** The earliest time for the next search. NEVER during a search, so that only one runs. */
+    private final AtomicLong searchDue = new AtomicLong();
 
     /** Counts a grant, and starts a search if one is due. */
     void countGrant(Cluster cluster, String name) {
-        long now = Background.now(), end = windowEnd.get(), at = due.get();
-        if (now >= end && windowEnd.compareAndSet(end, now + BUSY_WINDOW)) {
-            grants.set(0);
-        }
-        if (grants.incrementAndGet() < BUSY_GRANTS
-                || cluster.size() < 2
-                || now < at
-                || !due.compareAndSet(at, Background.NEVER)) {
+        long now = Background.now();
+        long dueAt = searchDue.get();
+        boolean isBusy = countInWindow(now) >= BUSY_GRANTS;
+        if (!isBusy || cluster.size() < 2 || now < dueAt) {
             return;
+        }
+
+        if (!searchDue.compareAndSet(dueAt, Background.NEVER)) {
+            return; // Another thread has started the search.
         }
         Background.THREADS.execute(
                 () -> {
                     findLeader(cluster, cluster.current(), name);
-                    due.set(Background.now() + SEARCH_PAUSE / 2 + Background.around(SEARCH_PAUSE));
+                    searchDue.set(
+                            Background.now() + SEARCH_PAUSE / 2 + Background.around(SEARCH_PAUSE));
                 });
+    }
+
+    /** Adds a grant to the window, or to a new one if it has ended. Returns the new count. */
+    private long countInWindow(long now) {
+        long end = windowEnd.get();
+        if (now >= end) {
+            // Only one of the threads that see the window end may reset the count.
+            boolean isFirst = windowEnd.compareAndSet(end, now + BUSY_WINDOW);
+            if (isFirst) {
+                grants.set(0);
+            }
+        }
+        return grants.incrementAndGet();
     }
 
     private static void findLeader(Cluster cluster, Server from, String name) {
