@@ -116,7 +116,7 @@ class Prober {
         continue;
       }
       route.link.reconnect(route.connection);
-      this.#endpoints.leave(route.server, failure);
+      this.#endpoints.failOver(route.server, failure);
       for (const { move } of health.pending) move();
       health.pending.clear();
     }

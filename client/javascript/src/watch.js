@@ -86,7 +86,7 @@ async function* states(cluster, request, { signal, known }) {
     if (!isPassing(failure)) throw toError(failure);
     if (failure.code !== "aborted") {
       opened.route.link.reconnect(opened.route.connection);
-      cluster.endpoints.leave(opened.route.server, failure);
+      cluster.endpoints.failOver(opened.route.server, failure);
     }
     if (now() - opened.sent > PAUSE_MAX) round = 1;
     await within(Math.max(backoff(round, PAUSE_MAX), failure.retryDelay ?? 0), signal);
