@@ -29,15 +29,15 @@ class Prober {
   /** @type {WeakMap<import("./connection.js").Connection, Health>} */
   #healths = new WeakMap();
   #endpoints;
-  #judge;
+  #checkClusterId;
 
   /**
    * @param {import("./endpoints.js").Endpoints} endpoints
-   * @param {(outcome: Outcome) => Outcome} judge Turns the response of another cluster into a failure.
+   * @param {(outcome: Outcome) => Outcome} checkClusterId Turns the response of another cluster into a failure.
    */
-  constructor(endpoints, judge) {
+  constructor(endpoints, checkClusterId) {
     this.#endpoints = endpoints;
-    this.#judge = judge;
+    this.#checkClusterId = checkClusterId;
   }
 
   /**
@@ -146,7 +146,7 @@ class Prober {
     const outcome = attempt.outcome.then((response) => {
       clearTimeout(timer);
       if (!response.failure) this.#measured(now() - response.sent);
-      return isOver ? response : this.#judge(response);
+      return isOver ? response : this.#checkClusterId(response);
     });
     for (let [step, length] = [0, this.#grace / STEPS]; step < STEPS; step++) {
       const response = await within(length, undefined, outcome);

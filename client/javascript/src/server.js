@@ -47,7 +47,7 @@ class Server {
   /** Why the last attempt on this server failed, or empty if it succeeded. */
   trouble = "";
   /** @type {string | undefined} The cluster ID that the server reported in the last attempt. */
-  cluster;
+  reportedId;
   failedAt = -Infinity;
   /** Until this time, requests to this server do not use long polling (`answerMs`). */
   refusesPartsUntil = 0;
@@ -210,7 +210,7 @@ class Server {
       ({ end, isGreeted, isRetired }) => {
         onChange(connection);
         if (end && (isGreeted || isRetired)) return;
-        if (end) [this.trouble, this.cluster] = [end.why, undefined];
+        if (end) [this.trouble, this.reportedId] = [end.why, undefined];
         this.#onDial(this, Boolean(end));
       },
     );
