@@ -35,7 +35,7 @@ async function acquire(
   await cluster.endpoints.awaitAddress(signal);
   const bounds = {
     signal,
-    until: Math.max(wait > 0 ? end + timing.attemptLimit : 0, now() + cluster.connectTimeout),
+    until: Math.max(wait > 0 ? end + timing.attemptTimeout : 0, now() + cluster.connectTimeout),
   };
   // All clients sort by UTF-8 bytes, so that those that want the same locks wait in the same queues.
   const sorted = [...names].sort((one, other) =>
@@ -65,7 +65,7 @@ async function acquire(
     const hasGrant = claims.some(({ token }) => token);
     const abandoned = Promise.all(claims.map((claim) => claim.abandon()));
     // Wait for the releases, or the next round could be blocked by this client's own grant.
-    if (hasGrant) await within(timing.attemptLimit, signal, abandoned);
+    if (hasGrant) await within(timing.attemptTimeout, signal, abandoned);
 
     const obstacle =
       answers.find((answer) => answer?.done) ?? answers.find((answer) => answer && !answer.success);

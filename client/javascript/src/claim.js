@@ -2,7 +2,7 @@
 "use strict";
 const { randomUUID } = require("./builtins.js").crypto;
 const { now } = require("./clock.js");
-const { CALL_LIMIT, PAUSE_MAX, TRIES_MAX } = require("./cluster.js");
+const { CALL_TIMEOUT, PAUSE_MAX, TRIES_MAX } = require("./cluster.js");
 const { InvalidArgument, Unavailable } = require("./errors.js");
 const { LateAttempts } = require("./late.js");
 const { timing } = require("./timing.js");
@@ -107,7 +107,7 @@ class Claim {
       while (
         turn &&
         !(await within(
-          Math.min(bounds.until - now(), CALL_LIMIT),
+          Math.min(bounds.until - now(), CALL_TIMEOUT),
           bounds.signal,
           turn.then(() => true),
         ))
@@ -224,7 +224,7 @@ class Claim {
    * lease. If the call fails, or the cluster has no lease versions, the lease runs for its full length. Never rejects.
    */
   async shortenToDelay() {
-    const [ttlMs, until] = [Math.max(this.#lockDelay, TTL_MIN), now() + CALL_LIMIT];
+    const [ttlMs, until] = [Math.max(this.#lockDelay, TTL_MIN), now() + CALL_TIMEOUT];
     // An in-flight renewal can make the lease version stale. The response then contains the current version.
     for (let attempt = 0; attempt < 2 && this.#version; attempt++) {
       const fields = { ttlMs, leaseVersion: String(this.#version) };
@@ -267,7 +267,7 @@ class Claim {
     };
     // Scale the timeout and backoff to the lease, so that neither a frozen server nor the pauses between attempts use it up.
     const [limit, pauseMax] = [
-      Math.min(timing.attemptLimit, this.length / 6),
+      Math.min(timing.attemptTimeout, this.length / 6),
       Math.min(PAUSE_MAX, this.length / 20),
     ];
     return this.#cluster.call({
@@ -307,7 +307,7 @@ class Claim {
       fencingToken: this.token ? String(this.token) : undefined,
       keepMs,
     };
-    const limit = Math.min(timing.attemptLimit, this.ttl / 3);
+    const limit = Math.min(timing.attemptTimeout, this.ttl / 3);
     let isSure = true;
     const call = this.#cluster.call({
       method: "Unlock",
@@ -322,7 +322,7 @@ class Claim {
   /** Releases any grant or queue position of a claim that was never handed to a caller. If that fails, they expire. */
   async abandon() {
     this.token = 0n; // a delayed duplicate of the Lock request may have been granted a different fencing token
-    if (this.#mayExist) await this.unlock(now() + CALL_LIMIT).catch(() => {});
+    if (this.#mayExist) await this.unlock(now() + CALL_TIMEOUT).catch(() => {});
   }
 
   /**
@@ -333,7 +333,7 @@ class Claim {
   #undo(route, request) {
     const attempt = route.server.send(route, "Unlock", request);
     this.#cluster.track(
-      within(timing.attemptLimit, undefined, attempt.outcome).finally(attempt.cancel),
+      within(timing.attemptTimeout, undefined, attempt.outcome).finally(attempt.cancel),
     );
   }
 
@@ -361,11 +361,11 @@ class Claim {
     // Never send 0, which would leave the waiter from an earlier poll in the queue.
     request.waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
     if (now() < server.refusesPartsUntil) {
-      return { request, limit: request.waitMs + timing.attemptLimit };
+      return { request, limit: request.waitMs + timing.attemptTimeout };
     }
     // The next poll must arrive before the wait expires.
     request.answerMs = Math.min(PART, Math.floor(server.waitMax / 2));
-    return { request, limit: Math.min(request.waitMs, PART) + timing.attemptLimit };
+    return { request, limit: Math.min(request.waitMs, PART) + timing.attemptTimeout };
   }
 }
 

@@ -4,7 +4,7 @@ const { acquire } = require("./acquire.js");
 const { types } = require("./builtins.js").util;
 const { Candidate } = require("./capacity.js");
 const { now } = require("./clock.js");
-const { CALL_LIMIT, Cluster } = require("./cluster.js");
+const { CALL_TIMEOUT, Cluster } = require("./cluster.js");
 const { AlreadyDone, ClientClosed, LockLost, NotAcquired } = require("./errors.js");
 const { Reporter } = require("./events.js");
 const { Hold } = require("./hold.js");
@@ -226,7 +226,7 @@ class Client {
   async close() {
     this.#closed.abort(new ClientClosed("the client is closed"));
     for (const hold of this.#holds) hold.close(this.#closed.signal.reason);
-    await within(CALL_LIMIT, undefined, this.#cluster.close());
+    await within(CALL_TIMEOUT, undefined, this.#cluster.close());
   }
 
   [Symbol.asyncDispose]() {

@@ -4,7 +4,7 @@
 // Renewals stop, and the leases expire unless the holder releases the lock first.
 "use strict";
 const { now } = require("./clock.js");
-const { CALL_LIMIT } = require("./cluster.js");
+const { CALL_TIMEOUT } = require("./cluster.js");
 const { LockLost, MayRunAgain, Unavailable } = require("./errors.js");
 const { Lease } = require("./lease.js");
 const { Lock } = require("./lock.js");
@@ -257,7 +257,9 @@ class Hold {
     const losses = await Promise.all(
       this.leases.map(async ({ claim, end }) => {
         // If no server responds, the lock becomes free when its lease expires.
-        const answer = await claim.unlock(Math.min(end, now() + CALL_LIMIT)).catch(() => undefined);
+        const answer = await claim
+          .unlock(Math.min(end, now() + CALL_TIMEOUT))
+          .catch(() => undefined);
         return answer?.wasGone
           ? notHolder(`lock ${claim.name} was lost: ${answer.message}`)
           : undefined;

@@ -130,7 +130,7 @@ class Lease {
    * renewals succeed while the call keeps failing.
    */
   #boundsOfChange() {
-    return { until: this.end + timing.attemptLimit, signal: this.#signal };
+    return { until: this.end + timing.attemptTimeout, signal: this.#signal };
   }
 
   #followClaim() {

@@ -80,8 +80,8 @@ class Prober {
   }
 
   /** How long a healthy server may take to respond. */
-  get #grace() {
-    return Math.min(Math.max(3 * this.#latency, timing.graceMin), timing.attemptLimit);
+  get #probeTimeout() {
+    return Math.min(Math.max(3 * this.#latency, timing.probeTimeoutMin), timing.attemptTimeout);
   }
 
   /**
@@ -103,7 +103,7 @@ class Prober {
       const rest = health.silentSince + this.#silenceMax(health) - now();
       if (rest > 0) {
         await new Promise((resolve) =>
-          setTimeout(resolve, Math.ceil(Math.min(rest, timing.graceMin))).unref(),
+          setTimeout(resolve, Math.ceil(Math.min(rest, timing.probeTimeoutMin))).unref(),
         );
         continue;
       }
@@ -129,8 +129,8 @@ class Prober {
    * @param {Health} health
    */
   #silenceMax({ heard, isWaiting }) {
-    if (heard <= this.#endpoints.failedAt) return this.#grace / 5;
-    return isWaiting ? 2 * this.#grace : this.#grace;
+    if (heard <= this.#endpoints.failedAt) return this.#probeTimeout / 5;
+    return isWaiting ? 2 * this.#probeTimeout : this.#probeTimeout;
   }
 
   /**
@@ -148,7 +148,7 @@ class Prober {
       if (!response.failure) this.#measured(now() - response.sent);
       return isOver ? response : this.#checkClusterId(response);
     });
-    for (let [step, length] = [0, this.#grace / STEPS]; step < STEPS; step++) {
+    for (let [step, length] = [0, this.#probeTimeout / STEPS]; step < STEPS; step++) {
       const response = await within(length, undefined, outcome);
       if (response) return response.failure;
     }

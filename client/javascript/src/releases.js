@@ -1,6 +1,6 @@
 // The releases that are in flight: `close` waits for all of them, and an acquire waits for the background releases of its names.
 "use strict";
-const { CALL_LIMIT } = require("./cluster.js");
+const { CALL_TIMEOUT } = require("./cluster.js");
 const { within } = require("./waiting.js");
 
 /** Beyond this many, callers wait for their own release, so that a slow cluster slows the application down and memory stays bounded. */
@@ -49,14 +49,16 @@ class Releases {
   }
 
   /**
-   * Waits for the pending background releases of these names, each of which gives up after `CALL_LIMIT`. `undefined` if there are none.
+   * Waits for the pending background releases of these names, each of which gives up after `CALL_TIMEOUT`. `undefined` if there are none.
    * @param {string[]} names
    * @param {AbortSignal} signal
    */
   after(names, signal) {
     const pending =
       this.#count === 0 ? [] : names.flatMap((name) => [...(this.#background.get(name) ?? [])]);
-    return pending.length === 0 ? undefined : within(2 * CALL_LIMIT, signal, Promise.all(pending));
+    return pending.length === 0
+      ? undefined
+      : within(2 * CALL_TIMEOUT, signal, Promise.all(pending));
   }
 }
 

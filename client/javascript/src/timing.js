@@ -3,11 +3,11 @@
 
 const timing = {
   /** How long a connection may be silent before it is probed, and the probe's timeout. Both are longer on a slow network. */
-  graceMin: 500,
+  probeTimeoutMin: 500,
   /** How long a dial may take before the next server is dialed in parallel, as in RFC 8305. */
   staggerDelay: 250,
   /** The timeout for one attempt of a request that does not wait. */
-  attemptLimit: 2000,
+  attemptTimeout: 2000,
   /** How long a failover skips a server that has timed out: about one election. */
   avoidFrozen: 1000,
   /** How long a search for the leader waits for a TCP connect, during which Node cannot exit. */

@@ -29,7 +29,11 @@ import {
 
 /** A timeout that is never reached. Each group turns on only the timeout that it tests, so it does not need to measure durations. */
 const OFF = 2 * LONG;
-Object.assign(timing, { graceMin: REAL_TIMING.graceMin, attemptLimit: OFF, watchSilence: OFF });
+Object.assign(timing, {
+  probeTimeoutMin: REAL_TIMING.probeTimeoutMin,
+  attemptTimeout: OFF,
+  watchSilence: OFF,
+});
 
 const NO_LEADER = refusal("unavailable", "NO_LEADER", "0.050s");
 const STATE = [{ locks: [{}] }];
@@ -249,7 +253,9 @@ describe("failover", TOGETHER, () => {
 });
 
 describe("dials", TOGETHER, () => {
-  before(() => Object.assign(timing, { graceMin: OFF, staggerDelay: REAL_TIMING.staggerDelay }));
+  before(() =>
+    Object.assign(timing, { probeTimeoutMin: OFF, staggerDelay: REAL_TIMING.staggerDelay }),
+  );
 
   it("dials one address again while a dial hangs", async (t) => {
     const server = await fake(t);

@@ -11,7 +11,7 @@ for (const name of Object.keys(process.env)) {
 
 /** The production timeouts, which failover tests restore. Other tests count calls, so even a long stall must not cause a retry. */
 export const REAL_TIMING = { ...timing };
-Object.assign(timing, { graceMin: 8000, staggerDelay: 8000, attemptLimit: 8000 });
+Object.assign(timing, { probeTimeoutMin: 8000, staggerDelay: 8000, attemptTimeout: 8000 });
 /** A timeout that only a failing test reaches. */
 export const LONG = 60_000;
 /** Leaves a stalled machine more than six seconds for a renewal. */

@@ -32,7 +32,7 @@ async function scripted(test, responses) {
         return responses.shift() ?? GRANT;
       },
       probe() {
-        timing.graceMin = OFF; // Only this probe times out, however slow the machine is.
+        timing.probeTimeoutMin = OFF; // Only this probe times out, however slow the machine is.
         return NEVER;
       },
     });
@@ -68,13 +68,17 @@ async function refusing(test, server) {
 // The cases change the shared timeouts, so they run one at a time.
 describe("the order of attempts when a server is", { timeout: LONG }, () => {
   beforeEach(() => {
-    Object.assign(timing, REAL_TIMING, { graceMin: OFF, staggerDelay: OFF, attemptLimit: OFF });
+    Object.assign(timing, REAL_TIMING, {
+      probeTimeoutMin: OFF,
+      staggerDelay: OFF,
+      attemptTimeout: OFF,
+    });
   });
 
   // The clients differ in how long they skip A, and all are right. Go and JavaScript skip it for a
   // second. Java skips it until it responds to a probe.
   it("frozen", async (t) => {
-    timing.graceMin = REAL_TIMING.graceMin;
+    timing.probeTimeoutMin = REAL_TIMING.probeTimeoutMin;
     timing.avoidFrozen = OFF;
     const responses = [NEVER, NO_LEADER, NO_LEADER, NO_LEADER, NO_LEADER];
     const { a, b, c, orderOfLock } = await scripted(t, responses);
@@ -130,7 +134,7 @@ describe("the order of attempts when a server is", { timeout: LONG }, () => {
   });
 
   it("frozen, and then the only one that serves", async (t) => {
-    timing.graceMin = REAL_TIMING.graceMin;
+    timing.probeTimeoutMin = REAL_TIMING.probeTimeoutMin;
     const a = await fake(t, {
       Lock: (_, count) => (count === 1 ? NEVER : GRANT),
       probe: () => NEVER,

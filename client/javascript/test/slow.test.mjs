@@ -6,7 +6,7 @@ import { TRIES_MAX } from "../src/cluster.js";
 import { timing } from "../src/timing.js";
 import { BUSY, GONE, GRANT, NEVER, REAL_TIMING, TOGETHER, deferred, fake } from "./fake.mjs";
 
-timing.attemptLimit = REAL_TIMING.attemptLimit;
+timing.attemptTimeout = REAL_TIMING.attemptTimeout;
 
 /**
  * A handler that responds to the first call only once it has been retried.
