@@ -10,7 +10,7 @@ const { within } = require("./waiting.js");
 const { NEEDS_VERSION_3, refusalOf } = require("./wire.js");
 
 /** The long-poll interval. A server responds to a waiter after this long, and keeps its queue position for another 10 s. */
-const PART = 3000;
+const LONG_POLL_INTERVAL = 3000;
 
 /** @typedef {{ until: number, signal?: AbortSignal }} Bounds */
 
@@ -137,7 +137,7 @@ class Claim {
           signal: bounds.signal,
           method: "Lock",
           late,
-          prepare: (server) => this.#part(server, waitEnd),
+          prepare: (server) => this.#longPoll(server, waitEnd),
           adapt: (request, failure) => this.#adapt(request, failure),
           // A running wait must keep its queue position. After a denial, `abandon` releases whatever a later attempt has acquired.
           settles: (it) => it.answer.done || (it.answer.queued ? it.sent : now()) >= (waitEnd ?? 0),
@@ -349,10 +349,11 @@ class Claim {
   }
 
   /**
+   * Builds the next long poll of a wait and its timeout. Without `waitEnd`, builds a Lock request that does not wait.
    * @param {import("./cluster.js").ServerLimits} server
    * @param {number | undefined} waitEnd
    */
-  #part(server, waitEnd) {
+  #longPoll(server, waitEnd) {
     // `Object.assign` is several times faster than an object literal with more than one spread.
     /** @type {import("./wire.js").Message} */
     const request = Object.assign({}, this.#key, this.#fields, this.#scheduled?.fields());
@@ -360,12 +361,12 @@ class Claim {
     if (waitEnd === undefined) return { request };
     // Never send 0, which would leave the waiter from an earlier poll in the queue.
     request.waitMs = Math.max(1, Math.min(server.waitMax, Math.ceil(waitEnd - now())));
-    if (now() < server.refusesPartsUntil) {
+    if (now() < server.refusesLongPollUntil) {
       return { request, limit: request.waitMs + timing.attemptTimeout };
     }
     // The next poll must arrive before the wait expires.
-    request.answerMs = Math.min(PART, Math.floor(server.waitMax / 2));
-    return { request, limit: Math.min(request.waitMs, PART) + timing.attemptTimeout };
+    request.answerMs = Math.min(LONG_POLL_INTERVAL, Math.floor(server.waitMax / 2));
+    return { request, limit: Math.min(request.waitMs, LONG_POLL_INTERVAL) + timing.attemptTimeout };
   }
 }
 

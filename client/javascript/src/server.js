@@ -50,7 +50,7 @@ class Server {
   reportedId;
   failedAt = -Infinity;
   /** Until this time, requests to this server do not use long polling (`answerMs`). */
-  refusesPartsUntil = 0;
+  refusesLongPollUntil = 0;
   /** The longest wait that the server accepts: the cluster's `wait_ms_max` limit, which an operator can lower. */
   waitMax = 600_000;
   #credentials;
@@ -174,7 +174,7 @@ class Server {
     if (allowed > 0 && allowed < request.waitMs) {
       this.waitMax = allowed;
     } else if ("answerMs" in request && message.includes("answerMs")) {
-      this.refusesPartsUntil = now() + REFUSAL_MEMORY;
+      this.refusesLongPollUntil = now() + REFUSAL_MEMORY;
     } else {
       return false;
     }

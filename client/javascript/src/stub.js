@@ -80,7 +80,7 @@ class StubCluster extends Cluster {
     call.signal?.throwIfAborted();
     const answer = await this.#answer(
       call,
-      call.prepare({ waitMax: Infinity, refusesPartsUntil: 0 }).request,
+      call.prepare({ waitMax: Infinity, refusesLongPollUntil: 0 }).request,
     );
     return /** @type {import("./server.js").Outcome} */ ({ answer, sent: now() });
   }

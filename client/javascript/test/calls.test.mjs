@@ -20,7 +20,7 @@ import {
   refusal,
 } from "./fake.mjs";
 
-const NO_PARTS = { code: "invalid_argument", message: "unrecognized field name 'answerMs'" };
+const NO_LONG_POLL = { code: "invalid_argument", message: "unrecognized field name 'answerMs'" };
 const state = (/** @type {number} */ queueLength, remainingMs = "9") => ({
   queueLength,
   holders: [{ fencingToken: "1", remainingMs }],
@@ -40,7 +40,7 @@ describe("calls", TOGETHER, () => {
     assert.equal(a.calls.Lock.length, 1);
   });
 
-  it("keeps its id through parts, and takes a new one when the place is gone", async (t) => {
+  it("keeps its id through long polls, and takes a new one when the place is gone", async (t) => {
     const { client, calls, called } = await fake(t, {
       Lock: (_, count) => [{ queued: true }, BUSY][count - 1],
     });
@@ -63,7 +63,7 @@ describe("calls", TOGETHER, () => {
   });
 
   it("remembers a refusal of answerMs", async (t) => {
-    const { client, calls } = await fake(t, { Lock: ({ answerMs }) => answerMs && NO_PARTS });
+    const { client, calls } = await fake(t, { Lock: ({ answerMs }) => answerMs && NO_LONG_POLL });
     await client.lock("a");
     await client.lock("b");
     assert.deepEqual(
@@ -92,8 +92,8 @@ describe("calls", TOGETHER, () => {
     );
   });
 
-  it("moves a wait without parts off a frozen server", async (t) => {
-    const old = await fake(t, { Lock: ({ answerMs }) => (answerMs ? NO_PARTS : NEVER) });
+  it("moves a wait without long polling off a frozen server", async (t) => {
+    const old = await fake(t, { Lock: ({ answerMs }) => (answerMs ? NO_LONG_POLL : NEVER) });
     const endpoint = await listen(
       createServer((near) => {
         const far = connect(Number(old.endpoint.split(":")[1]), "127.0.0.1").unref();
