@@ -4,7 +4,7 @@
 const { now } = require("./clock.js");
 const { timing } = require("./timing.js");
 const { within } = require("./waiting.js");
-const { SILENCE, isPassing } = require("./wire.js");
+const { SILENCE, isRetryable } = require("./wire.js");
 
 /** The response is awaited in steps: a blocked event loop uses up only one, so it does not look like a silent server. */
 const STEPS = 5;
@@ -111,7 +111,7 @@ class Prober {
       const failure = await this.#probe(route, name);
       if (health.heard > sent) continue; // the server is only busy
       // A server that denies the probe is no reason to retry the calls.
-      if (!failure || !isPassing(failure)) {
+      if (!failure || !isRetryable(failure)) {
         hear(health, true);
         continue;
       }

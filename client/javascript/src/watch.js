@@ -7,7 +7,7 @@ const { RaftLockError } = require("./errors.js");
 const { asker, get } = require("./queries.js");
 const { backoff, within } = require("./waiting.js");
 const { WatchStream } = require("./watch-stream.js");
-const { isFree, isPassing, refusalOf, toError } = require("./wire.js");
+const { isFree, isRetryable, refusalOf, toError } = require("./wire.js");
 
 /** The polling interval for a server without Watch. After `POLLS` polls, Watch is tried again, in case the server was upgraded. */
 const POLL_INTERVAL = 1000;
@@ -83,7 +83,7 @@ async function* states(cluster, request, { signal, known }) {
     }
     seen = { cluster: opened.cluster, revision: stream.revision };
     const { failure } = stream;
-    if (!isPassing(failure)) throw toError(failure);
+    if (!isRetryable(failure)) throw toError(failure);
     if (failure.code !== "aborted") {
       opened.route.link.reconnect(opened.route.connection);
       cluster.endpoints.failOver(opened.route.server, failure);

@@ -81,7 +81,7 @@ function fromException(error) {
  * Whether another attempt may succeed.
  * @param {Failure} failure
  */
-function isPassing({ code, reason }) {
+function isRetryable({ code, reason }) {
   return (
     ["unavailable", "deadline_exceeded", "aborted", "canceled"].includes(code) ||
     reason === "RATE_LIMITED"
@@ -207,8 +207,8 @@ module.exports = {
   fromException,
   isFree,
   isFromServer,
-  isPassing,
   isRefusal,
+  isRetryable,
   parse,
   refusalOf,
   toError,
