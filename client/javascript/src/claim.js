@@ -160,7 +160,7 @@ class Claim {
             versionOf(answer),
           ];
         }
-        if (answer.success) this.#cluster.granted(this.name);
+        if (answer.success) this.#cluster.countGrant(this.name);
         if (!answer.queued || sent >= (waitEnd ?? 0)) return answer;
       }
     } catch (error) {
