@@ -16,7 +16,8 @@ const PAUSE_MAX = 200;
  * An ordered round waits for further locks while it holds some. To break deadlocks, it gives up after a timeout. That timeout doubles
  * each time, up to the maximum or a third of the TTL, because the locks are not renewed meanwhile.
  */
-const [DEADLOCK_TIMEOUT_MIN, DEADLOCK_TIMEOUT_MAX] = [200, 10_000];
+const DEADLOCK_TIMEOUT_MIN = 200;
+const DEADLOCK_TIMEOUT_MAX = 10_000;
 
 /** @typedef {import("./claim.js").Bounds} Bounds */
 

@@ -25,7 +25,8 @@ class Credentials {
       const context = contextFromMemory(tlsPem);
       this.#context = () => context;
     } else if (tls) {
-      const [folder, needed] = [resolve(tls), new Set(["ca.crt"])];
+      const folder = resolve(tls);
+      const needed = new Set(["ca.crt"]);
       this.#context = current(() => contextFromFiles(folder, needed));
     }
     if (authTokenFile) {
@@ -83,7 +84,8 @@ function wrongName(certificate, host) {
  * @param {() => T} read
  */
 function current(read) {
-  let [value, readAt] = [read(), now()];
+  let value = read();
+  let readAt = now();
   return () => {
     if (now() - readAt < READ_INTERVAL) return value;
     readAt = now();

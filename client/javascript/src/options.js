@@ -170,7 +170,8 @@ function lockTerms(given, options, defaults) {
   /** @type {object} */
   let mode = shared ? { mode: "MODE_SHARED" } : {};
   if (permits !== undefined || capacity !== undefined) {
-    const [taken, all] = [permits ?? 1, capacity ?? 0];
+    const taken = permits ?? 1;
+    const all = capacity ?? 0;
     demand(!shared, "shared cannot be combined with permits or capacity");
     demand(
       [taken, all].every(Number.isInteger) && taken >= 1 && taken <= all,

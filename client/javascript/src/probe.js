@@ -107,7 +107,9 @@ class Prober {
         );
         continue;
       }
-      const [sent, [{ name }]] = [now(), health.pending];
+
+      const sent = now();
+      const [{ name }] = health.pending;
       const failure = await this.#probe(route, name);
       if (health.heard > sent) continue; // the server is only busy
       // A server that denies the probe is no reason to retry the calls.
@@ -148,7 +150,9 @@ class Prober {
       if (!response.failure) this.#measured(now() - response.sent);
       return isOver ? response : this.#checkClusterId(response);
     });
-    for (let [step, length] = [0, this.#probeTimeout / STEPS]; step < STEPS; step++) {
+
+    const length = this.#probeTimeout / STEPS;
+    for (let step = 0; step < STEPS; step++) {
       const response = await within(length, undefined, outcome);
       if (response) return response.failure;
     }
@@ -162,7 +166,8 @@ class Prober {
  * @param {boolean} isProbe
  */
 function hear(health, isProbe) {
-  health.heard = health.silentSince = now();
+  health.heard = now();
+  health.silentSince = health.heard;
   health.isWaiting = isProbe;
 }
 

@@ -62,7 +62,8 @@ class Resolver {
         )
         .catch((error) => (entry.trouble = error.message))
         .finally(() => {
-          [entry.lookupBegan, entry.lookupDue] = [undefined, now() + LOOKUP_INTERVAL];
+          entry.lookupBegan = undefined;
+          entry.lookupDue = now() + LOOKUP_INTERVAL;
           this.#listener.ended();
         });
     }

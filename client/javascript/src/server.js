@@ -210,7 +210,10 @@ class Server {
       ({ end, isGreeted, isRetired }) => {
         onChange(connection);
         if (end && (isGreeted || isRetired)) return;
-        if (end) [this.trouble, this.reportedId] = [end.why, undefined];
+        if (end) {
+          this.trouble = end.why;
+          this.reportedId = undefined;
+        }
         this.#onDial(this, Boolean(end));
       },
     );
@@ -244,7 +247,8 @@ function read(stream, method) {
   return new Promise((resolve, reject) => {
     stream.on("error", reject).on("close", () => reject(HUNG_UP));
     stream.on("response", (headers) => {
-      const [status, cluster] = [headers[":status"], headers["raftlock-cluster-id"]?.toString()];
+      const status = headers[":status"];
+      const cluster = headers["raftlock-cluster-id"]?.toString();
       if (status === 200 && method === "Watch") {
         resolve({ cluster, lines: stream });
         return;

@@ -78,7 +78,8 @@ class WatchStream {
   /** @param {import("./wire.js").Message} message A WatchResponse. */
   #merge({ revision = 0, locks = [], complete }) {
     if (BigInt(revision) >= this.revision) {
-      [this.revision, this.#isCurrent] = [BigInt(revision), true];
+      this.revision = BigInt(revision);
+      this.#isCurrent = true;
     }
     for (const lock of locks) this.#add(toLockInfo(lock));
     if (complete) for (const resourceId of this.#unlisted) this.#add(toLockInfo({ resourceId }));
