@@ -91,7 +91,8 @@ class Claim {
     try {
       if (waitEnd === undefined || isBurst) {
         const answer = await this.#try(bounds);
-        if (waitEnd === undefined || !answer || answer.success || answer.done) return answer;
+        const isHeldByOther = answer && !answer.success && !answer.done;
+        if (waitEnd === undefined || !isHeldByOther) return answer;
       }
       return await this.#request(waitEnd, bounds);
     } finally {
@@ -104,14 +105,12 @@ class Claim {
     const { turn, leave } = this.#cluster.tries.enter();
     try {
       // Wait in steps, because the deadline may be infinite and a timer's delay cannot be.
-      while (
-        turn &&
-        !(await within(
-          Math.min(bounds.until - now(), CALL_TIMEOUT),
-          bounds.signal,
-          turn.then(() => true),
-        ))
-      ) {
+      while (turn) {
+        const step = Math.min(bounds.until - now(), CALL_TIMEOUT);
+        const admitted = turn.then(() => true);
+        const isAdmitted = await within(step, bounds.signal, admitted);
+        if (isAdmitted) break;
+
         if (now() >= bounds.until) {
           throw new Unavailable(
             `timed out waiting for earlier calls: ${this.#cluster.endpoints.report()}`,
@@ -151,7 +150,9 @@ class Claim {
             if (this.#isOrphan(fencingToken)) this.#undo(route, { ...this.#key, fencingToken });
           },
         });
-        if (answer.success || answer.queued || (waitEnd && !answer.done)) this.#mayExist = true;
+
+        const mayBeQueued = answer.queued || (waitEnd && !answer.done);
+        if (answer.success || mayBeQueued) this.#mayExist = true;
         if (this.#undone.includes(cluster)) return undefined;
         if (answer.success) {
           [this.token, this.since, this.#version] = [

@@ -117,8 +117,11 @@ class Connection {
   };
 
   #tick() {
-    const isIdle =
-      this.#idleTicks++ > 0 && this.isGreeted && this.streams === 0 && this.#silentTicks === 0;
+    const hasNoNewRequest = this.#idleTicks > 0;
+    this.#idleTicks++;
+    const isResponsive = this.isGreeted && this.#silentTicks === 0;
+    const isIdle = hasNoNewRequest && this.streams === 0 && isResponsive;
+
     if (this.streams === 0 && (this.isRetired || !this.isOpen)) {
       this.close("connection replaced");
     } else if (!this.isOpen) {

@@ -160,7 +160,10 @@ class Hold {
     const isCanceled =
       this.#told || signal?.aborted || ["AbortError", "TimeoutError"].includes(Object(error).name);
     // A leader that stops hands over immediately.
-    if (!isCanceled || lockDelay === 0 || candidate || !this.check() || this.loss) return;
+    const needsDelay = isCanceled && lockDelay !== 0 && !candidate;
+    if (!needsDelay) return;
+    if (!this.check() || this.loss) return;
+
     for (const { claim } of this.leases) this.#owner.releases.add(claim.shortenToDelay());
     this.#end();
     this.#tell(undefined);

@@ -71,11 +71,16 @@ class Link {
       if (connection.hasResponded) this.#remove(connection);
       else this.#fail(connection);
     }
+
     const found = this.#pool.find(hasRoom);
     if (found?.hasServed) this.#replaceSpare(undefined);
     if (found || this.isFull) return found;
+
     const newest = this.#dials.at(-1);
-    if (newest ? now() - newest.began >= REDIAL_DELAY : now() - this.#failed >= REDIAL_PAUSE) {
+    const isDialDue = newest
+      ? now() - newest.began >= REDIAL_DELAY
+      : now() - this.#failed >= REDIAL_PAUSE;
+    if (isDialDue) {
       const connection = this.#dial((changed) => this.#changed(changed));
       this.#dials.push(connection);
       this.#all.add(connection);

@@ -315,7 +315,8 @@ function endpoint(text, isSecure) {
   demand(!text.includes("@"), "endpoints must not contain credentials (@); use host:port");
   const [, scheme = "", name, v6, host, port] =
     /^(?:(https?):\/\/)?((?:\[(.+)\]|([\w.-]+)):(\d+))\/?$/i.exec(text) ?? [];
-  const isValid = Number(port) >= 1 && Number(port) <= 65_535 && (!v6 || isIPv6(v6));
+  const isPortValid = Number(port) >= 1 && Number(port) <= 65_535;
+  const isValid = isPortValid && (!v6 || isIPv6(v6));
   demand(isValid, `endpoint "${text}" must be host:port or [IPv6 address]:port`);
   if (isSecure) {
     demand(

@@ -48,18 +48,16 @@ class Resolver {
   /** Resolves the DNS names in the background. The known addresses are used meanwhile. */
   refresh() {
     for (const entry of this.entries) {
-      if (entry.lookupBegan !== undefined || now() < entry.lookupDue || isIP(entry.endpoint.host)) {
-        continue;
-      }
+      const isRunning = entry.lookupBegan !== undefined;
+      if (isRunning || now() < entry.lookupDue || isIP(entry.endpoint.host)) continue;
+
       entry.lookupBegan = now();
       dns
         .lookup(entry.endpoint.host, { all: true })
-        .then((found) =>
-          this.#listener.found(
-            entry,
-            found.slice(0, ADDRESSES_MAX).map(({ address }) => address),
-          ),
-        )
+        .then((found) => {
+          const addresses = found.slice(0, ADDRESSES_MAX).map(({ address }) => address);
+          this.#listener.found(entry, addresses);
+        })
         .catch((error) => (entry.trouble = error.message))
         .finally(() => {
           entry.lookupBegan = undefined;
