@@ -322,7 +322,8 @@ class Claim {
 
   /** Releases any grant or queue position of a claim that was never handed to a caller. If that fails, they expire. */
   async abandon() {
-    this.token = 0n; // a delayed duplicate of the Lock request may have been granted a different fencing token
+    // A delayed duplicate of the Lock request may have been granted a different fencing token.
+    this.token = 0n;
     if (this.#mayExist) await this.unlock(now() + CALL_TIMEOUT).catch(() => {});
   }
 

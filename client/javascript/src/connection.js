@@ -144,7 +144,8 @@ function cancel(stream) {
   if (stream.pending) {
     stream.destroy(); // `close` would still send the request once the connection is established
   } else {
-    afterRead(() => stream.resume().close(constants.NGHTTP2_CANCEL)); // a stream with unread data would stay open
+    // A stream with unread data would stay open.
+    afterRead(() => stream.resume().close(constants.NGHTTP2_CANCEL));
   }
 }
 

@@ -55,7 +55,8 @@ class Hold {
       (claim) =>
         new Lease(claim, terms.autoRenew, {
           lost: (loss) => {
-            this.#checkLimit(); // after a process pause, the maximum hold time may have been reached first
+            // After a process pause, the maximum hold time may have been reached first.
+            this.#checkLimit();
             this.#end();
             this.#lose(loss);
           },

@@ -111,12 +111,16 @@ class Prober {
       const sent = now();
       const [{ name }] = health.pending;
       const failure = await this.#probe(route, name);
-      if (health.heard > sent) continue; // the server is only busy
+
+      // If another response has arrived meanwhile, the server is only busy.
+      if (health.heard > sent) continue;
+
       // A server that denies the probe is no reason to retry the calls.
       if (!failure || !isRetryable(failure)) {
         hear(health, true);
         continue;
       }
+
       route.link.reconnect(route.connection);
       this.#endpoints.failOver(route.server, failure);
       for (const { move } of health.pending) move();

@@ -145,7 +145,8 @@ describe("calls", TOGETHER, () => {
     const server = await fake(t, {
       Batch: (_, count) => (count < 3 ? { status: 503, body: unknownKey } : undefined),
       GetLock: (_, count) => (count === 1 ? unknownKey : NEVER),
-      probe: () => ({ ...unknownKey, code: "permission_denied" }), // keeps the error message, and does not cause a failover
+      // Keeps the error message, and does not cause a failover.
+      probe: () => ({ ...unknownKey, code: "permission_denied" }),
     });
     await server.client.lock("a");
     await assert.rejects(observed(t, [server], { connectTimeout: 7000 }).client.get("a"), {
@@ -271,7 +272,8 @@ it("paces a burst by the answers of a slow server, and lets all of it wait", asy
     },
   });
   for (let index = 0; index < 3 * 128; index++) client.lock("busy").catch(() => {});
-  await called("Lock", 5 * 128); // each caller sends a waiting request, and all but the first 128 first try without waiting
+  // Each caller sends a waiting request, and all but the first 128 first try without waiting.
+  await called("Lock", 5 * 128);
   assert.ok(most > 0 && most <= 128, `${most} tries at once`);
   await client.lock("free");
 });

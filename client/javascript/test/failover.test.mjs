@@ -160,7 +160,8 @@ describe("failover", TOGETHER, () => {
     await clientOf(t, a, b).lock("a");
     const [{ requestId, stream }] = a.calls.Lock;
     assert.deepEqual([wasCancelled, b.calls.Lock[0].requestId], [false, requestId]);
-    if (!stream.closed) await once(stream, "close"); // the first call is canceled after the grant, when that is harmless
+    // The first call is canceled after the grant, when that is harmless.
+    if (!stream.closed) await once(stream, "close");
   });
 
   it("counts a late grant from its own attempt", async (t) => {
