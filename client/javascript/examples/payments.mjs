@@ -1,7 +1,8 @@
 // Charges each payment once, on PostgreSQL. Copy this file into your application.
 // docs/guides/payments.md has the tables, and explains what each step prevents.
 
-// Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
+// Keep this below your provider's retention period for idempotency keys, or a late retry charges
+// again.
 const RETRY_WINDOW = "5 hours";
 
 // Each statement autocommits, so a paused process holds no row lock.
@@ -29,12 +30,14 @@ export class TooOld extends Error {}
  * @property {{ totalCount: number, query(sql: string, values?: unknown[]): Promise<{ rows: Record<string, string>[] }> }} pool
  *   A node-postgres `Pool`. Give it an `error` listener, or a database restart crashes the process.
  * @property {(idempotencyKey: string, cents: number, signal: AbortSignal) => Promise<boolean>} charge
- *   Calls your provider, and stops when `signal` aborts. Anything but a definite approval (true) or decline must reject.
+ *   Calls your provider, and stops when `signal` aborts. Anything but a definite approval (true) or
+ *   decline must reject.
  */
 
 /**
- * Charges a payment unless it is finished, and resolves to "charged", "declined" or "canceled". After any error other than
- * NoSuchPayment or TooOld, call `pay` again: the customer may have been charged.
+ * Charges a payment unless it is finished, and resolves to "charged", "declined" or "canceled".
+ * After any error other than NoSuchPayment or TooOld, call `pay` again: the customer may have been
+ * charged.
  * @param {Services} services
  * @param {string | number | bigint} id
  * @returns {Promise<string>}
@@ -69,7 +72,8 @@ export async function pay({ locks, pool, charge }, id) {
 }
 
 /**
- * Finishes payments whose outcome is unknown, because their callers may never retry. Call it every minute.
+ * Finishes payments whose outcome is unknown, because their callers may never retry. Call it every
+ * minute.
  * @param {Services} services
  * @returns {Promise<void>}
  */

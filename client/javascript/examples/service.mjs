@@ -1,4 +1,5 @@
-// A lock, a cron job that runs once, and leader election. Set RAFTLOCK_ENDPOINTS before running this example.
+// A lock, a cron job that runs once, and leader election. Set RAFTLOCK_ENDPOINTS before running
+// this example.
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "raftlock";
 

@@ -1,5 +1,6 @@
-// Acquires all of the requested lock names, or none. Odd rounds wait for one lock while holding none, and only try the others.
-// That would rarely get several busy locks, so even rounds wait for the locks in order.
+// Acquires all of the requested lock names, or none. Odd rounds wait for one lock while holding
+// none, and only try the others. That would rarely get several busy locks, so even rounds wait for
+// the locks in order.
 "use strict";
 const { isOutOfCapacity } = require("./capacity.js");
 const { Claim } = require("./claim.js");
@@ -9,12 +10,16 @@ const { leaseEnd } = require("./lease.js");
 const { timing } = require("./timing.js");
 const { backoff, within } = require("./waiting.js");
 
-/** The maximum backoff between rounds. The random backoff separates clients that keep taking each other's locks. */
+/**
+ * The maximum backoff between rounds. The random backoff separates clients that keep taking each
+ * other's locks.
+ */
 const PAUSE_MAX = 200;
 
 /**
- * An ordered round waits for further locks while it holds some. To break deadlocks, it gives up after a timeout. That timeout doubles
- * each time, up to the maximum or a third of the TTL, because the locks are not renewed meanwhile.
+ * An ordered round waits for further locks while it holds some. To break deadlocks, it gives up
+ * after a timeout. That timeout doubles each time, up to the maximum or a third of the TTL, because
+ * the locks are not renewed meanwhile.
  */
 const DEADLOCK_TIMEOUT_MIN = 200;
 const DEADLOCK_TIMEOUT_MAX = 10_000;
@@ -22,7 +27,8 @@ const DEADLOCK_TIMEOUT_MAX = 10_000;
 /** @typedef {import("./claim.js").Bounds} Bounds */
 
 /**
- * Resolves to one granted claim per lock name, each with a valid lease. On failure, any grants are released in the background.
+ * Resolves to one granted claim per lock name, each with a valid lease. On failure, any grants are
+ * released in the background.
  * @param {import("./cluster.js").Cluster} cluster
  * @param {import("./options.js").Terms} terms
  * @param {number} began When the wait began.
@@ -38,7 +44,8 @@ async function acquire(
     signal,
     until: Math.max(wait > 0 ? end + timing.attemptTimeout : 0, now() + cluster.connectTimeout),
   };
-  // All clients sort by UTF-8 bytes, so that those that want the same locks wait in the same queues.
+  // All clients sort by UTF-8 bytes, so that those that want the same locks wait in the same
+  // queues.
   const sorted = [...names].sort((one, other) =>
     Buffer.compare(Buffer.from(one), Buffer.from(other)),
   );
@@ -125,8 +132,9 @@ async function askInOrder([first, ...others], waitEnd, earlier, bounds) {
 }
 
 /**
- * Whether all claims are held now. After a long wait, the client cannot tell when the lease began, so it renews first. It also renews if
- * there are several locks: the highest fencing token covers all of them only if all were still held when it was granted.
+ * Whether all claims are held now. After a long wait, the client cannot tell when the lease began,
+ * so it renews first. It also renews if there are several locks: the highest fencing token covers
+ * all of them only if all were still held when it was granted.
  * @param {Claim[]} claims
  * @param {Bounds} bounds
  */
@@ -144,7 +152,8 @@ async function confirm(claims, { signal, until }) {
 }
 
 /**
- * Like `Promise.all`, but rejects only after all calls have settled, so that no Lock is sent after the Unlock that cleans it up.
+ * Like `Promise.all`, but rejects only after all calls have settled, so that no Lock is sent after
+ * the Unlock that cleans it up.
  * @template T
  * @param {Promise<T>[]} calls
  */

@@ -1,4 +1,5 @@
-// One Batch call. It sends several operations, and delivers each result as soon as its line of the response arrives.
+// One Batch call. It sends several operations, and delivers each result as soon as its line of the
+// response arrives.
 "use strict";
 const { cancel } = require("./connection.js");
 const {
@@ -18,14 +19,19 @@ const HUNG_UP = unavailable("connection closed by the server");
 
 /**
  * @typedef {object} Owner
- * @property {(count: number) => void} answered Called with the number of operations that are no longer pending in this call.
+ * @property {(count: number) => void} answered Called with the number of operations that are no
+ *   longer pending in this call.
  * @property {() => void} ended Called once, when no caller is waiting for a result any more.
  * @property {() => void} unsupported Called if the server, or a proxy, does not support Batch.
- * @property {(operation: Operation) => void} resend Resends an unexecuted operation as a unary call.
+ * @property {(operation: Operation) => void} resend Resends an unexecuted operation as a unary
+ *   call.
  */
 
 class BatchCall {
-  /** @type {(Operation | undefined)[]} The operations by index. Each is cleared when its result arrives. */
+  /**
+   * The operations by index. Each is cleared when its result arrives.
+   * @type {(Operation | undefined)[]}
+   */
   #operations;
   #unanswered;
   /** The number of operations that have no result yet and are not canceled. */
@@ -83,7 +89,8 @@ class BatchCall {
       .on("response", (response) => {
         this.#status = response[":status"];
         this.#cluster = response["raftlock-cluster-id"]?.toString();
-        // Do not wait for the body: a server that responds before it has read the request may reset the stream.
+        // Do not wait for the body: a server that responds before it has read the request may reset
+        // the stream.
         if (this.#status === 404) this.#rejected();
       })
       .on("data", (part) => this.#read(String(part)))
@@ -92,7 +99,9 @@ class BatchCall {
       .on("close", () => this.#fail(HUNG_UP));
   }
 
-  /** Resends the operations as unary calls. Use this only if the server has executed none of them. */
+  /**
+   * Resends the operations as unary calls. Use this only if the server has executed none of them.
+   */
   resendSingly() {
     this.#drain((operation) => operation.isSettled || this.#owner.resend(operation));
   }
@@ -123,7 +132,8 @@ class BatchCall {
     if (!message || !Array.isArray(results)) {
       this.#abort(this.#unrecognized());
     } else if (message.error) {
-      // Whatever its code, this error is not a rejection, because the remaining operations may have been executed.
+      // Whatever its code, this error is not a rejection, because the remaining operations may have
+      // been executed.
       this.#abort({ ...toFailure(Object(message.error)), code: "unavailable", reason: undefined });
     } else {
       const before = this.#unanswered;
@@ -133,7 +143,10 @@ class BatchCall {
     }
   }
 
-  /** @param {import("./wire.js").Message} result A BatchResult. Fields with default values may be omitted. */
+  /**
+   * @param {import("./wire.js").Message} result A BatchResult. Fields with default values may be
+   *   omitted.
+   */
   #deliver({ index = 0, error, [this.#member]: answer }) {
     const operation = this.#operations[Number(index)];
     if (!operation) return;
@@ -188,7 +201,10 @@ class BatchCall {
     this.#endIfUnwanted();
   }
 
-  /** Ends the call once no caller is waiting. Closing the stream earlier would cancel all of its pending operations. */
+  /**
+   * Ends the call once no caller is waiting. Closing the stream earlier would cancel all of its
+   * pending operations.
+   */
   #endIfUnwanted() {
     if (this.#wanted > 0 || this.#hasEnded) return;
     this.#hasEnded = true;

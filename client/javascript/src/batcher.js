@@ -1,6 +1,8 @@
-// Collects the attempts of one method on one connection into Batch calls. To the layers above, each is still a single attempt.
+// Collects the attempts of one method on one connection into Batch calls. To the layers above, each
+// is still a single attempt.
 //
-// Methods never share a call, so that a buffering proxy cannot hold a release or renewal behind a wait.
+// Methods never share a call, so that a buffering proxy cannot hold a release or renewal behind a
+// wait.
 "use strict";
 const { BatchCall } = require("./batch-call.js");
 const { now } = require("./clock.js");
@@ -11,18 +13,21 @@ const OPERATIONS_MAX = 256;
 /** Leaves a margin below the server's limit of 64 KiB per request. */
 const BYTES_MAX = 60_000;
 /**
- * A call is "fresh" for this many ms, or until its first result. An older call is probably waiting for a lock, and must not delay other
- * operations.
+ * A call is "fresh" for this many ms, or until its first result. An older call is probably waiting
+ * for a lock, and must not delay other operations.
  */
 const FRESH_TIME = 2;
 /** While this many calls are fresh, operations queue and then share a call. */
 const FRESH_MAX = 2;
 /**
- * The maximum number of Renew batches in flight, and separately of Unlock batches. At a round trip of 60 ms, this still allows one call
- * every `FRESH_TIME`.
+ * The maximum number of Renew batches in flight, and separately of Unlock batches. At a round trip
+ * of 60 ms, this still allows one call every `FRESH_TIME`.
  */
 const LEASE_CALLS_MAX = 32;
-/** How long a connection is used without Batch after a rejection. A proxy may be reconfigured, or its backend upgraded. */
+/**
+ * How long a connection is used without Batch after a rejection. A proxy may be reconfigured, or
+ * its backend upgraded.
+ */
 const REFUSAL_MEMORY = 60_000;
 const CANCELED = unavailable("timed out waiting for a response");
 
@@ -33,12 +38,16 @@ const CANCELED = unavailable("timed out waiting for a response");
 
 /**
  * @typedef {object} Transport
- * @property {() => import("node:http2").OutgoingHttpHeaders} headers Returns the headers for a Batch call.
+ * @property {() => import("node:http2").OutgoingHttpHeaders} headers Returns the headers for a
+ *   Batch call.
  * @property {(route: Route, request: Message) => Attempt} sendUnary
  */
 
 class Batcher {
-  /** @type {Set<Operation>} The unsent operations: at most one per application call and one per held lock. */
+  /**
+   * The unsent operations: at most one per application call and one per held lock.
+   * @type {Set<Operation>}
+   */
   #queue = new Set();
   /** @type {Map<BatchCall, number>} The fresh calls and their send times, oldest first. */
   #fresh = new Map();
@@ -68,7 +77,8 @@ class Batcher {
    * @returns {Attempt}
    */
   send(route, request, onOrphan) {
-    // An operation in a Batch cannot be canceled on its own, so a wait may join one only if it uses long polling.
+    // An operation in a Batch cannot be canceled on its own, so a wait may join one only if it uses
+    // long polling.
     if ((request.waitMs && !request.answerMs) || this.#isRefused) {
       return this.#transport.sendUnary(route, request);
     }
@@ -95,8 +105,8 @@ class Batcher {
   };
 
   /**
-   * Updates the connection's count of batched Lock operations. These can wait for a long time, so `Link` limits them per connection. The
-   * other methods are limited by `LEASE_CALLS_MAX` instead.
+   * Updates the connection's count of batched Lock operations. These can wait for a long time, so
+   * `Link` limits them per connection. The other methods are limited by `LEASE_CALLS_MAX` instead.
    * @param {number} change
    */
   #count(change) {
@@ -104,8 +114,9 @@ class Batcher {
   }
 
   /**
-   * Sends the queue at the end of this event loop turn, so that callers woken by the same response share the next call. If no other
-   * release is in flight, a release is sent right after the pending microtasks, because a waiter's grant depends on it.
+   * Sends the queue at the end of this event loop turn, so that callers woken by the same response
+   * share the next call. If no other release is in flight, a release is sent right after the
+   * pending microtasks, because a waiter's grant depends on it.
    */
   #schedule() {
     if (this.#isScheduled || this.#queue.size === 0) return;
@@ -180,7 +191,10 @@ class Operation {
   isSettled = false;
   /** @type {number | undefined} When its Batch call was sent. */
   departed;
-  /** @type {(operation: Operation) => void} Set by the queue or call that currently owns the operation. */
+  /**
+   * Set by the queue or call that currently owns the operation.
+   * @type {(operation: Operation) => void}
+   */
   onCancel = () => {};
   /** @type {((outcome: Outcome) => void) | undefined} */
   onOrphan;

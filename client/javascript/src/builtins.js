@@ -1,4 +1,5 @@
-// Node's built-in modules. Load them only here: an application that is bundled as an ES module has no `require` for them.
+// Node's built-in modules. Load them only here: an application that is bundled as an ES module has
+// no `require` for them.
 "use strict";
 
 const { imported } = require("./imported.js");

@@ -5,11 +5,14 @@ const { within } = require("./waiting.js");
 const { refusalOf } = require("./wire.js");
 
 /**
- * The average pause between attempts. Capacity returns when other clients release locks or an operator acts, so faster retries gain
- * little.
+ * The average pause between attempts. Capacity returns when other clients release locks or an
+ * operator acts, so faster retries gain little.
  */
 const PAUSE = 1000;
-/** How often the rejection is reported again, so that it appears in the recent logs of a waiting service. */
+/**
+ * How often the rejection is reported again, so that it appears in the recent logs of a waiting
+ * service.
+ */
 const REPORT_INTERVAL = 60_000;
 
 class Candidate {

@@ -1,4 +1,5 @@
-// A claim is one request ID for one lock name. This module makes the calls for a claim: Lock, Renew, Annotate and Unlock.
+// A claim is one request ID for one lock name. This module makes the calls for a claim: Lock,
+// Renew, Annotate and Unlock.
 "use strict";
 const { randomUUID } = require("./builtins.js").crypto;
 const { now } = require("./clock.js");
@@ -9,7 +10,10 @@ const { timing } = require("./timing.js");
 const { within } = require("./waiting.js");
 const { NEEDS_VERSION_3, refusalOf } = require("./wire.js");
 
-/** The long-poll interval. A server responds to a waiter after this long, and keeps its queue position for another 10 s. */
+/**
+ * The long-poll interval. A server responds to a waiter after this long, and keeps its queue
+ * position for another 10 s.
+ */
 const LONG_POLL_INTERVAL = 3000;
 
 /** @typedef {{ until: number, signal?: AbortSignal }} Bounds */
@@ -32,7 +36,10 @@ class Claim {
   #cluster;
   #fields;
   #scheduled;
-  /** Whether the request declares that the lock will be marked done. Cleared if a server rejects the field. */
+  /**
+   * Whether the request declares that the lock will be marked done. Cleared if a server rejects the
+   * field.
+   */
   #marksDone;
   #key;
   /** Whether the cluster may have a grant or a queue position for this request ID. */
@@ -40,8 +47,9 @@ class Claim {
   /** An Unlock has been started. */
   #isOver = false;
   /**
-   * @type {(string | undefined)[]} The IDs of other clusters that were sent an Unlock for this request ID. If the client switches to one
-   *   of them, that Unlock could release a later grant.
+   * The IDs of other clusters that were sent an Unlock for this request ID. If the client switches
+   * to one of them, that Unlock could release a later grant.
+   * @type {(string | undefined)[]}
    */
   #undone = [];
 
@@ -62,7 +70,10 @@ class Claim {
     this.#key = { resourceId: name, clientId: cluster.owner, requestId: newRequestId() };
   }
 
-  /** The length of the newest lease. Less than the TTL if another client has renewed the lock with a shorter one. */
+  /**
+   * The length of the newest lease. Less than the TTL if another client has renewed the lock with a
+   * shorter one.
+   */
   get length() {
     return Math.min(this.ttl, this.#granted);
   }
@@ -80,13 +91,15 @@ class Claim {
   }
 
   /**
-   * Requests the lock and returns the final response, or `undefined` if the caller must retry with a new request ID.
-   * @param {number | undefined} waitEnd When to stop waiting. If undefined, the request does not wait.
+   * Requests the lock and returns the final response, or `undefined` if the caller must retry with
+   * a new request ID.
+   * @param {number | undefined} waitEnd When to stop waiting. If undefined, the request does not
+   *   wait.
    * @param {Bounds} bounds
    */
   async ask(waitEnd, bounds) {
-    // Waiting requests cannot be throttled, because each needs its queue position. So during a burst, first make a throttled attempt that
-    // does not wait.
+    // Waiting requests cannot be throttled, because each needs its queue position. So during a
+    // burst, first make a throttled attempt that does not wait.
     const isBurst = ++this.#cluster.asking > TRIES_MAX;
     try {
       if (waitEnd === undefined || isBurst) {
@@ -138,7 +151,8 @@ class Claim {
           late,
           prepare: (server) => this.#longPoll(server, waitEnd),
           adapt: (request, failure) => this.#adapt(request, failure),
-          // A running wait must keep its queue position. After a denial, `abandon` releases whatever a later attempt has acquired.
+          // A running wait must keep its queue position. After a denial, `abandon` releases
+          // whatever a later attempt has acquired.
           settles: (it) => it.answer.done || (it.answer.queued ? it.sent : now()) >= (waitEnd ?? 0),
           onUnsure: () => (this.#mayExist = true),
           onForeign: (foreign) => {
@@ -187,14 +201,16 @@ class Claim {
 
   /** @param {Bounds & { isUnary?: boolean }} call */
   async renew(call) {
-    // The request has no TTL, which would be rejected if the `ttl_ms_max` limit has been lowered since the grant.
+    // The request has no TTL, which would be rejected if the `ttl_ms_max` limit has been lowered
+    // since the grant.
     return this.#record(
       await this.#callAsHolder({ ...call, method: "Renew", isPersistent: true }, () => ({})),
     );
   }
 
   /**
-   * Raises the TTL, if the cluster confirms it. `atLeastMs` never shortens a lease, so a delayed duplicate is harmless.
+   * Raises the TTL, if the cluster confirms it. `atLeastMs` never shortens a lease, so a delayed
+   * duplicate is harmless.
    * @param {number} ttl
    * @param {Bounds} bounds
    */
@@ -221,12 +237,14 @@ class Claim {
   }
 
   /**
-   * Makes the lease expire after its lock delay. The fencing token and the lease version keep a late request from shortening another
-   * lease. If the call fails, or the cluster has no lease versions, the lease runs for its full length. Never rejects.
+   * Makes the lease expire after its lock delay. The fencing token and the lease version keep a
+   * late request from shortening another lease. If the call fails, or the cluster has no lease
+   * versions, the lease runs for its full length. Never rejects.
    */
   async shortenToDelay() {
     const [ttlMs, until] = [Math.max(this.#lockDelay, TTL_MIN), now() + CALL_TIMEOUT];
-    // An in-flight renewal can make the lease version stale. The response then contains the current version.
+    // An in-flight renewal can make the lease version stale. The response then contains the current
+    // version.
     for (let attempt = 0; attempt < 2 && this.#version; attempt++) {
       const fields = { ttlMs, leaseVersion: String(this.#version) };
       const outcome = await this.#callAsHolder({ method: "Renew", until }, () => fields).catch(
@@ -266,7 +284,8 @@ class Claim {
       clientId: this.#key.clientId,
       fencingToken: String(this.token),
     };
-    // Scale the timeout and backoff to the lease, so that neither a frozen server nor the pauses between attempts use it up.
+    // Scale the timeout and backoff to the lease, so that neither a frozen server nor the pauses
+    // between attempts use it up.
     const [limit, pauseMax] = [
       Math.min(timing.attemptTimeout, this.length / 6),
       Math.min(PAUSE_MAX, this.length / 20),
@@ -279,7 +298,8 @@ class Claim {
   }
 
   /**
-   * Takes the lease from a response, unless a newer lease is known. Renewals and extensions can overtake each other.
+   * Takes the lease from a response, unless a newer lease is known. Renewals and extensions can
+   * overtake each other.
    * @param {import("./server.js").Outcome} outcome
    */
   #record(outcome) {
@@ -293,8 +313,8 @@ class Claim {
   }
 
   /**
-   * Releases the lock or cancels the wait. `wasGone` in the result means that the lock had already been lost, as opposed to released by
-   * an earlier attempt of this call.
+   * Releases the lock or cancels the wait. `wasGone` in the result means that the lock had already
+   * been lost, as opposed to released by an earlier attempt of this call.
    * @param {number} until
    * @param {number} [keepMs] Marks the lock done, with this retention period.
    */
@@ -320,7 +340,10 @@ class Claim {
     return { success, message, wasGone: !success && isSure };
   }
 
-  /** Releases any grant or queue position of a claim that was never handed to a caller. If that fails, they expire. */
+  /**
+   * Releases any grant or queue position of a claim that was never handed to a caller. If that
+   * fails, they expire.
+   */
   async abandon() {
     // A delayed duplicate of the Lock request may have been granted a different fencing token.
     this.token = 0n;
@@ -328,7 +351,8 @@ class Claim {
   }
 
   /**
-   * Releases an unwanted grant or queue position with a single Unlock on the connection that reported it. If that fails, it expires.
+   * Releases an unwanted grant or queue position with a single Unlock on the connection that
+   * reported it. If that fails, it expires.
    * @param {import("./server.js").Route} route
    * @param {object} request
    */
@@ -340,8 +364,9 @@ class Claim {
   }
 
   /**
-   * Whether a grant that arrives for a canceled attempt would go unused. A fencing token above the claim's own means that the original
-   * hold has ended on the servers, and that a stale attempt has acquired the lock again.
+   * Whether a grant that arrives for a canceled attempt would go unused. A fencing token above the
+   * claim's own means that the original hold has ended on the servers, and that a stale attempt has
+   * acquired the lock again.
    * @param {import("./wire.js").Message[string]} token
    */
   #isOrphan(token) {
@@ -351,7 +376,8 @@ class Claim {
   }
 
   /**
-   * Builds the next long poll of a wait and its timeout. Without `waitEnd`, builds a Lock request that does not wait.
+   * Builds the next long poll of a wait and its timeout. Without `waitEnd`, builds a Lock request
+   * that does not wait.
    * @param {import("./cluster.js").ServerLimits} server
    * @param {number | undefined} waitEnd
    */
@@ -377,7 +403,10 @@ function versionOf({ leaseVersion = 0 }) {
   return BigInt(leaseVersion);
 }
 
-/** A UUID that ends in the clock's low 48 bits, because processes that are restored from one snapshot draw the same random numbers. */
+/**
+ * A UUID that ends in the clock's low 48 bits, because processes that are restored from one
+ * snapshot draw the same random numbers.
+ */
 function newRequestId() {
   return (
     randomUUID().slice(0, -12) + process.hrtime.bigint().toString(16).padStart(12, "0").slice(-12)

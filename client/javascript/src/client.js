@@ -1,4 +1,5 @@
-// The `Client` class: acquiring locks, running work under them, queries and shutdown. types.d.ts documents each method.
+// The `Client` class: acquiring locks, running work under them, queries and shutdown. types.d.ts
+// documents each method.
 "use strict";
 const { acquire } = require("./acquire.js");
 const { types } = require("./builtins.js").util;
@@ -25,11 +26,20 @@ const { Releases } = require("./releases.js");
 const { Gate, either, unlessAborted, within } = require("./waiting.js");
 const { watch } = require("./watch.js");
 
-/** The maximum number of acquisitions that start concurrently. Thousands would time out together and stall the event loop. */
+/**
+ * The maximum number of acquisitions that start concurrently. Thousands would time out together and
+ * stall the event loop.
+ */
 const STARTS_MAX = 256;
-/** An acquisition with no response after this long is probably waiting in a queue, so it no longer counts toward `STARTS_MAX`. */
+/**
+ * An acquisition with no response after this long is probably waiting in a queue, so it no longer
+ * counts toward `STARTS_MAX`.
+ */
 const START_TIME = 250;
-/** Timers do not advance while the machine is suspended, so all leases are checked against the clock at this interval. */
+/**
+ * Timers do not advance while the machine is suspended, so all leases are checked against the clock
+ * at this interval.
+ */
 const SWEEP_INTERVAL = 1000;
 
 /** @typedef {import("../types.js").Names} Names */
@@ -56,7 +66,8 @@ class Client {
   /**
    * @param {string | readonly string[]} [endpoints]
    * @param {import("../types.js").ClientOptions} [options]
-   * @param {(context: import("./cluster.js").Context) => Cluster} [connect] Not public: the stub replaces the cluster.
+   * @param {(context: import("./cluster.js").Context) => Cluster} [connect] Not public: the stub
+   *   replaces the cluster.
    */
   constructor(
     endpoints,
@@ -236,7 +247,8 @@ class Client {
   /**
    * @param {Terms & Pick<import("../types.js").EveryOptions, "onSkip">} terms
    * @param {Work<unknown>} work
-   * @param {() => number} keep Called when the work has succeeded, for the retention period of the done mark.
+   * @param {() => number} keep Called when the work has succeeded, for the retention period of the
+   *   done mark.
    */
   #runUnlessDone(terms, work, keep) {
     demand(typeof work === "function", "the last argument must be a function");

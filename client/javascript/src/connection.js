@@ -1,16 +1,26 @@
-// One HTTP/2 connection. It closes itself when its server stops responding, or when it is idle.
-// A retired connection closes only after its last request, because canceling a Lock call would lose its queue position.
+// One HTTP/2 connection. It closes itself when its server stops responding, or when it is idle. A
+// retired connection closes only after its last request, because canceling a Lock call would lose
+// its queue position.
 "use strict";
 const { connect, constants } = require("./builtins.js").http2;
 const { now } = require("./clock.js");
 
-/** Silence is counted in ticks of this length, not in time: a blocked event loop must not look like a dead server. */
+/**
+ * Silence is counted in ticks of this length, not in time: a blocked event loop must not look like
+ * a dead server.
+ */
 const TICK = 1000;
-/** The connection fails after this many silent ticks. A ping is sent at the first, so the server has three seconds to respond. */
+/**
+ * The connection fails after this many silent ticks. A ping is sent at the first, so the server has
+ * three seconds to respond.
+ */
 const SILENT_TICKS_MAX = 4;
 /** An idle connection is closed after this many ticks, because routers may drop it silently. */
 const IDLE_TICKS_MAX = 60;
-/** The HTTP/2 session's memory limit in MB. Node's default of 10 is too low for thousands of requests with metadata. */
+/**
+ * The HTTP/2 session's memory limit in MB. Node's default of 10 is too low for thousands of
+ * requests with metadata.
+ */
 const MEMORY_MAX = 64;
 
 class Connection {
@@ -41,7 +51,8 @@ class Connection {
   /**
    * @param {string} origin
    * @param {import("node:net").Socket} socket
-   * @param {(connection: Connection) => void} onChange Called when the connection is established, and when it closes.
+   * @param {(connection: Connection) => void} onChange Called when the connection is established,
+   *   and when it closes.
    */
   constructor(origin, socket, onChange) {
     this.#onChange = onChange;
@@ -125,7 +136,8 @@ class Connection {
     if (this.streams === 0 && (this.isRetired || !this.isOpen)) {
       this.close("connection replaced");
     } else if (!this.isOpen) {
-      // After a GOAWAY, Node sends no pings, so silence does not indicate a failure. The open requests have their own timeouts.
+      // After a GOAWAY, Node sends no pings, so silence does not indicate a failure. The open
+      // requests have their own timeouts.
     } else if (isIdle) {
       if (this.#idleTicks > IDLE_TICKS_MAX) this.close("idle connection closed");
     } else if (++this.#silentTicks >= SILENT_TICKS_MAX) {
@@ -150,8 +162,9 @@ function cancel(stream) {
 }
 
 /**
- * Defers `action` until Node's HTTP/2 callback has returned. Code that follows an `await` of a response runs inside that callback, and
- * resetting a stream there frees memory that nghttp2 still uses, which corrupts the heap on Node 20.
+ * Defers `action` until Node's HTTP/2 callback has returned. Code that follows an `await` of a
+ * response runs inside that callback, and resetting a stream there frees memory that nghttp2 still
+ * uses, which corrupts the heap on Node 20.
  * @param {() => void} action
  */
 function afterRead(action) {

@@ -1,4 +1,5 @@
-// The TLS settings and the auth token. Their files may be replaced while the client runs. No error quotes their content.
+// The TLS settings and the auth token. Their files may be replaced while the client runs. No error
+// quotes their content.
 "use strict";
 const { X509Certificate, createPrivateKey } = require("./builtins.js").crypto;
 const { readFileSync } = require("./builtins.js").fs;
@@ -11,7 +12,10 @@ const { demand } = require("./options.js");
 
 /** Files are read again when they are needed, but not more often than this. */
 const READ_INTERVAL = 1000;
-/** Leaves room for the other headers. Servers discard a request with more than 16 KiB of headers, without saying why. */
+/**
+ * Leaves room for the other headers. Servers discard a request with more than 16 KiB of headers,
+ * without saying why.
+ */
 const TOKEN_BYTES_MAX = 15 * 1024;
 
 class Credentials {
@@ -62,8 +66,9 @@ class Credentials {
 }
 
 /**
- * Returns an error unless the certificate's subject alternative names include `host`. Node's own check also accepts the common name,
- * which would let a client certificate with a server's name impersonate that server.
+ * Returns an error unless the certificate's subject alternative names include `host`. Node's own
+ * check also accepts the common name, which would let a client certificate with a server's name
+ * impersonate that server.
  * @param {X509Certificate} certificate
  * @param {string} host
  */
@@ -79,7 +84,8 @@ function wrongName(certificate, host) {
 }
 
 /**
- * Calls `read` now, and returns a getter that refreshes the value periodically and keeps the last successful result.
+ * Calls `read` now, and returns a getter that refreshes the value periodically and keeps the last
+ * successful result.
  * @template T
  * @param {() => T} read
  */
@@ -100,7 +106,8 @@ function current(read) {
 
 /**
  * @param {string} folder
- * @param {Set<string>} needed The files that must exist. An optional file is added once it has been used.
+ * @param {Set<string>} needed The files that must exist. An optional file is added once it has been
+ *   used.
  */
 function contextFromFiles(folder, needed) {
   const names = ["ca.crt", "tls.crt", "tls.key", "crl.pem"];
@@ -116,7 +123,8 @@ function contextFromFiles(folder, needed) {
   );
   const [ca, cert, key, lists] = texts;
   const context = about(`certificate directory ${folder}`, () => {
-    // Node reads only the first revocation list in a PEM string, so the lists are passed separately.
+    // Node reads only the first revocation list in a PEM string, so the lists are passed
+    // separately.
     const crl = lists
       ?.split(/(?=-----BEGIN )/)
       .filter((item) => item.startsWith("-----BEGIN X509 CRL"));
@@ -136,7 +144,8 @@ function contextFromMemory(pem) {
 }
 
 /**
- * @param {{ ca?: string, cert?: string, key?: string, crl?: string[] }} pem Without `ca`, the context trusts Node's default roots.
+ * @param {{ ca?: string, cert?: string, key?: string, crl?: string[] }} pem Without `ca`, the
+ *   context trusts Node's default roots.
  * @param {string[]} labels The names of the CA, the certificate and the key in error messages.
  */
 function checkedContext({ ca, cert, key, crl }, [caLabel, certLabel, keyLabel]) {
@@ -155,14 +164,18 @@ function checkedContext({ ca, cert, key, crl }, [caLabel, certLabel, keyLabel]) 
 }
 
 /**
- * Trims whitespace and any byte order mark. The result is never empty, because Node treats an empty string as an absent option.
+ * Trims whitespace and any byte order mark. The result is never empty, because Node treats an empty
+ * string as an absent option.
  * @param {string} pem
  */
 function tidy(pem) {
   return `${pem.trim()}\n`;
 }
 
-/** @param {string} file Errors omit it, because it may be an auth token that was set there by mistake. */
+/**
+ * @param {string} file Errors omit it, because it may be an auth token that was set there by
+ *   mistake.
+ */
 function readToken(file) {
   try {
     return readFileSync(file, "utf8");

@@ -1,4 +1,5 @@
-// Reports lock events to the application's hook, its logger, and the diagnostics channel. Hook and logger errors are caught.
+// Reports lock events to the application's hook, its logger, and the diagnostics channel. Hook and
+// logger errors are caught.
 "use strict";
 const { channel } = require("./builtins.js").diagnosticsChannel;
 const { debuglog, inspect } = require("./builtins.js").util;
@@ -31,7 +32,8 @@ class Reporter {
   }
 
   /**
-   * Reports a problem that would otherwise go unnoticed, so it is a process warning if the application has set no logger.
+   * Reports a problem that would otherwise go unnoticed, so it is a process warning if the
+   * application has set no logger.
    * @param {string} message
    */
   warn(message) {
@@ -40,7 +42,8 @@ class Reporter {
   }
 
   /**
-   * Calls one of the application's callbacks, and logs its failure. A promise that it returns is not awaited.
+   * Calls one of the application's callbacks, and logs its failure. A promise that it returns is
+   * not awaited.
    * @template T
    * @param {string} name
    * @param {((value: T) => unknown) | undefined} callback

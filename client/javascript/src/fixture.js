@@ -10,14 +10,20 @@ const { Client } = require("./client.js");
 const { RaftLockError } = require("./errors.js");
 const { within } = require("./waiting.js");
 
-/** The timeout for the server to listen, and again for it to become ready. A busy CI machine can be very slow. */
+/**
+ * The timeout for the server to listen, and again for it to become ready. A busy CI machine can be
+ * very slow.
+ */
 const START_LIMIT = 60_000;
 /** How much of the server's log an error quotes. */
 const LOG_LINES_MAX = 10;
 /** The loopback addresses to try, with IPv6 for hosts without IPv4. Only tests change this. */
 const LOOPBACKS = ["127.0.0.1", "::1"];
 
-/** @type {Set<() => void>} Cleans up after the servers that are still running when the process exits. */
+/**
+ * Cleans up after the servers that are still running when the process exits.
+ * @type {Set<() => void>}
+ */
 const running = new Set();
 process.on("exit", () => running.forEach((cleanUp) => cleanUp()));
 
@@ -98,7 +104,10 @@ async function loopback() {
   );
 }
 
-/** The server's environment. It omits the application's RaftLock settings, which are meant for another cluster. */
+/**
+ * The server's environment. It omits the application's RaftLock settings, which are meant for
+ * another cluster.
+ */
 function environment() {
   return Object.fromEntries(
     Object.entries(process.env).filter(
@@ -108,7 +117,8 @@ function environment() {
 }
 
 /**
- * Extracts the client address and the last lines from the server's log. Keeps reading, so that the server never blocks on a full pipe.
+ * Extracts the client address and the last lines from the server's log. Keeps reading, so that the
+ * server never blocks on a full pipe.
  * @param {NodeJS.ReadableStream} input
  */
 function readLog(input) {

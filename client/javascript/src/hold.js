@@ -1,7 +1,9 @@
-// The life cycle of an acquired lock. A hold ends exactly once: when a lease is lost, on release, or with a done mark.
+// The life cycle of an acquired lock. A hold ends exactly once: when a lease is lost, on release,
+// or with a done mark.
 //
-// Reaching the maximum hold time is reported to the holder as a loss, but does not end the hold, because the work may still be running.
-// Renewals stop, and the leases expire unless the holder releases the lock first.
+// Reaching the maximum hold time is reported to the holder as a loss, but does not end the hold,
+// because the work may still be running. Renewals stop, and the leases expire unless the holder
+// releases the lock first.
 "use strict";
 const { now } = require("./clock.js");
 const { CALL_TIMEOUT } = require("./cluster.js");
@@ -9,7 +11,10 @@ const { LockLost, MayRunAgain, Unavailable } = require("./errors.js");
 const { Lease } = require("./lease.js");
 const { Lock } = require("./lock.js");
 
-/** The maximum delay of `setTimeout`. The client's periodic check enforces any longer maximum hold time. */
+/**
+ * The maximum delay of `setTimeout`. The client's periodic check enforces any longer maximum hold
+ * time.
+ */
 const TIMER_MAX = 2 ** 31 - 1;
 
 /**
@@ -33,9 +38,15 @@ class Hold {
   #told;
   /** Whether the holder has checked its signal and found it aborted. */
   #hasSeenStop = false;
-  /** @type {AbortController | undefined} Created on first use: a signal costs as much as the rest of an acquire. */
+  /**
+   * Created on first use: a signal costs as much as the rest of an acquire.
+   * @type {AbortController | undefined}
+   */
   #controller;
-  /** @type {Promise<LockLost | undefined> | undefined} The result of Unlock: an error if the servers say that the lock was already lost. */
+  /**
+   * The result of Unlock: an error if the servers say that the lock was already lost.
+   * @type {Promise<LockLost | undefined> | undefined}
+   */
   #unlocked;
   /** @type {Promise<LockLost | undefined> | undefined} What a caller of `release` waits for. */
   #released;
@@ -109,7 +120,8 @@ class Hold {
   }
 
   /**
-   * Like `finish`, after the work has returned. Work that saw the client close may have stopped early, so it is not done.
+   * Like `finish`, after the work has returned. Work that saw the client close may have stopped
+   * early, so it is not done.
    * @param {number} keep
    */
   async finishJob(keep) {
@@ -119,7 +131,10 @@ class Hold {
     throw new MayRunAgain(message, { cause: this.#told?.reason, reason: "not_holder" });
   }
 
-  /** Checks against the clock that all leases are still valid. This can be true even after the maximum hold time. */
+  /**
+   * Checks against the clock that all leases are still valid. This can be true even after the
+   * maximum hold time.
+   */
   check() {
     this.#checkLimit();
     return this.leases.every((lease) => lease.check());
@@ -134,7 +149,8 @@ class Hold {
   }
 
   /**
-   * Applies a change to each lease. Rejects with `LockLost` if the hold ends before or during the change.
+   * Applies a change to each lease. Rejects with `LockLost` if the hold ends before or during the
+   * change.
    * @param {(lease: Lease) => Promise<void>} apply
    */
   async change(apply) {
@@ -143,7 +159,8 @@ class Hold {
   }
 
   /**
-   * Asks the holder to stop because the client is closing. A lock with a callback stays held until the callback settles.
+   * Asks the holder to stop because the client is closing. A lock with a callback stays held until
+   * the callback settles.
    * @param {unknown} reason
    */
   close(reason) {
@@ -153,7 +170,8 @@ class Hold {
   }
 
   /**
-   * Lets a lock expire after its lock delay if its work was canceled, because that work's requests may still be in flight.
+   * Lets a lock expire after its lock delay if its work was canceled, because that work's requests
+   * may still be in flight.
    * @param {unknown} error What the work has thrown.
    */
   keepIfCanceled(error) {
@@ -171,7 +189,10 @@ class Hold {
     this.#report(now(), undefined);
   }
 
-  /** Never rejects. Returns the loss, if there was one. A background release does not learn of a loss from the servers. */
+  /**
+   * Never rejects. Returns the loss, if there was one. A background release does not learn of a
+   * loss from the servers.
+   */
   async release() {
     if (this.check()) {
       const { names, backgroundRelease, lockDelay } = this.terms;
@@ -283,7 +304,8 @@ class Hold {
   }
 
   /**
-   * @param {number} [time] The current time. The timer passes its scheduled time, because it can fire a fraction of a millisecond early.
+   * @param {number} [time] The current time. The timer passes its scheduled time, because it can
+   *   fire a fraction of a millisecond early.
    */
   #checkLimit(time) {
     const { maxHold, names } = this.terms;

@@ -1,7 +1,10 @@
 // Lets `JSON.stringify` handle objects with a fencing token, which is a `bigint`.
 "use strict";
 
-/** The `toJSON` property. It is not enumerable, so that the object is still deeply equal to a plain literal. */
+/**
+ * The `toJSON` property. It is not enumerable, so that the object is still deeply equal to a plain
+ * literal.
+ */
 const TO_JSON = {
   configurable: true,
   writable: true,

@@ -1,10 +1,14 @@
 // The attempts of one request that stay open although the next attempt has started.
 //
-// Their responses are still useful, and canceling the Lock call that reached the leader last would give up the queue position or the
-// grant. Once any attempt has returned a grant, canceling the others has no effect.
+// Their responses are still useful, and canceling the Lock call that reached the leader last would
+// give up the queue position or the grant. Once any attempt has returned a grant, canceling the
+// others has no effect.
 "use strict";
 
-/** A late attempt is canceled this long after its own timeout, which bounds the number of open attempts. */
+/**
+ * A late attempt is canceled this long after its own timeout, which bounds the number of open
+ * attempts.
+ */
 const LATE_LIMIT = 8000;
 
 /** @typedef {import("./server.js").Outcome} Outcome */
@@ -15,7 +19,8 @@ class LateAttempts {
 
   /**
    * @param {{ cancel: () => void }} attempt
-   * @param {Promise<Outcome | undefined>} outcome Resolves to `undefined` if the response does not settle the request.
+   * @param {Promise<Outcome | undefined>} outcome Resolves to `undefined` if the response does not
+   *   settle the request.
    * @param {number} rest The time left until the attempt's own timeout.
    */
   add(attempt, outcome, rest) {

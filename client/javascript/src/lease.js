@@ -5,27 +5,32 @@ const { InvalidArgument, LockLost } = require("./errors.js");
 const { timing } = require("./timing.js");
 const { NEEDS_VERSION_3, toRevocation } = require("./wire.js");
 
-// A renewal takes up to three turns of the event loop. So if the application blocks the loop with long synchronous steps, a lease renews
-// early at every opportunity, and saves a turn by not joining a batch. The next two constants are fractions of the lease, chosen so that
-// a step that lasts an eighth of the lease is always detected.
+// A renewal takes up to three turns of the event loop. So if the application blocks the loop with
+// long synchronous steps, a lease renews early at every opportunity, and saves a turn by not
+// joining a batch. The next two constants are fractions of the lease, chosen so that a step that
+// lasts an eighth of the lease is always detected.
 /** How often an auto-renewed lease checks whether the event loop was blocked. */
 const TICK = 1 / 12;
 /** A timer that is later than this means that the event loop was blocked. */
 const LATENESS_MAX = 1 / 24;
 /**
- * The maximum number of early renewals sent as unary calls. The rest are batched, because thousands of unary calls would themselves block
- * the event loop and trigger more early renewals.
+ * The maximum number of early renewals sent as unary calls. The rest are batched, because thousands
+ * of unary calls would themselves block the event loop and trigger more early renewals.
  */
 const UNARY_MAX = 32;
 
-/** The early renewals in flight as unary calls. Counted across clients, because they share the event loop. */
+/**
+ * The early renewals in flight as unary calls. Counted across clients, because they share the event
+ * loop.
+ */
 let unaryCount = 0;
 
 /** @typedef {import("../types.js").LossReason} LossReason */
 /** @typedef {import("../types.js").Revocation} Revocation */
 
 /**
- * The local deadline of a lease. It is 10% earlier than on the servers, because NTP slewing can slow this machine's clock by 8.33%.
+ * The local deadline of a lease. It is 10% earlier than on the servers, because NTP slewing can
+ * slow this machine's clock by 8.33%.
  * @param {number} sent When the request was sent.
  * @param {number} length
  */
@@ -48,7 +53,10 @@ class Lease {
   #planned = 0;
   /** The event loop was blocked since the last renewal began. */
   #isBlocked = false;
-  /** @type {AbortController | undefined} Created for the first call, which most holds never make. */
+  /**
+   * Created for the first call, which most holds never make.
+   * @type {AbortController | undefined}
+   */
   #calls;
 
   /**
@@ -126,8 +134,8 @@ class Lease {
   }
 
   /**
-   * The deadline and signal for `extend` and `annotate`. Losing the lock aborts the call, so the deadline matters only if background
-   * renewals succeed while the call keeps failing.
+   * The deadline and signal for `extend` and `annotate`. Losing the lock aborts the call, so the
+   * deadline matters only if background renewals succeed while the call keeps failing.
    */
   #boundsOfChange() {
     return { until: this.end + timing.attemptTimeout, signal: this.#signal };
@@ -180,7 +188,8 @@ class Lease {
     this.#isRenewing = false;
     this.#noteLateness();
     this.#accept(outcome);
-    // Renew without a timer, because even a 1 ms timer might not fire until after the application's next synchronous step.
+    // Renew without a timer, because even a 1 ms timer might not fire until after the application's
+    // next synchronous step.
     if (this.#renews && this.#isBlocked) this.#renew();
   }
 

@@ -1,19 +1,32 @@
 // Chooses the connection for new calls to one address.
 //
-// After an error it reconnects, because a load balancer may then choose another server. It keeps the old connection as a spare until
-// the new one works: during a full outage, a Kubernetes Service refuses new connections.
+// After an error it reconnects, because a load balancer may then choose another server. It keeps
+// the old connection as a spare until the new one works: during a full outage, a Kubernetes Service
+// refuses new connections.
 "use strict";
 const { now } = require("./clock.js");
 
 /** Half the number of concurrent streams that a server allows on one connection. */
 const STREAMS_MAX = 2048;
-/** Many waits and watches need several connections, but servers limit the number of connections per client address. */
+/**
+ * Many waits and watches need several connections, but servers limit the number of connections per
+ * client address.
+ */
 const CONNECTIONS_MAX = 16;
-/** After a failed dial, attempts fail immediately for this long, so that thousands of renewals do not each open a socket. */
+/**
+ * After a failed dial, attempts fail immediately for this long, so that thousands of renewals do
+ * not each open a socket.
+ */
 const REDIAL_PAUSE = 50;
-/** How long a dial may hang before another starts in parallel. A load balancer may have chosen a frozen server. */
+/**
+ * How long a dial may hang before another starts in parallel. A load balancer may have chosen a
+ * frozen server.
+ */
 const REDIAL_DELAY = 1000;
-/** The minimum time that a connection is kept despite errors, so that an election causes no handshake storm. */
+/**
+ * The minimum time that a connection is kept despite errors, so that an election causes no
+ * handshake storm.
+ */
 const RECONNECT_PAUSE = 500;
 
 /** @typedef {import("./connection.js").Connection} Connection */
@@ -64,7 +77,10 @@ class Link {
     return this.#pool.length >= CONNECTIONS_MAX && !this.#pool.some(hasRoom);
   }
 
-  /** Returns an established connection with spare capacity. If there is none, starts a dial, unless one has just started or failed. */
+  /**
+   * Returns an established connection with spare capacity. If there is none, starts a dial, unless
+   * one has just started or failed.
+   */
   take() {
     for (const connection of this.#pool) {
       if (connection.isOpen) continue;
@@ -157,7 +173,8 @@ class Link {
 }
 
 /**
- * Batched Lock operations count too, because each needs a stream if the server turns out not to know Batch.
+ * Batched Lock operations count too, because each needs a stream if the server turns out not to
+ * know Batch.
  * @param {Connection} connection
  */
 function hasRoom({ streams, batchedLocks }) {

@@ -1,4 +1,5 @@
-// Checks what callers pass, and fills in the defaults. The lengths of names and metadata are checked by the servers.
+// Checks what callers pass, and fills in the defaults. The lengths of names and metadata are
+// checked by the servers.
 "use strict";
 const { SocketAddress, isIPv4, isIPv6 } = require("./builtins.js").net;
 const { hostname } = require("./builtins.js").os;
@@ -36,7 +37,10 @@ const CLIENT_OPTIONS = [
 
 /** @typedef {{ name: string, host: string, port: number }} Endpoint */
 /** @typedef {import("../types.js").ClientOptions} ClientOptions */
-/** @typedef {{ endpoints: Endpoint[], owner: string } & Pick<ClientOptions, "tls" | "tlsPem" | "authToken" | "authTokenFile">} Settings */
+/**
+ * @typedef {{ endpoints: Endpoint[], owner: string }
+ *   & Pick<ClientOptions, "tls" | "tlsPem" | "authToken" | "authTokenFile">} Settings
+ */
 /** @typedef {ReturnType<typeof clientDefaults>} Defaults */
 /** @typedef {{ scheduled?: ScheduledRun, marksDone?: boolean }} Job */
 /** @typedef {Job & { candidate?: import("./capacity.js").Candidate, isUnscoped?: boolean }} Form */
@@ -277,7 +281,8 @@ function lockName(name) {
 }
 
 /**
- * Rejects unknown options. If they were ignored, passing `timeout` instead of `wait` would wait forever.
+ * Rejects unknown options. If they were ignored, passing `timeout` instead of `wait` would wait
+ * forever.
  * @param {object} options
  * @param {string[]} known
  */

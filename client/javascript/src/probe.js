@@ -1,14 +1,20 @@
-// Health probes. To a waiter, a frozen or partitioned server looks like a lock that is not free yet, so a silent connection with pending
-// requests is probed.
+// Health probes. To a waiter, a frozen or partitioned server looks like a lock that is not free
+// yet, so a silent connection with pending requests is probed.
 "use strict";
 const { now } = require("./clock.js");
 const { timing } = require("./timing.js");
 const { within } = require("./waiting.js");
 const { SILENCE, isRetryable } = require("./wire.js");
 
-/** The response is awaited in steps: a blocked event loop uses up only one, so it does not look like a silent server. */
+/**
+ * The response is awaited in steps: a blocked event loop uses up only one, so it does not look like
+ * a silent server.
+ */
 const STEPS = 5;
-/** How long a probe stays open, even after it has timed out, so that a late response can update the latency estimate. */
+/**
+ * How long a probe stays open, even after it has timed out, so that a late response can update the
+ * latency estimate.
+ */
 const PROBE_LIMIT = 5000;
 
 /** @typedef {import("./server.js").Route} Route */
@@ -16,7 +22,8 @@ const PROBE_LIMIT = 5000;
 
 /**
  * @typedef {object} Health
- * @property {Set<{ name: string, move: () => void }>} pending The requests that have no response, and were not retried elsewhere.
+ * @property {Set<{ name: string, move: () => void }>} pending The requests that have no response,
+ *   and were not retried elsewhere.
  * @property {number} silentSince
  * @property {number} heard When the last successful response came.
  * @property {boolean} isWaiting Whether the last response was to a probe.
@@ -33,7 +40,8 @@ class Prober {
 
   /**
    * @param {import("./endpoints.js").Endpoints} endpoints
-   * @param {(outcome: Outcome) => Outcome} checkClusterId Turns the response of another cluster into a failure.
+   * @param {(outcome: Outcome) => Outcome} checkClusterId Turns the response of another cluster
+   *   into a failure.
    */
   constructor(endpoints, checkClusterId) {
     this.#endpoints = endpoints;
@@ -53,7 +61,8 @@ class Prober {
       health.silentSince = now();
       health.isWaiting = false;
     }
-    // Permission to read a prefix covers the lock of that name, and the empty prefix covers every name.
+    // Permission to read a prefix covers the lock of that name, and the empty prefix covers every
+    // name.
     const entry = { name: resourceId ?? (prefix || "probe"), move };
     health.pending.add(entry);
     if (!health.isMonitored) this.#monitor(route, health);
@@ -85,7 +94,8 @@ class Prober {
   }
 
   /**
-   * Updates the latency estimate. It drops immediately, so that one stall does not slow down the next failover.
+   * Updates the latency estimate. It drops immediately, so that one stall does not slow down the
+   * next failover.
    * @param {number} sample
    */
   #measured(sample) {
@@ -130,8 +140,8 @@ class Prober {
   }
 
   /**
-   * How long a connection may be silent before it is probed: less during a failover, to detect each bad server quickly, and more during
-   * long waits on a healthy server, to reduce load.
+   * How long a connection may be silent before it is probed: less during a failover, to detect each
+   * bad server quickly, and more during long waits on a healthy server, to reduce load.
    * @param {Health} health
    */
   #silenceMax({ heard, isWaiting }) {
@@ -140,12 +150,14 @@ class Prober {
   }
 
   /**
-   * Checks the server by reading a lock. A read needs a quorum, writes nothing, and is allowed for any user of the lock.
+   * Checks the server by reading a lock. A read needs a quorum, writes nothing, and is allowed for
+   * any user of the lock.
    * @param {Route} route
    * @param {string} resourceId
    */
   async #probe(route, resourceId) {
-    // Filtering by a fencing token keeps the response small, because it omits all other holders and the waiters.
+    // Filtering by a fencing token keeps the response small, because it omits all other holders and
+    // the waiters.
     const attempt = route.server.send(route, "GetLock", { resourceId, fencingToken: "1" });
     const timer = setTimeout(attempt.cancel, PROBE_LIMIT).unref();
     let isOver = false;

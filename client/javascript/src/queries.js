@@ -5,7 +5,10 @@ const { toLockInfo, toLockSummary } = require("./wire.js");
 /** The largest page that a server returns. */
 const PAGE_SIZE = 1000;
 
-/** @typedef {(method: import("./cluster.js").Call["method"], request: object) => Promise<import("./wire.js").Message>} Ask */
+/**
+ * @typedef {(method: import("./cluster.js").Call["method"], request: object)
+ *   => Promise<import("./wire.js").Message>} Ask
+ */
 
 /**
  * @param {import("./cluster.js").Cluster} cluster

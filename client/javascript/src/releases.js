@@ -1,13 +1,20 @@
-// The releases that are in flight: `close` waits for all of them, and an acquire waits for the background releases of its names.
+// The releases that are in flight: `close` waits for all of them, and an acquire waits for the
+// background releases of its names.
 "use strict";
 const { CALL_TIMEOUT } = require("./cluster.js");
 const { within } = require("./waiting.js");
 
-/** Beyond this many, callers wait for their own release, so that a slow cluster slows the application down and memory stays bounded. */
+/**
+ * Beyond this many, callers wait for their own release, so that a slow cluster slows the
+ * application down and memory stays bounded.
+ */
 const BACKGROUND_MAX = 1024;
 
 class Releases {
-  /** @type {Map<string, Set<Promise<unknown>>>} The pending background releases by lock name. A shared lock can have several. */
+  /**
+   * The pending background releases by lock name. A shared lock can have several.
+   * @type {Map<string, Set<Promise<unknown>>>}
+   */
   #background = new Map();
   #count = 0;
   #cluster;
@@ -49,7 +56,8 @@ class Releases {
   }
 
   /**
-   * Waits for the pending background releases of these names, each of which gives up after `CALL_TIMEOUT`. `undefined` if there are none.
+   * Waits for the pending background releases of these names, each of which gives up after
+   * `CALL_TIMEOUT`. `undefined` if there are none.
    * @param {string[]} names
    * @param {AbortSignal} signal
    */

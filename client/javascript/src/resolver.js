@@ -1,4 +1,5 @@
-// Looks up the endpoints' DNS names in the background. It chooses no server: endpoints.js turns the addresses into servers.
+// Looks up the endpoints' DNS names in the background. It chooses no server: endpoints.js turns the
+// addresses into servers.
 "use strict";
 const { dns } = require("./builtins.js");
 const { isIP } = require("./builtins.js").net;
@@ -8,7 +9,9 @@ const { now } = require("./clock.js");
 const ADDRESSES_MAX = 18;
 /** Names are looked up again after failures, but not more often than this. */
 const LOOKUP_INTERVAL = 1000;
-/** How long a call waits for its first address. A dead name server costs 5 s for each search domain. */
+/**
+ * How long a call waits for its first address. A dead name server costs 5 s for each search domain.
+ */
 const LOOKUP_LIMIT = 30_000;
 
 /**

@@ -9,7 +9,9 @@ class ScheduledRun {
   #period;
   #minGap;
   #began = now();
-  /** Whether a server has rejected the `schedule` field. The next call of `every` sends it again. */
+  /**
+   * Whether a server has rejected the `schedule` field. The next call of `every` sends it again.
+   */
   #isUnsupported = false;
 
   /**
@@ -46,14 +48,18 @@ class ScheduledRun {
   }
 
   /**
-   * Whether a skip may have missed a period. A last run within half a period is expected: another host ran the job for this period.
+   * Whether a skip may have missed a period. A last run within half a period is expected: another
+   * host ran the job for this period.
    * @param {number} sinceLastRun
    */
   isUnexpectedSkip(sinceLastRun) {
     return sinceLastRun > this.#period / 2;
   }
 
-  /** The retention period for a run that finishes now. Older servers and clients, which do not support schedules, rely on it alone. */
+  /**
+   * The retention period for a run that finishes now. Older servers and clients, which do not
+   * support schedules, rely on it alone.
+   */
   keep() {
     const rest = (this.#minGap ?? (this.#period * 5) / 6) - (now() - this.#began);
     return Math.floor(Math.max(rest, this.#period / 12, 1000));

@@ -16,9 +16,15 @@ const {
   unavailable,
 } = require("./wire.js");
 
-/** Unary renewals and releases in flight, per connection. At a round trip of 100 ms, that is enough for 25,000 locks of the default TTL. */
+/**
+ * Unary renewals and releases in flight, per connection. At a round trip of 100 ms, that is enough
+ * for 25,000 locks of the default TTL.
+ */
 const LEASE_CALLS_MAX = 256;
-/** How long to avoid long polling after a server has rejected `answerMs`. The server may be upgraded meanwhile. */
+/**
+ * How long to avoid long polling after a server has rejected `answerMs`. The server may be upgraded
+ * meanwhile.
+ */
 const REFUSAL_MEMORY = 60_000;
 /** Created once, because every stream closes and capturing a stack trace is slow. */
 const HUNG_UP = new Error("connection closed by the server");
@@ -32,7 +38,8 @@ const HUNG_UP = new Error("connection closed by the server");
  * @property {import("./wire.js").Message} answer The response, or an empty object after a failure.
  * @property {import("./wire.js").Failure} [failure]
  * @property {string} [cluster] The cluster ID in the response.
- * @property {import("node:http2").ClientHttp2Stream} [lines] The body of a Watch, which its reader must close.
+ * @property {import("node:http2").ClientHttp2Stream} [lines] The body of a Watch, which its reader
+ *   must close.
  */
 
 /**
@@ -51,7 +58,10 @@ class Server {
   failedAt = -Infinity;
   /** Until this time, requests to this server do not use long polling (`answerMs`). */
   refusesLongPollUntil = 0;
-  /** The longest wait that the server accepts: the cluster's `wait_ms_max` limit, which an operator can lower. */
+  /**
+   * The longest wait that the server accepts: the cluster's `wait_ms_max` limit, which an operator
+   * can lower.
+   */
   waitMax = 600_000;
   #credentials;
   #address;
@@ -62,7 +72,10 @@ class Server {
   };
   /** @type {WeakMap<Connection, Gate>} */
   #leaseCalls = new WeakMap();
-  /** @type {WeakMap<Connection, Record<string, Batcher | undefined>>} Each connection's batchers, by method. */
+  /**
+   * Each connection's batchers, by method.
+   * @type {WeakMap<Connection, Record<string, Batcher | undefined>>}
+   */
   #batchers = new WeakMap();
   #onDial;
 
@@ -76,7 +89,9 @@ class Server {
     this.#onDial = onDial;
     this.endpoint = endpoint;
     this.isV6 = isIPv6(address);
-    /** Uses the IP address, because without TLS, servers reject host names that they do not know. */
+    /**
+     * Uses the IP address, because without TLS, servers reject host names that they do not know.
+     */
     this.authority = `${this.isV6 ? `[${address.split("%")[0]}]` : address}:${endpoint.port}`;
     this.#address = address;
     this.#credentials = credentials;
@@ -102,11 +117,13 @@ class Server {
   }
 
   /**
-   * Starts an attempt. Its `outcome` never rejects and has no timeout, so a caller that stops waiting must call `cancel`.
+   * Starts an attempt. Its `outcome` never rejects and has no timeout, so a caller that stops
+   * waiting must call `cancel`.
    * @param {Route} route
    * @param {string} method
    * @param {object} request
-   * @param {(outcome: Outcome) => void} [onOrphan] The attempt succeeded after `cancel`, because other callers kept its Batch call open.
+   * @param {(outcome: Outcome) => void} [onOrphan] The attempt succeeded after `cancel`, because
+   *   other callers kept its Batch call open.
    * @returns {Attempt}
    */
   send(route, method, request, onOrphan) {
@@ -164,7 +181,8 @@ class Server {
   }
 
   /**
-   * Adapts later requests to a limitation that the server reported in an error. Returns false if a changed request would not help.
+   * Adapts later requests to a limitation that the server reported in an error. Returns false if a
+   * changed request would not help.
    * @param {import("./wire.js").Message} request
    * @param {import("./wire.js").Failure} failure
    */

@@ -1,4 +1,5 @@
-// The real client on top of a cluster that grants every request unless a test denies it. There is no lock table and no queue.
+// The real client on top of a cluster that grants every request unless a test denies it. There is
+// no lock table and no queue.
 "use strict";
 const { Client } = require("./client.js");
 const { now } = require("./clock.js");

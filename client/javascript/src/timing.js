@@ -1,8 +1,12 @@
-// The failover timeouts, in ms. Only tests change them, so that a busy machine does not cause retries of their scripted calls.
+// The failover timeouts, in ms. Only tests change them, so that a busy machine does not cause
+// retries of their scripted calls.
 "use strict";
 
 const timing = {
-  /** How long a connection may be silent before it is probed, and the probe's timeout. Both are longer on a slow network. */
+  /**
+   * How long a connection may be silent before it is probed, and the probe's timeout. Both are
+   * longer on a slow network.
+   */
   probeTimeoutMin: 500,
   /** How long a dial may take before the next server is dialed in parallel, as in RFC 8305. */
   staggerDelay: 250,

@@ -1,15 +1,20 @@
-// Helpers for timeouts, abort signals, backoff and concurrency limits. None of them leaks a timer or a listener.
+// Helpers for timeouts, abort signals, backoff and concurrency limits. None of them leaks a timer
+// or a listener.
 "use strict";
 
-/** The number of steps in `patiently`. It exceeds the number of event loop turns that a request and its response take. */
+/**
+ * The number of steps in `patiently`. It exceeds the number of event loop turns that a request and
+ * its response take.
+ */
 const PATIENT_STEPS = 4;
 
 /** @type {WeakMap<AbortSignal, Set<() => void>>} */
 const listeners = new WeakMap();
 
 /**
- * Calls `listener` when `signal` aborts, or immediately if it already has. Returns a function that removes the listener.
- * All callers share one event listener per signal, because Node warns about more than ten, and is slow with thousands.
+ * Calls `listener` when `signal` aborts, or immediately if it already has. Returns a function that
+ * removes the listener. All callers share one event listener per signal, because Node warns about
+ * more than ten, and is slow with thousands.
  * @param {AbortSignal | undefined} signal
  * @param {() => void} listener
  * @returns {() => void}
@@ -34,7 +39,8 @@ function listenTo(signal) {
 }
 
 /**
- * A signal that aborts when either input does, until `detach`. `AbortSignal.any` leaks memory with long-lived signals on Node 20.
+ * A signal that aborts when either input does, until `detach`. `AbortSignal.any` leaks memory with
+ * long-lived signals on Node 20.
  * @param {AbortSignal} first
  * @param {AbortSignal | undefined} second
  */
@@ -86,7 +92,8 @@ async function within(ms, signal, ...promises) {
 }
 
 /**
- * Like `within`, but waits in steps. A blocked event loop uses up only one of them, so a response that has arrived is still read.
+ * Like `within`, but waits in steps. A blocked event loop uses up only one of them, so a response
+ * that has arrived is still read.
  * @type {typeof within}
  */
 const patiently = async (ms, signal, ...promises) => {
@@ -98,7 +105,8 @@ const patiently = async (ms, signal, ...promises) => {
 };
 
 /**
- * Exponential backoff, capped at `most`. It has jitter, so that clients do not all retry at the same time.
+ * Exponential backoff, capped at `most`. It has jitter, so that clients do not all retry at the
+ * same time.
  * @param {number} round Starts at 1.
  * @param {number} most
  */
@@ -118,8 +126,8 @@ class Gate {
   }
 
   /**
-   * Requests a slot. `turn` resolves when the slot is granted, and is undefined if one was free. `leave` releases the slot or cancels the
-   * wait, and is idempotent.
+   * Requests a slot. `turn` resolves when the slot is granted, and is undefined if one was free.
+   * `leave` releases the slot or cancels the wait, and is idempotent.
    */
   enter() {
     let isInside = false;

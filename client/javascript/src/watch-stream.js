@@ -1,4 +1,5 @@
-// Reads one Watch call as its lines arrive, and keeps only the newest state of each lock for the consumer.
+// Reads one Watch call as its lines arrive, and keeps only the newest state of each lock for the
+// consumer.
 "use strict";
 const { cancel } = require("./connection.js");
 const { timing } = require("./timing.js");
@@ -12,7 +13,10 @@ class WatchStream {
   failure = unavailable("the server closed the watch");
   /** @type {Map<string, LockInfo>} */
   #pending = new Map();
-  /** Whether this server has caught up with the revision seen on the previous one. Until then, its states are withheld. */
+  /**
+   * Whether this server has caught up with the revision seen on the previous one. Until then, its
+   * states are withheld.
+   */
   #isCurrent = false;
   #known;
   /** The known locks that the initial listing has not mentioned yet. */
@@ -28,7 +32,8 @@ class WatchStream {
    * @param {import("node:http2").ClientHttp2Stream} stream
    * @param {object} consumer
    * @param {AbortSignal} consumer.signal
-   * @param {Map<string, unknown> | undefined} consumer.known For a prefix watch: the locks that the consumer believes to be in use.
+   * @param {Map<string, unknown> | undefined} consumer.known For a prefix watch: the locks that the
+   *   consumer believes to be in use.
    * @param {bigint} consumer.revision The highest revision that the consumer has seen.
    */
   constructor(stream, { signal, known, revision }) {

@@ -9,7 +9,10 @@ const { backoff, within } = require("./waiting.js");
 const { WatchStream } = require("./watch-stream.js");
 const { isFree, isRetryable, refusalOf, toError } = require("./wire.js");
 
-/** The polling interval for a server without Watch. After `POLLS` polls, Watch is tried again, in case the server was upgraded. */
+/**
+ * The polling interval for a server without Watch. After `POLLS` polls, Watch is tried again, in
+ * case the server was upgraded.
+ */
 const POLL_INTERVAL = 1000;
 const POLLS = 60;
 
@@ -17,13 +20,17 @@ const POLLS = 60;
 /** @typedef {{ resourceId: string } | { prefix: string }} Target */
 
 /**
- * Yields each lock state that differs from the previous one, ignoring changes in the remaining lease time.
+ * Yields each lock state that differs from the previous one, ignoring changes in the remaining
+ * lease time.
  * @param {Cluster} cluster
  * @param {Target} target
  * @param {AbortSignal} signal
  */
 async function* watch(cluster, target, signal) {
-  /** @type {Map<string, unknown>} What the consumer last saw. A prefix watch forgets free locks, which bounds its memory. */
+  /**
+   * What the consumer last saw. A prefix watch forgets free locks, which bounds its memory.
+   * @type {Map<string, unknown>}
+   */
   const known = new Map();
   const isPrefix = "prefix" in target;
   for await (const state of states(cluster, target, {

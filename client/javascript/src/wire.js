@@ -1,9 +1,13 @@
-// Converts the servers' JSON into the client's results and errors. In that JSON, 64-bit integers are strings.
+// Converts the servers' JSON into the client's results and errors. In that JSON, 64-bit integers
+// are strings.
 "use strict";
 const { InvalidArgument, LimitReached, PermissionDenied, RaftLockError } = require("./errors.js");
 const { withJSON } = require("./json.js");
 
-/** The maximum length of a message in characters. The largest is 384 KiB as protobuf, which JSON escaping can inflate sixfold. */
+/**
+ * The maximum length of a message in characters. The largest is 384 KiB as protobuf, which JSON
+ * escaping can inflate sixfold.
+ */
 const MESSAGE_MAX = 4 << 20;
 /** A hint for unrecognized responses, because the peer and metrics ports speak HTTP too. */
 const PORT_HINT =
@@ -111,7 +115,8 @@ function toError(failure) {
 }
 
 /**
- * The server's failure from which `toError` created this error, or an empty object for other errors.
+ * The server's failure from which `toError` created this error, or an empty object for other
+ * errors.
  * @param {unknown} error
  * @returns {Partial<Failure>}
  */
@@ -120,7 +125,8 @@ function refusalOf(error) {
 }
 
 /**
- * @param {Message} answer A Renew response or a holder. Older servers report the revoker and the reason only in the message text.
+ * @param {Message} answer A Renew response or a holder. Older servers report the revoker and the
+ *   reason only in the message text.
  * @returns {import("../types.js").Revocation}
  */
 function toRevocation({ revokedBy, revokedReason = "", message }) {
