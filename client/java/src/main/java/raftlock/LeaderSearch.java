@@ -67,26 +67,42 @@ final class LeaderSearch {
         return grants.incrementAndGet();
     }
 
+    /** If `from` is a follower, probes the other servers in turn, and moves to the leader. */
     private static void findLeader(Cluster cluster, Server from, String name) {
-        var current = probeLeader(cluster, from, name);
-        if (current.isOk() || !current.failure().reason.equals("NOT_LEADER")) {
+        var own = probeLeader(cluster, from, name);
+        boolean isFollower = !own.isOk() && own.failure().reason.equals("NOT_LEADER");
+        if (!isFollower) {
             return;
         }
+
         for (var server : cluster.servers()) {
-            if (server == from
-                    || Background.now() < server.failedAt + AVOID_FAILED
-                    || cluster.isClosed) {
+            boolean failedRecently = Background.now() < server.failedAt + AVOID_FAILED;
+            if (server == from || failedRecently || cluster.isClosed) {
                 continue;
             }
-            var response = probeLeader(cluster, server, name);
-            // Behind a load balancer, one connection may reach the leader by chance.
-            for (int again = 0; again < 2 && response.isOk(); again++) {
-                response = probeLeader(cluster, server, name);
+
+            var response = confirmLeader(cluster, server, name);
+            if (!response.isOk()) {
+                continue;
             }
-            if (response.isOk() && cluster.moveToLeader(from, server, response.cluster())) {
+
+            boolean hasMoved = cluster.moveToLeader(from, server, response.cluster());
+            if (hasMoved) {
                 return;
             }
         }
+    }
+
+    /**
+     * Probes a server up to three times, because behind a load balancer, one connection may reach
+     * the leader by chance. Returns the last response, which is OK only if all were.
+     */
+    private static Response confirmLeader(Cluster cluster, Server server, String name) {
+        var response = probeLeader(cluster, server, name);
+        for (int again = 0; again < 2 && response.isOk(); again++) {
+            response = probeLeader(cluster, server, name);
+        }
+        return response;
     }
 
     /**
@@ -97,14 +113,18 @@ final class LeaderSearch {
         if (server.address == null) {
             return NO_RESPONSE;
         }
+
         var connection =
                 new Connection(
                         server.endpoint, server.address, cluster.credentials.tls(), cluster.setup);
+        // Reads have no timeout of their own. Closing the connection ends a blocked one.
         var timer = Background.at(Background.now() + Call.ATTEMPT_TIMEOUT, connection::close);
         try {
             connection.headers = "raftlock-no-forward: 1\r\n";
             connection.open();
             server.health.connected(connection.roundTrip());
+
+            // The fencing token keeps the response small.
             var request = Json.write(Map.of("resourceId", name, "fencingToken", 1));
             return connection.post("GetLock", cluster.credentials.cachedToken(), request, null);
         } catch (IOException | GeneralSecurityException | RuntimeException unreachable) {
