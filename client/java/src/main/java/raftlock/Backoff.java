@@ -31,20 +31,30 @@ final class Backoff {
      * there are servers.
      */
     long afterFailure(long pauseMax) {
-        return ++failures < cluster.size() ? 0 : afterRound(pauseMax);
+        failures++;
+        return failures < cluster.size() ? 0 : afterRound(pauseMax);
     }
 
+    /** Returns the pause after a round in which no server could serve the call. */
     long afterRound(long pauseMax) {
-        failures = 0;
-        if (rounds++ == 0) {
+        if (rounds == 0) {
             failingSince = Background.now();
             cluster.failing.incrementAndGet();
         }
-        long cap =
-                Math.max(PAUSE_EARLY, (Background.now() - failingSince) / 10)
-                        + cluster.failing.get() / 2;
-        return Background.around(
-                Math.min(PAUSE_FIRST << Math.min(rounds - 1, 10), Math.min(cap, pauseMax)));
+        rounds++;
+        failures = 0;
+
+        // The pause doubles with each round. Limiting the shift prevents an overflow.
+        long doubled = PAUSE_FIRST << Math.min(rounds - 1, 10);
+
+        // The cap stays low during an election. It rises with the length of the outage, and with
+        // the number of failing calls, so that their retries do not flood the servers.
+        long outage = Background.now() - failingSince;
+        long crowdDelay = cluster.failing.get() / 2;
+        long cap = Math.max(PAUSE_EARLY, outage / 10) + crowdDelay;
+
+        long mean = Math.min(doubled, Math.min(cap, pauseMax));
+        return Background.around(mean);
     }
 
     /** Called when the call has made progress or has finished. */
