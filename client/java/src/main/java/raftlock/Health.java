@@ -209,7 +209,8 @@ final class Health {
             }
             probe = null;
             checkAt(Background.now() + SILENCE_FIRST);
-            if (failure == null || served >= concluded.began) {
+            boolean isHealthy = failure == null || served >= concluded.began;
+            if (isHealthy) {
                 return;
             }
             failed = List.copyOf(pending);
