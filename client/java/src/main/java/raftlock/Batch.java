@@ -125,7 +125,8 @@ final class Batch implements Runnable {
         if (needsUnary) {
             server.health.responded();
         }
-        if (sawOutage || failure != null && !needsUnary && failure.isOutage()) {
+        boolean endedInOutage = failure != null && !needsUnary && failure.isOutage();
+        if (sawOutage || endedInOutage) {
             batcher.pool.connections.putUnavailable(open);
         } else {
             batcher.pool.connections.put(open);
@@ -188,9 +189,9 @@ final class Batch implements Runnable {
      */
     private boolean needsUnaryCalls(int status, Failure failure) {
         boolean isFromProxy = failure.code.equals(Failure.SILENT);
-        if (status == 404
-                || failure.code.equals("unimplemented")
-                || isFromProxy && (status == 403 || status == 405)) {
+        boolean isUnknown = status == 404 || failure.code.equals("unimplemented");
+        boolean isBlocked = isFromProxy && (status == 403 || status == 405);
+        if (isUnknown || isBlocked) {
             server.refusesBatchesUntil = Background.now() + FALLBACK_TIME;
             return true;
         }

@@ -51,13 +51,17 @@ final class Interrupts {
         return Thread.currentThread().isInterrupted()
                 || Stream.iterate(failure, Objects::nonNull, Throwable::getCause)
                         .limit(CAUSES_MAX)
-                        .anyMatch(
-                                cause ->
-                                        cause instanceof InterruptedException
-                                                || cause instanceof ClosedByInterruptException
-                                                || cause instanceof InterruptedIOException
-                                                        && !(cause
-                                                                instanceof SocketTimeoutException));
+                        .anyMatch(Interrupts::isInterrupt);
+    }
+
+    private static boolean isInterrupt(Throwable cause) {
+        // A socket timeout is an InterruptedIOException too, although no interrupt causes it.
+        boolean isInterruptedIo =
+                cause instanceof InterruptedIOException
+                        && !(cause instanceof SocketTimeoutException);
+        return cause instanceof InterruptedException
+                || cause instanceof ClosedByInterruptException
+                || isInterruptedIo;
     }
 
     /** Interrupts the thread. Returns the argument for `withdraw`. */

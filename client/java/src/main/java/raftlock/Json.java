@@ -93,9 +93,10 @@ record Json(Object value) {
         int start = 0;
         for (int at = 0; at < string.length(); at++) {
             char c = string.charAt(at);
+            boolean isSpecial = c < ' ' || c == '"' || c == '\\';
             // Surrogates are escaped, because an unpaired one would become '?' in UTF-8, and so
             // name a different lock.
-            if (c >= ' ' && c != '"' && c != '\\' && !Character.isSurrogate(c)) {
+            if (!isSpecial && !Character.isSurrogate(c)) {
                 continue;
             }
             text.append(string, start, at).append(String.format("\\u%04x", (int) c));

@@ -464,7 +464,8 @@ public final class RaftLock implements LockClient, AutoCloseable {
          */
         public RaftLock build() {
             var servers = Endpoint.parse(endpoints, tls.isEnabled());
-            if ((token != null || tokenFile != null)
+            boolean hasToken = token != null || tokenFile != null;
+            if (hasToken
                     && !tls.isEnabled()
                     && !servers.stream().allMatch(Endpoint::isThisMachine)) {
                 throw RaftLockException.invalid(

@@ -32,14 +32,22 @@ record Response(int status, String cluster, String text) {
 
     private Json body() throws Failure {
         var json = text.startsWith("{") ? Json.parse(text) : new Json(null);
-        if (json.value() == null
-                || (isOk()
-                        ? cluster.isEmpty() && !hasOnlyErrors(json)
-                        : json.text("code").isEmpty())) {
+        if (!isFromRaftLock(json)) {
             var message = "not a RaftLock server (HTTP " + status + "): " + Failure.PORT_HINT;
             throw new Failure(Failure.SILENT, status == 404 ? Failure.NOT_FOUND : "", message, 0);
         }
         return json;
+    }
+
+    /** A RaftLock server sends its cluster ID with a success, and a code with an error. */
+    private boolean isFromRaftLock(Json json) {
+        if (json.value() == null) {
+            return false;
+        }
+        if (isOk()) {
+            return !cluster.isEmpty() || hasOnlyErrors(json);
+        }
+        return !json.text("code").isEmpty();
     }
 
     /**

@@ -192,10 +192,15 @@ final class Tls {
     }
 
     private static boolean fits(List<?> entry, String name) {
-        return DNS_NAME.equals(entry.get(0))
-                && entry.get(1) instanceof String shown
-                && (shown.equalsIgnoreCase(name)
-                        || shown.equalsIgnoreCase(name.replaceFirst("^[^.]+\\.", "*.")));
+        if (DNS_NAME.equals(entry.get(0)) && entry.get(1) instanceof String shown) {
+            return shown.equalsIgnoreCase(name) || shown.equalsIgnoreCase(wildcardFor(name));
+        }
+        return false;
+    }
+
+    /** Replaces the first label with an asterisk. */
+    private static String wildcardFor(String name) {
+        return name.replaceFirst("^[^.]+\\.", "*.");
     }
 
     private KeyStore trustStore() throws GeneralSecurityException, IOException {
