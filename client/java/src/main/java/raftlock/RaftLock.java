@@ -28,7 +28,8 @@ import javax.net.ssl.SSLContext;
  * A client for one RaftLock cluster. The client is thread-safe and connects on first use.
  *
  * <pre>{@code
- * try (var client = RaftLock.create("127.0.0.1:50051"); var guard = client.lock("document:42").acquire()) {
+ * try (var client = RaftLock.create("127.0.0.1:50051");
+ *         var guard = client.lock("document:42").acquire()) {
  *     save(42, guard.token()); // interrupted if the lock is lost
  * }
  * }</pre>
