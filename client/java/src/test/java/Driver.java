@@ -92,7 +92,8 @@ public final class Driver {
             THREADS.prestartAllCoreThreads();
             // Starts the JDK's timer thread.
             new CompletableFuture<Void>().completeOnTimeout(null, 1, TimeUnit.MILLISECONDS).join();
-            OUT.println("- ready " + System.getProperty("java.version"));
+            // Without a vendor's suffix, such as "-internal".
+            OUT.println("- ready " + System.getProperty("java.version").split("-")[0]);
             var in = new BufferedReader(new InputStreamReader(System.in, UTF_8));
             for (var line = in.readLine(); line != null; line = in.readLine()) {
                 var words = line.split(" ", -1);
