@@ -58,8 +58,9 @@ class Resolver {
       dns
         .lookup(entry.endpoint.host, { all: true })
         .then((found) => {
-          const addresses = found.slice(0, ADDRESSES_MAX).map(({ address }) => address);
-          this.#listener.found(entry, addresses);
+          // A hosts file can list an address twice.
+          const addresses = new Set(found.map(({ address }) => address));
+          this.#listener.found(entry, [...addresses].slice(0, ADDRESSES_MAX));
         })
         .catch((error) => (entry.trouble = error.message))
         .finally(() => {
