@@ -88,7 +88,7 @@ func (c *cluster) newConnection(s *server, l *link) *connection {
 	go func() {
 		first, err := c.dial(conn)
 		if err != nil {
-			c.failed(s, err)
+			c.failOver(s, err)
 		}
 		c.mu.Lock()
 		defer c.mu.Unlock()

@@ -103,7 +103,7 @@ func (c *cluster) monitor(conn *connection) {
 			}
 		} else if err := c.probe(conn, name); err != nil {
 			c.reconnect(conn)
-			c.failed(conn.server, err)
+			c.failOver(conn.server, err)
 			conn.movePendingCalls()
 		}
 	}

@@ -67,7 +67,7 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 				if !errors.Is(err, errSilent) { // after a timeout, a probe decides whether the server is dead or just slow
 					c.reconnect(conn)
 				}
-				c.failed(conn.server, err)
+				c.failOver(conn.server, err)
 				if skip > 0 {
 					skip = (skip + 1) % max(count, 1)
 				}
