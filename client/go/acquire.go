@@ -49,10 +49,10 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 	if t.wait < endless {
 		limit := c.cluster.connectTimeout
 		if t.wait > 0 {
-			limit = max(limit, q.deadline-now()+attemptLimit)
+			limit = max(limit, q.deadline-now()+attemptTimeout)
 		}
 		var cancel context.CancelFunc
-		ctx, cancel = withPatience(ctx, limit)
+		ctx, cancel = withCallTimeout(ctx, limit)
 		defer cancel()
 	}
 	c.releases.await(ctx, t.names)
@@ -141,7 +141,7 @@ func (q *acquisition) takeAll(ctx context.Context, first string) ([]*lease, erro
 // confirm renews new leases, for two reasons. After a slow response, the client cannot tell when a lease began. And with several
 // locks, a renewal proves that all of them were still held when the highest fencing token was granted.
 func (q *acquisition) confirm(ctx context.Context, leases []*lease) error {
-	ctx, cancel := withPatience(ctx, q.ttl)
+	ctx, cancel := withCallTimeout(ctx, q.ttl)
 	defer cancel()
 	errs := together(len(leases), func(i int) error {
 		a, answered := q.renew(ctx, leases[i])
@@ -199,7 +199,7 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 			conn.use() // behind a load balancer, another connection may lead to another cluster
 			q.cleanUp(func(ctx context.Context) {
 				defer conn.leave()
-				q.cluster.call(ctx, conn, attemptLimit, "Unlock", giveUp)
+				q.cluster.call(ctx, conn, attemptTimeout, "Unlock", giveUp)
 			})
 		}
 		return a, err
@@ -240,7 +240,7 @@ func (q *acquisition) askForLock(e *exchange, conn *connection, l *lease, waits 
 		Mode: q.mode(), Permits: q.permits, Capacity: q.capacity, Metadata: q.metadata,
 	}
 	if !waits {
-		return q.ask(e, conn, e.attemptLimit, r)
+		return q.ask(e, conn, e.attemptTimeout, r)
 	}
 	s := conn.server
 	for {
@@ -277,13 +277,13 @@ func (q *acquisition) askToWait(e *exchange, conn *connection, r request, most t
 	if hasPassed(&s.noPartsUntil) {
 		part := r
 		part.AnswerMs = min(waitPart, most/2).Milliseconds() // the next poll must arrive before the wait expires
-		a, err := q.ask(e, conn, min(rest, waitPart)+e.attemptLimit, part)
+		a, err := q.ask(e, conn, min(rest, waitPart)+e.attemptTimeout, part)
 		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "answerMs") {
 			return a, err
 		}
 		s.noPartsUntil.Store(int64(now() + noPartsPause))
 	}
-	return q.ask(e, conn, rest+e.attemptLimit, r)
+	return q.ask(e, conn, rest+e.attemptTimeout, r)
 }
 
 // ask sends r with the fields of a job, if it is one, and again without those that the server does not know.

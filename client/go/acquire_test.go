@@ -139,7 +139,7 @@ func TestClusterChangesOnlyWithoutLocksAndWithANewRequestID(t *testing.T) {
 func TestEndlessWaitFailsIfNoServerWasEverReached(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{"Lock": from("", "<html>"), "probe": never})
-	_, err := configure(t, Config{Endpoints: f.URL, ConnectTimeout: patience}).Lock(t.Context(), "a")
+	_, err := configure(t, Config{Endpoints: f.URL, ConnectTimeout: callTimeout}).Lock(t.Context(), "a")
 	wantError(t, err, ErrUnavailable, f.Listener.Addr().String(), "not a RaftLock response")
 }
 

@@ -55,7 +55,7 @@ func (b stubBackend) track(l *Lock) {
 		IsHeld: func() bool { return l.Remaining() > 0 },
 		Lose: func(name string) {
 			l.disown(&LostError{name, CauseExpired, "the stub was told to lose the lock"})
-			l.client.events.flush(patience)
+			l.client.events.flush(callTimeout)
 		},
 	})
 }

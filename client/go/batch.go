@@ -231,7 +231,7 @@ func (b *batcher) deliver(op *operation, result batchResult) bool {
 		b.conn.use()
 		go func() {
 			defer b.conn.leave()
-			b.cluster.call(context.Background(), b.conn, attemptLimit, "Unlock", release)
+			b.cluster.call(context.Background(), b.conn, attemptTimeout, "Unlock", release)
 		}()
 	}
 	return true

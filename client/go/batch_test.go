@@ -242,7 +242,7 @@ func TestStaleAttemptIsReleasedOnlyIfItIsGrantedAgain(t *testing.T) {
 			return `{"results":[{"lock":` + grant(token, time.Hour) + `},{"index":1,"lock":` + grant(1, time.Hour) + "}]}\n"
 		}, call.split), "Lock": say(grant(7, time.Hour))})
 		client := connect(t, f)
-		client.cluster.attemptLimit = patience
+		client.cluster.attemptTimeout = callTimeout
 		// The attempt for a times out and is retried, while the wait for b keeps the Batch call open.
 		results := inOneBatch(t, client, caller(t.Context(), client, "a", Wait(0)), caller(t.Context(), client, "b"))
 		conn := client.cluster.current.links[calls].primary

@@ -78,7 +78,7 @@ func newClient(config Config, cluster *cluster) (*Client, error) {
 	if err := cmp.Or(c.defaults.check(), checkSpan("Config.ConnectTimeout", config.ConnectTimeout)); err != nil {
 		return nil, err
 	}
-	cluster.events, cluster.connectTimeout = c.events, min(cmp.Or(config.ConnectTimeout, patience), endless)
+	cluster.events, cluster.connectTimeout = c.events, min(cmp.Or(config.ConnectTimeout, callTimeout), endless)
 	c.open, c.close = context.WithCancel(context.Background())
 	context.AfterFunc(c.open, func() {
 		c.users.Wait()
@@ -97,8 +97,8 @@ func (c *Client) Close() error {
 	c.mu.Lock()
 	c.close()
 	c.mu.Unlock()
-	deadline := awake() + patience
-	sleep(c.cluster.connected, patience)
+	deadline := awake() + callTimeout
+	sleep(c.cluster.connected, callTimeout)
 	c.events.flush(deadline - awake())
 	return nil
 }
@@ -118,7 +118,7 @@ func (c *Client) enter(ctx context.Context) (_ context.Context, leave func(), _ 
 
 // cleanUp runs task in the background, with a timeout. The caller must already be counted in c.users.
 func (c *Client) cleanUp(task func(context.Context)) (done <-chan struct{}) {
-	ctx, cancel := withPatience(context.Background(), patience)
+	ctx, cancel := withCallTimeout(context.Background(), callTimeout)
 	c.users.Add(1)
 	go func() {
 		defer c.users.Done()

@@ -23,7 +23,7 @@ func frozen(t *testing.T) *fake {
 
 // prompt turns on health probes, which configure turns off.
 func prompt(client *Client) *Client {
-	client.cluster.graceMin = graceMin
+	client.cluster.probeTimeoutMin = probeTimeoutMin
 	return client
 }
 
@@ -79,7 +79,7 @@ func TestSlowLookupIsNotTheSilenceOfAServer(t *testing.T) {
 	_, port, _ := net.SplitHostPort(f.Listener.Addr().String())
 	gone := serve(t, nil)
 	gone.Close()
-	const timeout = 2 * patience
+	const timeout = 2 * callTimeout
 	slow := func(endpoints string) *Client {
 		client := configure(t, Config{Endpoints: endpoints, ConnectTimeout: timeout})
 		client.cluster.resolve = func(ctx context.Context, _, _ string) ([]netip.Addr, error) {
@@ -146,7 +146,7 @@ func TestOldConnectionOutlastsAnOutageInWhichNewOnesFail(t *testing.T) {
 				failed.Add(1)
 				return broken(ctx)
 			})
-			client.cluster.graceMin = off
+			client.cluster.probeTimeoutMin = off
 			mustLock(t, client)
 		})
 	}
@@ -227,11 +227,11 @@ func TestWaitersShareProbesAndAnIdleClientSendsNone(t *testing.T) {
 	f := serve(t, script{"Lock": never, "probe": refuse("permission_denied", "", "", "")})
 	client, began := prompt(connect(t, f)), time.Now()
 	waitUntil(t, client, 20, func() bool { return len(f.seen["probe"]) >= 2 })
-	want(t, len(f.seen["probe"]) <= 1+int(time.Since(began)/graceMin), true)
+	want(t, len(f.seen["probe"]) <= 1+int(time.Since(began)/probeTimeoutMin), true)
 	want(t, next(t, f.seen["probe"]).Name, "a")
 	eventually(t, func() bool {
 		probes := len(f.seen["probe"])
-		time.Sleep(3 * graceMin)
+		time.Sleep(3 * probeTimeoutMin)
 		return len(f.seen["probe"]) == probes
 	})
 }

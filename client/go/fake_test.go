@@ -199,7 +199,7 @@ func configure(t *testing.T, config Config) *Client {
 	t.Cleanup(func() { client.Close() })
 	// Scripts count their calls, so a busy machine must not cause retries. A failover test turns on only the timeout that it tests,
 	// so it does not need to measure durations.
-	client.cluster.graceMin, client.cluster.staggerDelay, client.cluster.attemptLimit = off, off, off
+	client.cluster.probeTimeoutMin, client.cluster.staggerDelay, client.cluster.attemptTimeout = off, off, off
 	return client
 }
 

@@ -89,7 +89,7 @@ func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) 
 	// The request has no TTL, which would be rejected if the ttl_ms_max limit has been lowered since the grant.
 	r := request{Name: l.name, Owner: c.owner, Token: l.token}
 	a, err := e.run(min(pauseMax, l.length/20), func(conn *connection) (answer, error) {
-		a, err := e.ask(conn, min(e.attemptLimit, l.length/6), r)
+		a, err := e.ask(conn, min(e.attemptTimeout, l.length/6), r)
 		if isFinal(err) {
 			err = errors.New(err.Error()) // keep retrying: the permissions or the auth token may be fixed in time
 		}
@@ -119,12 +119,12 @@ func (c *Client) unlock(ctx context.Context, l *lease, keep time.Duration) error
 	defer e.close()
 	var isRepeat bool
 	// Even a short lease must leave time to try a second server.
-	limit := min(e.attemptLimit, l.ttl/3)
+	limit := min(e.attemptTimeout, l.ttl/3)
 	a, err := e.run(min(pauseMax, l.ttl/20), func(conn *connection) (answer, error) {
 		a, err := e.ask(conn, limit, r)
 		isRepeat = isRepeat || mayHaveRun(err)
 		if err == errSilent {
-			limit = min(e.attemptLimit, 2*limit)
+			limit = min(e.attemptTimeout, 2*limit)
 		}
 		return a, err
 	})

@@ -7,8 +7,8 @@ import (
 )
 
 const (
-	graceMin   = 500 * time.Millisecond // the silence before a probe, and the probe's timeout, on a fast network
-	probeLimit = 5 * time.Second        // how long a probe stays open, so that a late response updates the latency estimate
+	probeTimeoutMin = 500 * time.Millisecond // the silence before a probe, and the probe's timeout, on a fast network
+	probeLimit      = 5 * time.Second        // how long a probe stays open, so that a late response updates the latency estimate
 )
 
 // health tracks whether the server behind a connection is still serving. To a waiter, a frozen or partitioned server looks like a
@@ -24,9 +24,9 @@ type health struct {
 	isMonitored bool
 }
 
-// grace is how long a healthy server may take to respond.
-func (c *cluster) grace() time.Duration {
-	return min(max(3*time.Duration(c.latency.Load()), c.graceMin), c.attemptLimit)
+// probeTimeout is how long a healthy server may take to respond.
+func (c *cluster) probeTimeout() time.Duration {
+	return min(max(3*time.Duration(c.latency.Load()), c.probeTimeoutMin), c.attemptTimeout)
 }
 
 // measured updates the latency estimate with the duration of a request that did not wait. The estimate drops immediately, so that
@@ -98,7 +98,7 @@ func (c *cluster) monitor(conn *connection) {
 		if name == "" {
 			return
 		} else if rest > 0 {
-			if !sleep(conn.life, min(rest, graceMin)) {
+			if !sleep(conn.life, min(rest, probeTimeoutMin)) {
 				return
 			}
 		} else if err := c.probe(conn, name); err != nil {
@@ -118,7 +118,7 @@ func (c *cluster) nextProbe(conn *connection) (name string, rest time.Duration) 
 		name = r.Name
 		break
 	}
-	silence := c.grace()
+	silence := c.probeTimeout()
 	if conn.heard <= time.Duration(c.failedAt.Load()) {
 		silence /= 5 // during a failover, detect each bad server quickly
 	} else if conn.isWaiting {
@@ -147,7 +147,7 @@ func (c *cluster) probe(conn *connection, name string) error {
 		}
 		outcome <- err
 	}()
-	err := awaitInSteps(outcome, c.grace())
+	err := awaitInSteps(outcome, c.probeTimeout())
 	conn.guard.Lock()
 	defer conn.guard.Unlock()
 	switch {

@@ -13,12 +13,12 @@ import (
 // If the lock was already lost, Release returns [ErrLost] immediately, except that it first frees a lock that reached its
 // [MaxHold] limit and has no [LockDelay]. Otherwise it blocks for up to 5 seconds. If it returns [ErrUnavailable], the
 // lock becomes free when its lease expires. To avoid blocking, see [Lock.ReleaseContext] and [AsyncRelease].
-func (l *Lock) Release() error { return l.beginRelease(0, patience)() }
+func (l *Lock) Release() error { return l.beginRelease(0, callTimeout)() }
 
 // ReleaseContext is like [Lock.Release], but stops waiting when ctx is done. The release then continues in the
 // background, so a canceled ctx does not leave the lock held.
 func (l *Lock) ReleaseContext(ctx context.Context) error {
-	return l.await(ctx, l.beginRelease(0, patience))
+	return l.await(ctx, l.beginRelease(0, callTimeout))
 }
 
 // Finish cancels the lock's context and then marks the lock done for the retention period keep (1 second to 366 days), as
@@ -59,7 +59,7 @@ func (l *Lock) beginRelease(keep, limit time.Duration) (rest func() error) {
 	l.detach()
 	u := unlocking{l, keep, min(limit, firstEnd(l.leases)-at), at - l.acquiredAt}
 	if l.loss != nil { // the maximum hold time is over, so the work does not count as done
-		u.keep, u.limit = 0, min(u.limit, patience)
+		u.keep, u.limit = 0, min(u.limit, callTimeout)
 	}
 	if l.isAsync && keep == 0 && l.client.releases.start(l.leases, u.send) {
 		return l.outcome
@@ -104,7 +104,7 @@ func (l *Lock) awaitFinish() error {
 	select {
 	case err := <-result:
 		return err
-	case <-time.After(patience):
+	case <-time.After(callTimeout):
 		return l.client.cluster.unavailable()
 	}
 }
@@ -118,7 +118,7 @@ type unlocking struct {
 func (u unlocking) send() error {
 	c := u.client
 	defer c.users.Done()
-	ctx, cancel := withPatience(context.Background(), u.limit)
+	ctx, cancel := withCallTimeout(context.Background(), u.limit)
 	defer cancel()
 	err := c.unlockAll(ctx, u.leases, u.keep)
 	if u.keep > 0 && isFinal(err) { // a rejected finish leaves the lock held

@@ -10,17 +10,17 @@ import (
 )
 
 const (
-	attemptLimit  = 2 * time.Second        // the timeout for an attempt that does not wait, before another server is tried
-	patience      = 5 * time.Second        // the timeout for a call that does not wait; longer than an election
-	pauseMin      = 25 * time.Millisecond  // the initial backoff after all servers have failed
-	pauseMax      = 500 * time.Millisecond // the maximum backoff, so that the end of an outage is noticed soon
-	pauseLimited  = 200 * time.Millisecond // the backoff after a rate limit error that has no retry delay
-	retryDelayMax = time.Minute            // caps a server's retry delay, so that a bad value cannot stall a call
+	attemptTimeout = 2 * time.Second        // the timeout for an attempt that does not wait, before another server is tried
+	callTimeout    = 5 * time.Second        // the timeout for a call that does not wait; longer than an election
+	pauseMin       = 25 * time.Millisecond  // the initial backoff after all servers have failed
+	pauseMax       = 500 * time.Millisecond // the maximum backoff, so that the end of an outage is noticed soon
+	pauseLimited   = 200 * time.Millisecond // the backoff after a rate limit error that has no retry delay
+	retryDelayMax  = time.Minute            // caps a server's retry delay, so that a bad value cannot stall a call
 )
 
 var (
-	errSilent   = errors.New("timed out waiting for a response")
-	errPatience = errors.New("call timed out")
+	errSilent      = errors.New("timed out waiting for a response")
+	errCallTimeout = errors.New("call timed out")
 )
 
 var processStart = time.Now()
@@ -32,9 +32,9 @@ func awake() time.Duration { return time.Since(processStart) + 1 } // never 0, w
 // hasPassed reports whether a time on the now() clock has passed. The time is usually 0, which needs no system call.
 func hasPassed(at *atomic.Int64) bool { return at.Load() == 0 || int64(now()) >= at.Load() }
 
-// withPatience returns a context with a timeout that retry reports as ErrUnavailable.
-func withPatience(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(ctx, limit, errPatience)
+// withCallTimeout returns a context with a timeout that retry reports as ErrUnavailable.
+func withCallTimeout(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeoutCause(ctx, limit, errCallTimeout)
 }
 
 // retry tries one server after another, until an attempt succeeds or fails permanently, or until ctx is done.
@@ -86,7 +86,7 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 		}
 		sleep(ctx, jitter(pause))
 	}
-	if context.Cause(ctx) != errPatience {
+	if context.Cause(ctx) != errCallTimeout {
 		return whyEnded(ctx)
 	} else if errors.Is(last, ErrLimit) {
 		return last

@@ -17,7 +17,7 @@ func overdue(text string) func(call) string {
 
 // hasty turns on attempt timeouts, which configure turns off.
 func hasty(client *Client) *Client {
-	client.cluster.attemptLimit = attemptLimit
+	client.cluster.attemptTimeout = attemptTimeout
 	return client
 }
 
@@ -73,7 +73,7 @@ func TestLateExtensionCountsFromItsOwnAttempt(t *testing.T) {
 	t.Parallel()
 	lock := mustLock(t, hasty(connect(t, serve(t, script{"Renew": overdue(success)}))), TTL(time.Hour))
 	wantError(t, lock.Extend(t.Context(), 2*time.Hour), nil)
-	want(t, lock.Remaining() <= safe(2*time.Hour)-attemptLimit, true)
+	want(t, lock.Remaining() <= safe(2*time.Hour)-attemptTimeout, true)
 }
 
 func TestLateAnnotationCounts(t *testing.T) {

@@ -54,7 +54,7 @@ func (l *Lock) Annotate(ctx context.Context, metadata map[string]string) error {
 
 // update sends r for each lock name, independently of renewals, and passes the responses to apply. It stops when the hold ends.
 func (l *Lock) update(ctx context.Context, method string, r request, apply func(*lease, answer) error) error {
-	ctx, cancel := withPatience(ctx, l.client.cluster.connectTimeout)
+	ctx, cancel := withCallTimeout(ctx, l.client.cluster.connectTimeout)
 	defer cancel()
 	l.mu.Lock()
 	isHeld := l.isHeld()
@@ -88,12 +88,12 @@ func (c *Client) update(ctx context.Context, method string, r request) (answer, 
 	defer e.close()
 	e.isUpdate = true
 	return e.run(pauseMax, func(conn *connection) (answer, error) {
-		a, err := e.ask(conn, e.attemptLimit, r)
+		a, err := e.ask(conn, e.attemptTimeout, r)
 		switch {
 		case isUnknownField(err, "atLeastMs"):
 			plain := r
 			plain.AtLeastMs = 0
-			return e.ask(conn, e.attemptLimit, plain)
+			return e.ask(conn, e.attemptTimeout, plain)
 		case method == "Annotate" && (refusal(err).Code == "unimplemented" || err == statusError(http.StatusNotFound)):
 			return a, &ServerError{Code: "invalid_argument", Message: "updating metadata requires state machine version 3; upgrade the cluster"}
 		}
