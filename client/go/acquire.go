@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	waitMax      = 10 * time.Minute // the longest wait that one request may ask for
-	waitPart     = 3 * time.Second  // the long-poll interval; a server keeps the queue position for 10 s
-	noPartsPause = time.Minute      // how long to avoid long polling on a server that rejected it; it may be upgraded
+	waitMax          = 10 * time.Minute // the longest wait that one request may ask for
+	longPollInterval = 3 * time.Second  // the long-poll interval; a server keeps the queue position for 10 s
+	noLongPollPause  = time.Minute      // how long to avoid long polling on a server that rejected it; it may be upgraded
 	// burstMax limits the concurrent Lock requests that do not wait. Thousands of them would time out, be retried, and leave the
 	// servers no time for renewals.
 	burstMax = 128
@@ -274,14 +274,14 @@ func (q *acquisition) askToWait(e *exchange, conn *connection, r request, most t
 		rest = min(max(q.deadline-now(), 0)+time.Millisecond, most)
 	}
 	r.WaitMs = rest.Milliseconds()
-	if hasPassed(&s.noPartsUntil) {
-		part := r
-		part.AnswerMs = min(waitPart, most/2).Milliseconds() // the next poll must arrive before the wait expires
-		a, err := q.ask(e, conn, min(rest, waitPart)+e.attemptTimeout, part)
+	if hasPassed(&s.noLongPollUntil) {
+		longPoll := r
+		longPoll.AnswerMs = min(longPollInterval, most/2).Milliseconds() // the next poll must arrive before the wait expires
+		a, err := q.ask(e, conn, min(rest, longPollInterval)+e.attemptTimeout, longPoll)
 		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "answerMs") {
 			return a, err
 		}
-		s.noPartsUntil.Store(int64(now() + noPartsPause))
+		s.noLongPollUntil.Store(int64(now() + noLongPollPause))
 	}
 	return q.ask(e, conn, rest+e.attemptTimeout, r)
 }

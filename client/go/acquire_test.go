@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-func TestLostAnswersAndPartsKeepTheRequestID(t *testing.T) {
+func TestLostAnswersAndLongPollsKeepTheRequestID(t *testing.T) {
 	t.Parallel()
 	one := serve(t, script{"Lock": drop})
 	two := serve(t, script{"Lock": inTurn(say(`{"queued":true}`), say(granted))})
@@ -19,12 +19,12 @@ func TestLostAnswersAndPartsKeepTheRequestID(t *testing.T) {
 	want(t, lock.Token(), math.MaxUint64)
 	id := next(t, one.seen["Lock"]).ID
 	for range 2 {
-		part := next(t, two.seen["Lock"])
-		want(t, [3]any{part.ID, part.WaitMs, part.AnswerMs}, [3]any{id, int64(600_000), int64(3000)})
+		longPoll := next(t, two.seen["Lock"])
+		want(t, [3]any{longPoll.ID, longPoll.WaitMs, longPoll.AnswerMs}, [3]any{id, int64(600_000), int64(3000)})
 	}
 }
 
-func TestRefusalOfPartsIsRemembered(t *testing.T) {
+func TestRefusalOfLongPollsIsRemembered(t *testing.T) {
 	t.Parallel()
 	f := serve(t, script{"Lock": inTurn(refuse("invalid_argument", "", "unrecognized field name 'answerMs'", ""), say(granted))})
 	client := connect(t, f)
@@ -35,13 +35,13 @@ func TestRefusalOfPartsIsRemembered(t *testing.T) {
 	}
 }
 
-func TestWaitWithoutPartsLeavesAFrozenServer(t *testing.T) {
+func TestWaitWithoutLongPollsLeavesAFrozenServer(t *testing.T) {
 	t.Parallel()
 	silent, err := net.Listen("tcp", "127.0.0.1:0")
 	wantError(t, err, nil)
 	defer silent.Close()
 	client := configure(t, Config{Endpoints: silent.Addr().String() + "," + serve(t, nil).URL})
-	client.cluster.current.noPartsUntil.Store(math.MaxInt64)
+	client.cluster.current.noLongPollUntil.Store(math.MaxInt64)
 	mustLock(t, client)
 }
 

@@ -194,7 +194,7 @@ func TestWaitWithoutLongPollingHasItsOwnCall(t *testing.T) {
 	t.Parallel()
 	f := serve(t, nil)
 	client := connect(t, f)
-	client.cluster.current.noPartsUntil.Store(math.MaxInt64)
+	client.cluster.current.noLongPollUntil.Store(math.MaxInt64)
 	mustLock(t, client)
 	want(t, len(f.seen["Batch"]), 0)
 }
