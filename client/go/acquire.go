@@ -218,7 +218,7 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 		l.token, l.version = a.Token, a.LeaseVersion
 		l.countFrom(a.sent, l.ttl)
 		e.keptToken.Store(a.Token)
-		q.cluster.granted(name)
+		q.cluster.countGrant(name)
 		return l, nil
 	case a.Done:
 		err = &BusyError{Name: name, Holder: a.Holder, kind: ErrDone, sinceLastRun: time.Duration(a.LastRunMs) * time.Millisecond}

@@ -50,7 +50,7 @@ func (r *trio) moveTo(t *testing.T, leader string) {
 	from := r.cluster.current
 	r.cluster.mu.Unlock()
 
-	r.cluster.search("a", from)
+	r.cluster.findLeader("a", from)
 	want(t, r.locks.ofLock(t, r.Client), leader)
 }
 
