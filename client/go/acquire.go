@@ -198,7 +198,7 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 			giveUp := request{Name: name, Owner: q.owner, ID: l.id}
 			conn.use() // behind a load balancer, another connection may lead to another cluster
 			q.cleanUp(func(ctx context.Context) {
-				defer conn.leave()
+				defer conn.endUse()
 				q.cluster.call(ctx, conn, attemptTimeout, "Unlock", giveUp)
 			})
 		}

@@ -230,7 +230,7 @@ func (b *batcher) deliver(op *operation, result batchResult) bool {
 		release := request{Name: op.Name, Owner: op.Owner, ID: op.ID, Token: a.Token}
 		b.conn.use()
 		go func() {
-			defer b.conn.leave()
+			defer b.conn.endUse()
 			b.cluster.call(context.Background(), b.conn, attemptTimeout, "Unlock", release)
 		}()
 	}

@@ -31,7 +31,7 @@ func caller(ctx context.Context, client *Client, name string, options ...Option)
 func inOneBatch(t *testing.T, client *Client, callers ...func() <-chan outcome) (results []<-chan outcome) {
 	conn, err := client.cluster.connect(t.Context(), calls, 0)
 	wantError(t, err, nil)
-	defer conn.leave()
+	defer conn.endUse()
 	b := conn.batchers["Lock"]
 	b.isCollecting = true
 	for i, start := range callers {

@@ -140,7 +140,8 @@ func (c *connection) tryUse() bool {
 // use adds a user. The caller must already be one, so that the connection cannot have closed.
 func (c *connection) use() { c.update(func() { c.users++ }) }
 
-func (c *connection) leave() { c.update(func() { c.users-- }) }
+// endUse removes a user that use or tryUse has added.
+func (c *connection) endUse() { c.update(func() { c.users-- }) }
 
 func (c *connection) retire() { c.update(func() { c.retired = cmp.Or(c.retired, now()) }) }
 

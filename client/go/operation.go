@@ -107,7 +107,7 @@ func (op *operation) settle(a answer, err error) bool {
 	if op.exchange.method != "Lock" && !op.exchange.isUpdate {
 		<-op.conn.slots[op.exchange.method]
 	}
-	op.conn.leave()
+	op.conn.endUse()
 	a.sent = op.sent
 	op.answer, op.err = a, err
 	close(op.done)

@@ -135,7 +135,7 @@ func (c *cluster) nextProbe(conn *connection) (name string, rest time.Duration) 
 func (c *cluster) probe(conn *connection, name string) error {
 	sent, outcome := awake(), make(chan error, 1)
 	go func() {
-		defer conn.leave()
+		defer conn.endUse()
 		ctx, cancel := context.WithTimeout(conn.life, probeLimit)
 		defer cancel()
 		// Filtering by a fencing token keeps the response small, because it omits all other holders and the waiters.

@@ -48,7 +48,7 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 		conn, err := c.connect(ctx, over, skip)
 		if err == nil {
 			err = attempt(conn)
-			conn.leave()
+			conn.endUse()
 			if err == nil || isFinal(err) {
 				return err
 			} else if ctx.Err() != nil {
