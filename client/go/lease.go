@@ -90,7 +90,7 @@ func (c *Client) renew(ctx context.Context, l *lease) (_ answer, answered bool) 
 	r := request{Name: l.name, Owner: c.owner, Token: l.token}
 	a, err := e.run(min(pauseMax, l.length/20), func(conn *connection) (answer, error) {
 		a, err := e.ask(conn, min(e.attemptTimeout, l.length/6), r)
-		if isFinal(err) {
+		if !isRetryable(err) {
 			err = errors.New(err.Error()) // keep retrying: the permissions or the auth token may be fixed in time
 		}
 		return a, err

@@ -152,7 +152,7 @@ func (c *cluster) probe(conn *connection, name string) error {
 	defer conn.guard.Unlock()
 	switch {
 	case conn.heard > sent: // the server is only busy
-	case err == nil || isFinal(err): // a server that denies the probe is no reason to retry the calls
+	case err == nil || !isRetryable(err): // a server that denies the probe is no reason to retry the calls
 		conn.hear(true)
 	default:
 		return err

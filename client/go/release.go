@@ -121,7 +121,7 @@ func (u unlocking) send() error {
 	ctx, cancel := withCallTimeout(context.Background(), u.limit)
 	defer cancel()
 	err := c.unlockAll(ctx, u.leases, u.keep)
-	if u.keep > 0 && isFinal(err) { // a rejected finish leaves the lock held
+	if u.keep > 0 && !isRetryable(err) { // a rejected finish leaves the lock held
 		<-c.cleanUp(func(ctx context.Context) { c.unlockAll(ctx, u.leases, 0) })
 	}
 	if u.loss != nil {

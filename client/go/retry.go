@@ -49,7 +49,7 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 		if err == nil {
 			err = attempt(conn)
 			conn.endUse()
-			if err == nil || isFinal(err) {
+			if err == nil || !isRetryable(err) {
 				return err
 			} else if ctx.Err() != nil {
 				break
@@ -94,14 +94,15 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 	return c.unavailable()
 }
 
-// isFinal reports whether err is permanent, so that a retry would fail in the same way.
-func isFinal(err error) bool {
+// isRetryable reports whether a retry might not fail with err again. It is false only for a
+// permanent rejection by a server, and thus true for nil.
+func isRetryable(err error) bool {
 	refused := refusal(err)
 	switch refused.Code {
 	case "", "unavailable", "deadline_exceeded", "aborted", "canceled":
-		return false
+		return true
 	}
-	return refused.Reason != "RATE_LIMITED"
+	return refused.Reason == "RATE_LIMITED"
 }
 
 // jitter adds up to 50% to pause, so that clients do not all retry at the same time.
