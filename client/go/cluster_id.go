@@ -11,18 +11,31 @@ import (
 
 var errForeign = errors.New("server belongs to another cluster")
 
-// checkClusterID records the cluster ID in a response from s, and returns errForeign unless it is the client's. The client adopts the first
-// ID that it sees, and switches to another only while it holds no locks.
+// checkClusterID records the cluster ID in a response from s, and returns errForeign unless it is
+// the client's. The client adopts the first ID that it sees, and switches to another only while it
+// holds no locks.
 func (c *cluster) checkClusterID(s *server, id string) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s.reportedID, s.failure = id, nil
-	if c.id == "" || c.id != id && c.held.Load() == 0 && c.majorityReports(id) {
+
+	s.reportedID = id
+	s.failure = nil
+
+	if c.id == "" {
 		c.id = id
 	}
-	if c.id != id {
-		s.failure = fmt.Errorf("%w, %s (if the cluster was replaced, update the endpoints and restart this client)", errForeign, id)
+	if c.id == id {
+		return nil
 	}
+
+	// The cluster may have been replaced. The new one would not know the locks that are held.
+	holdsNoLocks := c.held.Load() == 0
+	if holdsNoLocks && c.majorityReports(id) {
+		c.id = id
+		return nil
+	}
+
+	s.failure = fmt.Errorf("%w, %s (if the cluster was replaced, update the endpoints and restart this client)", errForeign, id)
 	return s.failure
 }
 
