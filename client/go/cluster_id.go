@@ -39,30 +39,44 @@ func (c *cluster) checkClusterID(s *server, id string) error {
 	return s.failure
 }
 
-// majorityReports reports whether all servers have been tried, a majority report this cluster ID, and none reports another. So a single
-// reinstalled server cannot draw the client to a different cluster. The caller must hold c.mu.
+// majorityReports reports whether all servers have been tried, a majority report this cluster ID,
+// and none reports another. So a single reinstalled server cannot draw the client to a different
+// cluster. The caller must hold c.mu.
 func (c *cluster) majorityReports(id string) bool {
-	lead := 0
+	agreeing := 0
+	unreachable := 0
+
 	for _, s := range c.servers {
-		// A name such as localhost has an IPv4 and an IPv6 address for the same server, which may listen on only one of them.
-		isTwin := func(other *server) bool {
-			return other.reportedID == id && other.endpoint == s.endpoint && other.address.Addr().Is4() != s.address.Addr().Is4()
-		}
 		switch {
 		case s.reportedID == id:
-			lead++
-		case s.reportedID != "" || s.failure == nil:
-			return false
-		case !slices.ContainsFunc(c.servers, isTwin):
-			lead--
+			agreeing++
+		case s.reportedID != "":
+			return false // s belongs to another cluster
+		case s.failure == nil:
+			return false // s has not been tried yet
+		case !c.twinReports(s, id):
+			unreachable++
 		}
 	}
+
+	// A name that does not resolve stands for at least one server.
 	for _, name := range c.names {
 		if name.failure != nil {
-			lead--
+			unreachable++
 		}
 	}
-	return lead > 0
+
+	return agreeing > unreachable
+}
+
+// twinReports reports whether the endpoint of s has reported this cluster ID over the other IP
+// version. A name such as localhost has an IPv4 and an IPv6 address for the same server, which may
+// listen on only one of them. The caller must hold c.mu.
+func (c *cluster) twinReports(s *server, id string) bool {
+	return slices.ContainsFunc(c.servers, func(other *server) bool {
+		isOtherVersion := other.address.Addr().Is4() != s.address.Addr().Is4()
+		return other.reportedID == id && other.endpoint == s.endpoint && isOtherVersion
+	})
 }
 
 func (c *cluster) identity() string {
