@@ -37,13 +37,20 @@ func withCallTimeout(ctx context.Context, limit time.Duration) (context.Context,
 	return context.WithTimeoutCause(ctx, limit, errCallTimeout)
 }
 
-// retry tries one server after another, until an attempt succeeds or fails permanently, or until ctx is done.
-func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Duration, attempt func(*connection) error) error {
-	var began time.Duration
-	var last error
-	for failures, skip := 1, 0; ctx.Err() == nil; failures++ {
-		tried, count := awake(), c.count()
+// retry tries one server after another, until an attempt succeeds or fails permanently, or until
+// ctx is done.
+func (c *cluster) retry(
+	ctx context.Context, over lane, longestPause time.Duration, attempt func(*connection) error,
+) error {
+	var began time.Duration // when connectTimeout started to run
+	var last error          // the error of the last attempt
+	skip := 0               // how far this call has moved past the current server
+
+	for failures := 1; ctx.Err() == nil; failures++ {
+		tried := awake()
+		count := c.count()
 		began = cmp.Or(began, tried)
+
 		var pause time.Duration
 		conn, err := c.connect(ctx, over, skip)
 		if err == nil {
@@ -51,47 +58,79 @@ func (c *cluster) retry(ctx context.Context, over lane, longestPause time.Durati
 			conn.endUse()
 			if err == nil || !isRetryable(err) {
 				return err
-			} else if ctx.Err() != nil {
-				break
 			}
+			if ctx.Err() != nil {
+				break // the call has ended, which is not the server's fault
+			}
+
 			last = err
-			refused := refusal(err)
-			pause = refused.retryDelay
-			switch refused.Reason {
-			case "RATE_LIMITED":
-				pause = cmp.Or(pause, pauseLimited)
-				c.throttled(conn.server, err)
-			case "QUEUE_BUSY", "TOO_MANY_WATCHES", "CHANGES_MISSED", "SLOW_CONSUMER": // only this call moves to another server
-				skip++
-			default:
-				if !errors.Is(err, errSilent) { // after a timeout, a probe decides whether the server is dead or just slow
-					c.reconnect(conn)
-				}
-				c.failOver(conn.server, err)
-				if skip > 0 {
-					skip = (skip + 1) % max(count, 1)
-				}
-			}
+			pause, skip = c.handleFailure(conn, err, skip, count)
 		}
-		if conn == nil || failures%max(count, 1) == 0 {
-			pause = max(pause, min(pauseMin*time.Duration(failures), longestPause)-(awake()-tried))
+
+		// Back off only after a round in which all servers failed. The attempt's own duration
+		// counts toward the backoff.
+		noneConnects := conn == nil
+		endsRound := failures%max(count, 1) == 0
+		if noneConnects || endsRound {
+			backoff := min(pauseMin*time.Duration(failures), longestPause)
+			elapsed := awake() - tried
+			pause = max(pause, backoff-elapsed)
 		}
+
+		// The addresses may have changed. A name's first lookup does not use up connectTimeout.
 		c.lookUp()
 		if c.isResolving() {
 			began = awake()
 		}
-		// Fail if no server has ever responded, so that wrong endpoints or certificates do not look like a long wait.
-		if (conn == nil || failures >= count) && awake()-began >= c.connectTimeout && c.identity() == "" {
+
+		// Fail if no server has ever responded, so that wrong endpoints or certificates do not look
+		// like a long wait.
+		triedAll := noneConnects || failures >= count
+		isOverdue := awake()-began >= c.connectTimeout
+		if triedAll && isOverdue && c.identity() == "" {
 			return c.unavailable()
 		}
+
 		sleep(ctx, jitter(pause))
 	}
+
 	if context.Cause(ctx) != errCallTimeout {
 		return whyEnded(ctx)
-	} else if errors.Is(last, ErrLimit) {
+	}
+	if errors.Is(last, ErrLimit) {
 		return last
 	}
 	return c.unavailable()
+}
+
+// handleFailure reacts to an attempt that has failed with a retryable error. It returns the minimum
+// pause before the next attempt, and that attempt's offset from the current server. skip is the
+// offset of the failed attempt, and count is the number of servers.
+func (c *cluster) handleFailure(
+	conn *connection, err error, skip, count int,
+) (pause time.Duration, nextSkip int) {
+	refused := refusal(err)
+	switch refused.Reason {
+	case "RATE_LIMITED":
+		// The server works, so the call stays there.
+		c.throttled(conn.server, err)
+		return cmp.Or(refused.retryDelay, pauseLimited), skip
+	case "QUEUE_BUSY", "TOO_MANY_WATCHES", "CHANGES_MISSED", "SLOW_CONSUMER":
+		// Only this call moves to another server.
+		return refused.retryDelay, skip + 1
+	}
+
+	// After a timeout, a probe decides whether the server is dead or just slow.
+	if !errors.Is(err, errSilent) {
+		c.reconnect(conn)
+	}
+	c.failOver(conn.server, err)
+
+	// A failover does not advance a call that has moved past the current server.
+	if skip > 0 {
+		skip = (skip + 1) % max(count, 1)
+	}
+	return refused.retryDelay, skip
 }
 
 // isRetryable reports whether a retry might not fail with err again. It is false only for a
