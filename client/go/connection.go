@@ -1,5 +1,7 @@
 package raftlock
 
+// This file has the HTTP/2 connection to one server, which stays open for as long as a call uses it.
+
 import (
 	"cmp"
 	"context"

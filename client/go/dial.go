@@ -1,5 +1,7 @@
 package raftlock
 
+// This file opens the TCP and TLS sockets of a connection.
+
 import (
 	"cmp"
 	"context"

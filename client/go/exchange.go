@@ -1,5 +1,7 @@
 package raftlock
 
+// This file keeps the slow attempts of a request open during a failover, and accepts their late responses.
+
 import (
 	"context"
 	"sync"

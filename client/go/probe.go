@@ -1,5 +1,7 @@
 package raftlock
 
+// This file probes a connection that has gone silent, and fails over if the probe fails too.
+
 import (
 	"context"
 	"sync"

@@ -1,5 +1,7 @@
 package raftlock
 
+// This file has the retry loop that calls run in. It decides which errors cause a failover, and how long to back off.
+
 import (
 	"cmp"
 	"context"
