@@ -93,7 +93,8 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 // takeInOrder waits for each lock in turn, sorted by UTF-8 bytes as in every client. On error, it returns the leases that the
 // caller must release.
 func (q *acquisition) takeInOrder(ctx context.Context) (leases []*lease, _ error) {
-	step, began := *q, now()
+	step := *q
+	began := now()
 	for _, name := range slices.Sorted(slices.Values(q.names)) {
 		one, err := step.take(ctx, name, true)
 		if err != nil {
@@ -215,7 +216,8 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 		err = errAgain
 	case err != nil:
 	case a.Success:
-		l.token, l.version = a.Token, a.LeaseVersion
+		l.token = a.Token
+		l.version = a.LeaseVersion
 		l.countFrom(a.sent, l.ttl)
 		e.keptToken.Store(a.Token)
 		q.cluster.countGrant(name)
@@ -268,7 +270,8 @@ func allowedWait(err error) time.Duration {
 }
 
 func (q *acquisition) askToWait(e *exchange, conn *connection, r request, most time.Duration) (answer, error) {
-	s, rest := conn.server, most
+	s := conn.server
+	rest := most
 	if q.wait < endless {
 		// Round up, and never send 0, which would leave the waiter from an earlier poll in the queue.
 		rest = min(max(q.deadline-now(), 0)+time.Millisecond, most)
@@ -289,7 +292,8 @@ func (q *acquisition) askToWait(e *exchange, conn *connection, r request, most t
 // ask sends r with the fields of a job, if it is one, and again without those that the server does not know.
 func (q *acquisition) ask(e *exchange, conn *connection, limit time.Duration, r request) (answer, error) {
 	for {
-		r.Schedule, r.MarksDone = q.run.field(), q.marksDone
+		r.Schedule = q.run.field()
+		r.MarksDone = q.marksDone
 		a, err := e.ask(conn, limit, r)
 		switch {
 		case r.Schedule != nil && isUnknownField(err, "schedule"):

@@ -78,7 +78,8 @@ func newClient(config Config, cluster *cluster) (*Client, error) {
 	if err := cmp.Or(c.defaults.check(), checkSpan("Config.ConnectTimeout", config.ConnectTimeout)); err != nil {
 		return nil, err
 	}
-	cluster.events, cluster.connectTimeout = c.events, min(cmp.Or(config.ConnectTimeout, callTimeout), endless)
+	cluster.events = c.events
+	cluster.connectTimeout = min(cmp.Or(config.ConnectTimeout, callTimeout), endless)
 	c.open, c.close = context.WithCancel(context.Background())
 	context.AfterFunc(c.open, func() {
 		c.users.Wait()

@@ -70,7 +70,8 @@ func (c Config) withDefaults() Config {
 		c.TLS = os.Getenv("RAFTLOCK_TLS")
 	}
 	if !c.hasToken() {
-		c.AuthToken, c.AuthTokenFile = os.Getenv("RAFTLOCK_AUTH_TOKEN"), os.Getenv("RAFTLOCK_AUTH_TOKEN_FILE")
+		c.AuthToken = os.Getenv("RAFTLOCK_AUTH_TOKEN")
+		c.AuthTokenFile = os.Getenv("RAFTLOCK_AUTH_TOKEN_FILE")
 	}
 	host, _ := os.Hostname()
 	c.Owner = cmp.Or(c.Owner, fmt.Sprintf("%.200s:%d", cmp.Or(host, "localhost"), os.Getpid()))

@@ -105,7 +105,10 @@ func (c *cluster) newConnection(s *server, l *link) *connection {
 }
 
 func (c *connection) established(first net.Conn) {
-	c.update(func() { c.dialed, c.unused = now(), first })
+	c.update(func() {
+		c.dialed = now()
+		c.unused = first
+	})
 	time.AfterFunc(unusedLimit, func() {
 		if unused := c.claimUnused(); unused != nil {
 			unused.Close()
@@ -116,7 +119,8 @@ func (c *connection) established(first net.Conn) {
 func (c *connection) claimUnused() (first net.Conn) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	first, c.unused = c.unused, nil
+	first = c.unused
+	c.unused = nil
 	return first
 }
 
@@ -150,7 +154,8 @@ func (c *connection) retire() { c.update(func() { c.retired = cmp.Or(c.retired, 
 // socketClosed retires a connection that has lost its last socket, so that the next call can race its dial against other servers.
 func (c *connection) socketClosed() {
 	c.update(func() {
-		if c.sockets--; c.sockets == 0 && c.dialed != 0 {
+		c.sockets--
+		if c.sockets == 0 && c.dialed != 0 {
 			c.retired = cmp.Or(c.retired, now())
 		}
 	})
@@ -159,7 +164,8 @@ func (c *connection) socketClosed() {
 func (c *connection) update(change func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if change(); c.retired != 0 && c.users == 0 {
+	change()
+	if c.retired != 0 && c.users == 0 {
 		c.close()
 	}
 }

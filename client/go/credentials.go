@@ -43,7 +43,8 @@ func loadCredentials(config Config) (c credentials, err error) {
 		return c, invalid("Config.TLSConfig must not set InsecureSkipVerify; set RootCAs, and ServerName if necessary")
 	default:
 		fixed := config.TLSConfig.Clone()
-		fixed.MinVersion, fixed.NextProtos = tls.VersionTLS13, []string{"h2"}
+		fixed.MinVersion = tls.VersionTLS13
+		fixed.NextProtos = []string{"h2"}
 		c.tls = func() *tls.Config { return fixed }
 	}
 	if config.TLS != "" {
@@ -73,7 +74,9 @@ func reloading[T any](read func() (T, error)) (func() T, error) {
 				fresh, err := read()
 				mu.Lock()
 				defer mu.Unlock()
-				if reading, readAt = nil, now(); err == nil {
+				reading = nil
+				readAt = now()
+				if err == nil {
 					value = fresh
 				}
 			}()
@@ -88,14 +91,16 @@ func reloading[T any](read func() (T, error)) (func() T, error) {
 }
 
 func (c Config) readToken() (string, error) {
-	token, what := c.AuthToken, "the auth token"
+	token := c.AuthToken
+	what := "the auth token"
 	if c.AuthTokenFile != "" {
 		content, err := os.ReadFile(c.AuthTokenFile)
 		if err != nil {
 			// Unwrapping drops the path, which may be an auth token that was set there by mistake.
 			return "", fmt.Errorf("cannot read the auth token file: %w", errors.Unwrap(err))
 		}
-		token, what = string(content), "the auth token file "+c.AuthTokenFile
+		token = string(content)
+		what = "the auth token file " + c.AuthTokenFile
 	}
 	token = trim(token)
 	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }) {

@@ -26,7 +26,8 @@ func (c *cluster) dial(conn *connection) (net.Conn, error) {
 		socket net.Conn
 		err    error
 	}
-	first, decided := make(chan outcome), make(chan struct{})
+	first := make(chan outcome)
+	decided := make(chan struct{})
 	defer close(decided)
 	for {
 		go func() {

@@ -37,7 +37,9 @@ func (c *cluster) lookUp() {
 			ips, err := c.resolve(ctx, "ip", name.host)
 			c.mu.Lock()
 			defer c.mu.Unlock()
-			name.looking, name.due, name.failure = false, now()+lookupInterval, err
+			name.looking = false
+			name.due = now() + lookupInterval
+			name.failure = err
 			if err == nil {
 				c.setAddresses(name.endpoint, ips)
 			}
@@ -57,7 +59,8 @@ func (c *cluster) awaitAddress(ctx context.Context) {
 	for ctx.Err() == nil {
 		c.mu.Lock()
 		isRunning := func(name *dnsName) bool { return name.looking && name.due <= began }
-		waits, changed := len(c.servers) == 0 && slices.ContainsFunc(c.names, isRunning), c.changed
+		waits := len(c.servers) == 0 && slices.ContainsFunc(c.names, isRunning)
+		changed := c.changed
 		c.mu.Unlock()
 		if !waits {
 			return

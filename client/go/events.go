@@ -185,7 +185,9 @@ func (q *eventQueue) drain() {
 		q.mu.Lock()
 	}
 	close(q.idle)
-	q.pending, q.idle, isDrained = nil, nil, true
+	q.pending = nil
+	q.idle = nil
+	isDrained = true
 	q.mu.Unlock()
 }
 

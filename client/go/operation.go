@@ -82,7 +82,8 @@ func newFlight(ops []*operation) (_ *flight, aboard []*operation) {
 		if op.isSettled {
 			f.wanted.Add(-1)
 		} else {
-			op.flight, aboard = f, append(aboard, op)
+			op.flight = f
+			aboard = append(aboard, op)
 		}
 		op.mu.Unlock()
 	}

@@ -43,7 +43,8 @@ func (c *cluster) expect(conn *connection, r *request) (done func(served bool)) 
 	conn.guard.Lock()
 	defer conn.guard.Unlock()
 	if len(conn.pending) == 0 {
-		conn.silentSince, conn.isWaiting = sent, false
+		conn.silentSince = sent
+		conn.isWaiting = false
 	}
 	conn.pending[r] = struct{}{}
 	if !conn.isMonitored {
@@ -90,7 +91,8 @@ func (h *health) hasServed() bool {
 // hear records a successful response. The caller must hold h.guard.
 func (h *health) hear(isProbe bool) {
 	h.heard = awake()
-	h.silentSince, h.isWaiting = h.heard, isProbe
+	h.silentSince = h.heard
+	h.isWaiting = isProbe
 }
 
 // monitor runs until nothing is pending on conn.
@@ -127,7 +129,8 @@ func (c *cluster) nextProbe(conn *connection) (name string, rest time.Duration) 
 		silence *= 2 // probe less often during long waits
 	}
 	rest = conn.silentSince + silence - awake()
-	if conn.isMonitored = name != ""; conn.isMonitored && rest <= 0 {
+	conn.isMonitored = name != ""
+	if conn.isMonitored && rest <= 0 {
 		conn.use()
 	}
 	return name, rest
@@ -135,7 +138,8 @@ func (c *cluster) nextProbe(conn *connection) (name string, rest time.Duration) 
 
 // probe checks the server by reading a lock. A read needs a quorum, writes nothing, and is allowed for any user of the lock.
 func (c *cluster) probe(conn *connection, name string) error {
-	sent, outcome := awake(), make(chan error, 1)
+	sent := awake()
+	outcome := make(chan error, 1)
 	go func() {
 		defer conn.endUse()
 		ctx, cancel := context.WithTimeout(conn.life, probeLimit)

@@ -52,14 +52,17 @@ func (l *Lock) beginRelease(keep, limit time.Duration) (rest func() error) {
 	if l.isHeldAt(at) {
 		l.end(ErrReleased)
 	}
-	l.isReleased, l.isFinished, l.released = true, keep > 0, l.loss
+	l.isReleased = true
+	l.isFinished = keep > 0
+	l.released = l.loss
 	if !l.isLeased {
 		return l.outcome
 	}
 	l.detach()
 	u := unlocking{l, keep, min(limit, firstEnd(l.leases)-at), at - l.acquiredAt}
 	if l.loss != nil { // the maximum hold time is over, so the work does not count as done
-		u.keep, u.limit = 0, min(u.limit, callTimeout)
+		u.keep = 0
+		u.limit = min(u.limit, callTimeout)
 	}
 	if l.isAsync && keep == 0 && l.client.releases.start(l.leases, u.send) {
 		return l.outcome

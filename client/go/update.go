@@ -65,8 +65,11 @@ func (l *Lock) update(ctx context.Context, method string, r request, apply func(
 	var errs []error
 	if isHeld {
 		errs = together(len(l.leases), func(i int) error {
-			one, r := l.leases[i], r
-			r.Name, r.Owner, r.Token = one.name, l.client.owner, one.token
+			one := l.leases[i]
+			r := r
+			r.Name = one.name
+			r.Owner = l.client.owner
+			r.Token = one.token
 			a, err := l.client.backend.update(ctx, method, r)
 			if err != nil {
 				return err
