@@ -55,7 +55,9 @@ func appendNumber(b []byte, key string, value int64) []byte {
 // isPlain reports whether text is printable ASCII that needs no escaping in a JSON string.
 func isPlain[T string | []byte](text T) bool {
 	for i := range len(text) {
-		if c := text[i]; c < ' ' || c > '~' || c == '"' || c == '\\' {
+		c := text[i]
+		isPrintable := c >= ' ' && c <= '~'
+		if !isPrintable || c == '"' || c == '\\' {
 			return false
 		}
 	}
@@ -160,7 +162,8 @@ func (s *scanner) number(bits int) uint64 {
 		length++
 	}
 	value, err := strconv.ParseUint(string(s.rest[:length]), 10, bits)
-	s.failed = s.failed || err != nil || length > 1 && s.rest[0] == '0'
+	hasLeadingZero := length > 1 && s.rest[0] == '0'
+	s.failed = s.failed || err != nil || hasLeadingZero
 	s.rest = s.rest[length:]
 	return value
 }

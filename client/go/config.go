@@ -124,7 +124,12 @@ func (c Config) endpoint(text string) (endpoint, error) {
 		link = strings.Replace(link, "%", "%25", 1) // URLs require the % before an IPv6 zone to be escaped
 	}
 	u, err := url.Parse(link)
-	if err != nil || u.Hostname() == "" || u.Path+u.RawQuery+u.Fragment != "" || !slices.Contains([]string{"", "http", "https"}, u.Scheme) {
+	if err != nil {
+		return wrong(malformed)
+	}
+	hasSuffix := u.Path+u.RawQuery+u.Fragment != ""
+	isKnownScheme := slices.Contains([]string{"", "http", "https"}, u.Scheme)
+	if u.Hostname() == "" || hasSuffix || !isKnownScheme {
 		return wrong(malformed)
 	}
 	host := u.Hostname()
@@ -132,6 +137,7 @@ func (c Config) endpoint(text string) (endpoint, error) {
 	if notAddress != nil { // only host names are lowercased, because an IPv6 zone is case-sensitive
 		host = strings.ToLower(host)
 	}
+	isLoopback := host == "localhost" || address.IsLoopback()
 	port, err := strconv.ParseUint(u.Port(), 10, 16)
 	switch {
 	case notAddress != nil && strings.ContainsAny(host, ":%"):
@@ -142,7 +148,7 @@ func (c Config) endpoint(text string) (endpoint, error) {
 		return wrong("uses http://, but TLS is configured; use https:// or omit the scheme")
 	case u.Scheme == "https" && !c.hasTLS():
 		return wrong("requires TLS; set Config.TLS or RAFTLOCK_TLS to a directory containing ca.crt, or set Config.TLSConfig")
-	case c.hasToken() && !c.hasTLS() && host != "localhost" && !address.IsLoopback():
+	case c.hasToken() && !c.hasTLS() && !isLoopback:
 		return wrong("is not a loopback address, so the auth token requires TLS; set Config.TLS or RAFTLOCK_TLS")
 	}
 	return endpoint{host, uint16(port)}, nil

@@ -136,7 +136,12 @@ func refusal(err error) ServerError {
 // unwrapped, so that a caller that ignores context.Canceled does not miss a lost lock.
 func whyEnded(ctx context.Context) error {
 	cause := context.Cause(ctx)
-	if cause == nil || cause == ErrClosed || cause == ErrReleased || errors.Is(cause, ErrLost) || errors.Is(cause, ctx.Err()) {
+	if cause == nil {
+		return nil
+	}
+
+	isOwnCause := cause == ErrClosed || cause == ErrReleased || errors.Is(cause, ErrLost)
+	if isOwnCause || errors.Is(cause, ctx.Err()) {
 		return cause
 	}
 	return fmt.Errorf("%w: %w", ctx.Err(), cause)

@@ -114,7 +114,8 @@ func (e *exchange) awaitLate(op *operation) {
 	}
 	// A late rejection settles neither an Unlock, which a later attempt may have executed, nor a running wait, which would lose its
 	// queue position. After a denied Lock, the caller releases whatever a later attempt has acquired.
-	settles := op.answer.Success || op.answer.Done || e.method != "Unlock" && now() >= e.waitEnd
+	isRejection := !op.answer.Success && !op.answer.Done
+	settles := !isRejection || e.method != "Unlock" && now() >= e.waitEnd
 	if op.err == nil && settles && e.first.CompareAndSwap(nil, &op.answer) {
 		e.close()
 	}

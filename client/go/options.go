@@ -186,7 +186,8 @@ func checkName(name string) error { return checkText("lock name", name, nameByte
 
 // checkText validates text on the client, because JSON encoding replaces invalid UTF-8, which could make two names identical.
 func checkText(what, text string, bytesMax int) error {
-	if text == "" || len(text) > bytesMax || !utf8.ValidString(text) || strings.ContainsFunc(text, unicode.IsControl) {
+	hasValidLength := text != "" && len(text) <= bytesMax
+	if !hasValidLength || !utf8.ValidString(text) || strings.ContainsFunc(text, unicode.IsControl) {
 		return invalid("%s must be 1 to %d bytes of UTF-8 without control characters, got %.40q", what, bytesMax, text)
 	}
 	return nil

@@ -101,11 +101,18 @@ func (c *cluster) monitor(conn *connection) {
 		name, rest := c.nextProbe(conn)
 		if name == "" {
 			return
-		} else if rest > 0 {
-			if !sleep(conn.life, min(rest, probeTimeoutMin)) {
+		}
+
+		if rest > 0 {
+			isOpen := sleep(conn.life, min(rest, probeTimeoutMin))
+			if !isOpen {
 				return
 			}
-		} else if err := c.probe(conn, name); err != nil {
+			continue
+		}
+
+		err := c.probe(conn, name)
+		if err != nil {
 			c.reconnect(conn)
 			c.failOver(conn.server, err)
 			conn.movePendingCalls()
