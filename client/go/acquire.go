@@ -13,23 +13,28 @@ import (
 )
 
 const (
-	waitMax          = 10 * time.Minute // the longest wait that one request may ask for
-	longPollInterval = 3 * time.Second  // the long-poll interval; a server keeps the queue position for 10 s
-	noLongPollPause  = time.Minute      // how long to avoid long polling on a server that rejected it; it may be upgraded
-	// burstMax limits the concurrent Lock requests that do not wait. Thousands of them would time out, be retried, and leave the
-	// servers no time for renewals.
+	waitMax = 10 * time.Minute // the longest wait that one request may ask for
+	// longPollInterval is the long-poll interval; a server keeps the queue position for 10 s.
+	longPollInterval = 3 * time.Second
+	// noLongPollPause is how long to avoid long polling on a server that rejected it; it may be
+	// upgraded.
+	noLongPollPause = time.Minute
+	// burstMax limits the concurrent Lock requests that do not wait. Thousands of them would time
+	// out, be retried, and leave the servers no time for renewals.
 	burstMax = 128
-	// An ordered round waits for further locks while it holds some. To break deadlocks, it gives up after a timeout. That timeout
-	// doubles each time, up to deadlockTimeoutMax or a third of the TTL, because the locks are not renewed meanwhile.
+	// An ordered round waits for further locks while it holds some. To break deadlocks, it gives up
+	// after a timeout. That timeout doubles each time, up to deadlockTimeoutMax or a third of the
+	// TTL, because the locks are not renewed meanwhile.
 	deadlockTimeoutMin = 200 * time.Millisecond
 	deadlockTimeoutMax = 10 * time.Second
 )
 
-// errAgain means that a request left no lock held, and that a retry with a new request ID may succeed.
+// errAgain means that a request left no lock held, and that a retry with a new request ID may
+// succeed.
 var errAgain = errors.New("retry with a new request ID")
 
-// lowerWaitMax matches the error from a cluster whose wait_ms_max limit was lowered. It does not match a limit of 0, which
-// forbids waiting.
+// lowerWaitMax matches the error from a cluster whose wait_ms_max limit was lowered. It does not
+// match a limit of 0, which forbids waiting.
 var lowerWaitMax = regexp.MustCompile(`wait_ms.* at most ([1-9]\d{0,5}) `)
 
 // acquisition is the state of one call that acquires one or more locks.
@@ -42,7 +47,8 @@ type acquisition struct {
 
 // acquire returns a new lease for each lock name. On failure, it releases whatever it has acquired.
 //
-// Odd rounds hold no lock while they wait. That would rarely get several busy locks, so even rounds wait for the locks in order.
+// Odd rounds hold no lock while they wait. That would rarely get several busy locks, so even rounds
+// wait for the locks in order.
 func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*lease, error) {
 	q := &acquisition{c, t, began + t.wait, deadlockTimeoutMin}
 	c.cluster.awaitAddress(ctx)
@@ -70,7 +76,9 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 		}
 		if len(leases) > 0 {
 			for _, l := range leases {
-				l.token = 0 // if the lease has expired, another attempt may have been granted under a new token
+				// If the lease has expired, another attempt may have been granted under a new
+				// token.
+				l.token = 0
 			}
 			select {
 			case <-c.cleanUp(func(ctx context.Context) { c.unlockAll(ctx, leases, 0) }):
@@ -90,8 +98,8 @@ func (c *Client) acquire(ctx context.Context, t terms, began time.Duration) ([]*
 	}
 }
 
-// takeInOrder waits for each lock in turn, sorted by UTF-8 bytes as in every client. On error, it returns the leases that the
-// caller must release.
+// takeInOrder waits for each lock in turn, sorted by UTF-8 bytes as in every client. On error, it
+// returns the leases that the caller must release.
 func (q *acquisition) takeInOrder(ctx context.Context) (leases []*lease, _ error) {
 	step := *q
 	began := now()
@@ -111,7 +119,8 @@ func (q *acquisition) takeInOrder(ctx context.Context) (leases []*lease, _ error
 	return leases, q.confirm(ctx, leases)
 }
 
-// takeAll waits for the lock named first, and only tries the others. On error, it returns the leases that the caller must release.
+// takeAll waits for the lock named first, and only tries the others. On error, it returns the
+// leases that the caller must release.
 func (q *acquisition) takeAll(ctx context.Context, first string) ([]*lease, error) {
 	one, err := q.take(ctx, first, q.wait > 0)
 	if err != nil {
@@ -139,8 +148,9 @@ func (q *acquisition) takeAll(ctx context.Context, first string) ([]*lease, erro
 	return leases, q.confirm(ctx, leases)
 }
 
-// confirm renews new leases, for two reasons. After a slow response, the client cannot tell when a lease began. And with several
-// locks, a renewal proves that all of them were still held when the highest fencing token was granted.
+// confirm renews new leases, for two reasons. After a slow response, the client cannot tell when a
+// lease began. And with several locks, a renewal proves that all of them were still held when the
+// highest fencing token was granted.
 func (q *acquisition) confirm(ctx context.Context, leases []*lease) error {
 	ctx, cancel := withCallTimeout(ctx, q.ttl)
 	defer cancel()
@@ -158,8 +168,8 @@ func (q *acquisition) confirm(ctx context.Context, leases []*lease) error {
 	return cmp.Or(errs...)
 }
 
-// take acquires one lock. Waiting requests cannot be throttled, because each needs its queue position. So during a burst, take
-// first makes a throttled attempt that does not wait.
+// take acquires one lock. Waiting requests cannot be throttled, because each needs its queue
+// position. So during a burst, take first makes a throttled attempt that does not wait.
 func (q *acquisition) take(ctx context.Context, name string, waits bool) (*lease, error) {
 	isBurst := q.taking.Add(1) > burstMax
 	defer q.taking.Add(-1)
@@ -188,8 +198,10 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 	if waits {
 		e.waitEnd = q.deadline
 	}
-	var mayBeKnown bool    // the cluster may have a queue position or a grant for this request ID
-	var strayedFrom string // the client's cluster ID when a server of another cluster received this request
+	var mayBeKnown bool // the cluster may have a queue position or a grant for this request ID
+	// strayedFrom is the client's cluster ID when a server of another cluster received this
+	// request.
+	var strayedFrom string
 	attempt := func(conn *connection) (answer, error) {
 		home := q.cluster.identity()
 		a, err := q.askForLock(e, conn, l, waits)
@@ -211,7 +223,9 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 	}
 	switch {
 	case strayedFrom != "" && strayedFrom != q.cluster.identity():
-		err = errAgain // the client has switched to that cluster, where the pending Unlock would release this grant
+		// The client has switched to that cluster, where the pending Unlock would release this
+		// grant.
+		err = errAgain
 	case refusal(err).Reason == "REQUEST_ID_FINISHED":
 		err = errAgain
 	case err != nil:
@@ -223,9 +237,15 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 		q.cluster.countGrant(name)
 		return l, nil
 	case a.Done:
-		err = &BusyError{Name: name, Holder: a.Holder, kind: ErrDone, sinceLastRun: time.Duration(a.LastRunMs) * time.Millisecond}
+		err = &BusyError{
+			Name:         name,
+			Holder:       a.Holder,
+			kind:         ErrDone,
+			sinceLastRun: time.Duration(a.LastRunMs) * time.Millisecond,
+		}
 	default:
-		mayBeKnown = mayBeKnown || waits // the lock may have been granted and revoked during the wait
+		// The lock may have been granted and revoked during the wait.
+		mayBeKnown = mayBeKnown || waits
 		err = NewBusyError(name, a.Holder)
 	}
 	if mayBeKnown {
@@ -236,7 +256,9 @@ func (q *acquisition) request(ctx context.Context, name string, waits bool) (*le
 }
 
 // askForLock makes one attempt. An attempt that waits uses long polling if the server supports it.
-func (q *acquisition) askForLock(e *exchange, conn *connection, l *lease, waits bool) (answer, error) {
+func (q *acquisition) askForLock(
+	e *exchange, conn *connection, l *lease, waits bool,
+) (answer, error) {
 	r := request{
 		Name: l.name, Owner: q.owner, ID: l.id, TTLMs: (l.ttl + l.delay).Milliseconds(),
 		Mode: q.mode(), Permits: q.permits, Capacity: q.capacity, Metadata: q.metadata,
@@ -269,17 +291,21 @@ func allowedWait(err error) time.Duration {
 	return time.Duration(ms) * time.Millisecond
 }
 
-func (q *acquisition) askToWait(e *exchange, conn *connection, r request, most time.Duration) (answer, error) {
+func (q *acquisition) askToWait(
+	e *exchange, conn *connection, r request, most time.Duration,
+) (answer, error) {
 	s := conn.server
 	rest := most
 	if q.wait < endless {
-		// Round up, and never send 0, which would leave the waiter from an earlier poll in the queue.
+		// Round up, and never send 0, which would leave the waiter from an earlier poll in the
+		// queue.
 		rest = min(max(q.deadline-now(), 0)+time.Millisecond, most)
 	}
 	r.WaitMs = rest.Milliseconds()
 	if hasPassed(&s.noLongPollUntil) {
 		longPoll := r
-		longPoll.AnswerMs = min(longPollInterval, most/2).Milliseconds() // the next poll must arrive before the wait expires
+		// The next poll must arrive before the wait expires.
+		longPoll.AnswerMs = min(longPollInterval, most/2).Milliseconds()
 		a, err := q.ask(e, conn, min(rest, longPollInterval)+e.attemptTimeout, longPoll)
 		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "answerMs") {
 			return a, err
@@ -289,8 +315,11 @@ func (q *acquisition) askToWait(e *exchange, conn *connection, r request, most t
 	return q.ask(e, conn, rest+e.attemptTimeout, r)
 }
 
-// ask sends r with the fields of a job, if it is one, and again without those that the server does not know.
-func (q *acquisition) ask(e *exchange, conn *connection, limit time.Duration, r request) (answer, error) {
+// ask sends r with the fields of a job, if it is one, and again without those that the server does
+// not know.
+func (q *acquisition) ask(
+	e *exchange, conn *connection, limit time.Duration, r request,
+) (answer, error) {
 	for {
 		r.Schedule = q.run.field()
 		r.MarksDone = q.marksDone
@@ -308,7 +337,8 @@ func (q *acquisition) ask(e *exchange, conn *connection, limit time.Duration, r 
 
 // isUnknownField reports whether err comes from an older server, which does not know the field.
 func isUnknownField(err error, field string) bool {
-	return errors.Is(err, ErrInvalid) && strings.Contains(err.Error(), "unrecognized field name '"+field+"'")
+	return errors.Is(err, ErrInvalid) &&
+		strings.Contains(err.Error(), "unrecognized field name '"+field+"'")
 }
 
 // mayHaveRun reports whether a failed attempt may still have been executed.

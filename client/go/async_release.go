@@ -6,17 +6,21 @@ import (
 	"sync"
 )
 
-// asyncReleasesMax bounds the pending releases, so that a few round trips complete them all when the client closes.
+// asyncReleasesMax bounds the pending releases, so that a few round trips complete them all when
+// the client closes.
 const asyncReleasesMax = 4 * upkeepMax
 
-// AsyncRelease makes [Lock.Release] and [Client.Do] return without waiting for the cluster to confirm the release, which
-// is retried in the background for up to 5 seconds. They then report [ErrLost] only if the client already knew of the loss.
+// AsyncRelease makes [Lock.Release] and [Client.Do] return without waiting for the cluster to
+// confirm the release, which is retried in the background for up to 5 seconds. They then report
+// [ErrLost] only if the client already knew of the loss.
 //
-// The client's next acquisition of the same lock name waits for the release, and so does [Client.Close]. Marking work
-// done always waits for the cluster, as does any release while 1,024 others are pending.
+// The client's next acquisition of the same lock name waits for the release, and so does
+// [Client.Close]. Marking work done always waits for the cluster, as does any release while 1,024
+// others are pending.
 func AsyncRelease() Option { return func(t *terms) { t.asyncRelease = true } }
 
-// asyncReleases are the releases that are pending in the background. Each is a channel that is closed when it ends.
+// asyncReleases are the releases that are pending in the background. Each is a channel that is
+// closed when it ends.
 type asyncReleases struct {
 	mu     sync.Mutex
 	count  int
@@ -49,7 +53,9 @@ func (r *asyncReleases) remove(leases []*lease, done chan struct{}) {
 	defer r.mu.Unlock()
 	r.count--
 	for _, l := range leases {
-		r.byName[l.name] = slices.DeleteFunc(r.byName[l.name], func(other chan struct{}) bool { return other == done })
+		r.byName[l.name] = slices.DeleteFunc(r.byName[l.name], func(other chan struct{}) bool {
+			return other == done
+		})
 		if len(r.byName[l.name]) == 0 {
 			delete(r.byName, l.name)
 		}

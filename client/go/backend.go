@@ -8,8 +8,8 @@ import (
 	"raftlock/internal/seam"
 )
 
-// backend is what a client's locks need from a cluster. [Client] implements it by calling the servers, and stubBackend implements
-// it in memory for tests.
+// backend is what a client's locks need from a cluster. [Client] implements it by calling the
+// servers, and stubBackend implements it in memory for tests.
 type backend interface {
 	acquire(ctx context.Context, t terms, began time.Duration) ([]*lease, error)
 	// track is called for each new lock, under the lock's mutex.
@@ -35,7 +35,9 @@ func init() {
 // stubBackend delegates acquisitions to raftlocktest. Everything else succeeds.
 type stubBackend struct{ stub seam.Cluster }
 
-func (b stubBackend) acquire(ctx context.Context, t terms, _ time.Duration) (leases []*lease, _ error) {
+func (b stubBackend) acquire(
+	ctx context.Context, t terms, _ time.Duration,
+) (leases []*lease, _ error) {
 	token, err := b.stub.Acquire(ctx, t.names, t.wait == endless)
 	if err != nil {
 		return nil, cmp.Or(whyEnded(ctx), err)

@@ -17,16 +17,17 @@ import (
 const (
 	batchOperationsMax = 256      // the servers' limit
 	batchBytesMax      = 60 << 10 // servers accept 64 KiB
-	// A Batch call is "fresh" while it is younger than freshLimit and has no result. Operations are queued only while freshMax calls
-	// are fresh. So a single operation is sent immediately, and a call that waits for a lock delays other operations by at most
-	// freshLimit.
-	freshMax     = 2
-	freshLimit   = 2 * time.Millisecond
-	noBatchPause = time.Minute // how long to avoid Batch on a server that lacks it; it may be upgraded
+	// A Batch call is "fresh" while it is younger than freshLimit and has no result. Operations are
+	// queued only while freshMax calls are fresh. So a single operation is sent immediately, and a
+	// call that waits for a lock delays other operations by at most freshLimit.
+	freshMax   = 2
+	freshLimit = 2 * time.Millisecond
+	// noBatchPause is how long to avoid Batch on a server that lacks it; it may be upgraded.
+	noBatchPause = time.Minute
 )
 
-// batcher packs the operations of one method on one connection into Batch calls. Methods never share a call, so that a
-// buffering proxy cannot hold a renewal or a release behind a wait.
+// batcher packs the operations of one method on one connection into Batch calls. Methods never
+// share a call, so that a buffering proxy cannot hold a renewal or a release behind a wait.
 type batcher struct {
 	cluster *cluster
 	conn    *connection
@@ -60,7 +61,12 @@ type batchResult struct {
 func (c *cluster) newBatchers(conn *connection) map[string]*batcher {
 	all := map[string]*batcher{}
 	for _, method := range []string{"Lock", "Renew", "Unlock"} {
-		all[method] = &batcher{cluster: c, conn: conn, method: method, prefix: `{"` + strings.ToLower(method) + `":`}
+		all[method] = &batcher{
+			cluster: c,
+			conn:    conn,
+			method:  method,
+			prefix:  `{"` + strings.ToLower(method) + `":`,
+		}
 	}
 	return all
 }
@@ -73,7 +79,8 @@ func (b *batcher) submit(op *operation) {
 	b.dispatch()
 }
 
-// dispatch starts a call for the queue, now or when a call stops being fresh. The caller must hold b.mu.
+// dispatch starts a call for the queue, now or when a call stops being fresh. The caller must hold
+// b.mu.
 func (b *batcher) dispatch() {
 	if len(b.queue) == 0 || b.isCollecting {
 		return
@@ -98,7 +105,8 @@ func (b *batcher) dispatch() {
 	})
 }
 
-// collect sends all queued operations. Its call occupies freshUntil[place] until it gets a response or stops being fresh.
+// collect sends all queued operations. Its call occupies freshUntil[place] until it gets a response
+// or stops being fresh.
 func (b *batcher) collect(place int, until time.Duration) {
 	runtime.Gosched() // lets the callers that were woken by the same response join this call
 	b.mu.Lock()
@@ -149,8 +157,10 @@ func (b *batcher) send(ops []*operation, responded func()) {
 	if isMissing {
 		b.conn.noBatchUntil.Store(int64(now() + noBatchPause))
 	}
-	// One operation that cannot be parsed fails the whole call, before anything is executed. It must not fail its neighbors.
-	resends := isMissing || status == http.StatusRequestEntityTooLarge || refusal(err).Code == "invalid_argument"
+	// One operation that cannot be parsed fails the whole call, before anything is executed. It
+	// must not fail its neighbors.
+	resends := isMissing || status == http.StatusRequestEntityTooLarge ||
+		refusal(err).Code == "invalid_argument"
 	for _, op := range ops {
 		switch {
 		case op == nil:
@@ -171,15 +181,18 @@ func (b *batcher) encode(ops []*operation) []byte {
 	return append(content[:len(content)-1], "]}"...)
 }
 
-// lacksBatch reports whether Batch is unavailable, because the server is too old or a proxy blocks unknown paths.
+// lacksBatch reports whether Batch is unavailable, because the server is too old or a proxy blocks
+// unknown paths.
 func lacksBatch(status int, err error) bool {
 	code := refusal(err).Code
-	isBlocked := code == "" && (status == http.StatusForbidden || status == http.StatusMethodNotAllowed)
+	isBlocked := code == "" &&
+		(status == http.StatusForbidden || status == http.StatusMethodNotAllowed)
 	return isBlocked || status == http.StatusNotFound || code == "unimplemented"
 }
 
-// receive settles operations as their results arrive, and replaces them with nil in ops. It returns the error for the remaining
-// operations. Their outcome is unknown, so that error is never a [ServerError].
+// receive settles operations as their results arrive, and replaces them with nil in ops. It returns
+// the error for the remaining operations. Their outcome is unknown, so that error is never a
+// [ServerError].
 func (b *batcher) receive(f *flight, body io.Reader, ops []*operation) error {
 	unanswered := len(ops)
 	lines := bufio.NewScanner(body)
@@ -192,7 +205,11 @@ func (b *batcher) receive(f *flight, body io.Reader, ops []*operation) error {
 		}
 		for _, result := range line.Results {
 			if result.Index >= uint32(len(ops)) || ops[result.Index] == nil || !b.deliver(ops[result.Index], result) {
-				return fmt.Errorf("%w: unexpected result for operation %d of a batch", errNotRaftLock, result.Index)
+				return fmt.Errorf(
+					"%w: unexpected result for operation %d of a batch",
+					errNotRaftLock,
+					result.Index,
+				)
 			}
 			ops[result.Index] = nil
 			unanswered--
@@ -210,8 +227,12 @@ func (b *batcher) receive(f *flight, body io.Reader, ops []*operation) error {
 // deliver settles op with result. It returns false if result is for a different method.
 func (b *batcher) deliver(op *operation, result batchResult) bool {
 	if e := result.Error; e != nil {
-		delay := time.Duration(min(e.RetryAfterMs, uint64(retryDelayMax.Milliseconds()))) * time.Millisecond
-		op.settle(answer{}, &ServerError{Code: e.Code, Reason: e.Reason, Message: e.Message, retryDelay: delay})
+		delayMs := min(e.RetryAfterMs, uint64(retryDelayMax.Milliseconds()))
+		delay := time.Duration(delayMs) * time.Millisecond
+		op.settle(
+			answer{},
+			&ServerError{Code: e.Code, Reason: e.Reason, Message: e.Message, retryDelay: delay},
+		)
 		return true
 	}
 	a := result.Lock
@@ -225,8 +246,8 @@ func (b *batcher) deliver(op *operation, result batchResult) bool {
 		return false
 	}
 	if !op.settle(*a, nil) && a.Success && op.exchange.isOrphan(a.Token) {
-		// Release a grant that arrived too late to be used. The caller's own Unlock, if there is one, may have failed or may have been
-		// for an earlier grant.
+		// Release a grant that arrived too late to be used. The caller's own Unlock, if there is
+		// one, may have failed or may have been for an earlier grant.
 		release := request{Name: op.Name, Owner: op.Owner, ID: op.ID, Token: a.Token}
 		b.conn.use()
 		go func() {

@@ -7,14 +7,16 @@ import (
 )
 
 const (
-	// capacityPause is the average pause between attempts. Capacity returns when other clients release locks or an
-	// operator acts, so faster retries gain little.
+	// capacityPause is the average pause between attempts. Capacity returns when other clients
+	// release locks or an operator acts, so faster retries gain little.
 	capacityPause = time.Second
-	// reportInterval is how often the rejection is logged again, so that it appears in the recent logs of a waiting service.
+	// reportInterval is how often the rejection is logged again, so that it appears in the recent
+	// logs of a waiting service.
 	reportInterval = time.Minute
 )
 
-// candidate is one call of Lead, which keeps trying while the cluster has no capacity for its request.
+// candidate is one call of Lead, which keeps trying while the cluster has no capacity for its
+// request.
 type candidate struct {
 	events     *reporter
 	quietUntil time.Duration
@@ -24,7 +26,9 @@ type candidate struct {
 func (c *candidate) pause(ctx context.Context, name string, rejection error, limit time.Duration) {
 	if now() >= c.quietUntil {
 		c.quietUntil = now() + reportInterval
-		c.events.logger().WarnContext(ctx, "raftlock: cannot join the election; retrying", "lock", name, "error", rejection)
+		c.events.logger().WarnContext(
+			ctx, "raftlock: cannot join the election; retrying", "lock", name, "error", rejection,
+		)
 	}
 	sleep(ctx, min(capacityPause/2+rand.N(capacityPause), limit))
 }

@@ -1,6 +1,6 @@
-// Package raftlock is the Go client for RaftLock, a distributed lock service. The client renews leases in the
-// background, fails over between servers, and cancels a lock's context when the lock is lost. It depends only on the
-// standard library.
+// Package raftlock is the Go client for RaftLock, a distributed lock service. The client renews
+// leases in the background, fails over between servers, and cancels a lock's context when the lock
+// is lost. It depends only on the standard library.
 //
 //	client, err := raftlock.New(raftlock.Config{Endpoints: "n1:50051,n2:50051,n3:50051"})
 //	if err != nil {
@@ -11,8 +11,8 @@
 //		return save(ctx, 42, lock.Token())
 //	}, raftlock.Wait(5*time.Second))
 //
-// A paused process cannot notice that its lease has expired, so pass the fencing token from [Lock.Token] to the resource
-// that the lock protects.
+// A paused process cannot notice that its lease has expired, so pass the fencing token from
+// [Lock.Token] to the resource that the lock protects.
 package raftlock
 
 import (
@@ -26,7 +26,8 @@ import (
 // Version is the version of this package.
 const Version = "0.1.8"
 
-// Client is a client for one RaftLock cluster. It is safe for concurrent use. Create one with [New].
+// Client is a client for one RaftLock cluster. It is safe for concurrent use. Create one with
+// [New].
 type Client struct {
 	owner    string
 	defaults terms
@@ -43,18 +44,23 @@ type Client struct {
 	users sync.WaitGroup // the calls, locks and cleanups that still need the connections
 }
 
-// Locker is the part of [Client] that acquires locks. Depend on it to replace the client with raftlocktest.Stub, or with
-// your own mock, in unit tests.
+// Locker is the part of [Client] that acquires locks. Depend on it to replace the client with
+// raftlocktest.Stub, or with your own mock, in unit tests.
 type Locker interface {
 	Lock(ctx context.Context, name string, options ...Option) (*Lock, error)
 	TryLock(ctx context.Context, name string, options ...Option) (*Lock, error)
 	Do(ctx context.Context, name string, work Work, options ...Option) error
-	Once(ctx context.Context, name string, keep time.Duration, work Work, options ...Option) (ran bool, err error)
-	Every(ctx context.Context, name string, period time.Duration, work Work, options ...Option) (ran bool, err error)
+	Once(
+		ctx context.Context, name string, keep time.Duration, work Work, options ...Option,
+	) (ran bool, err error)
+	Every(
+		ctx context.Context, name string, period time.Duration, work Work, options ...Option,
+	) (ran bool, err error)
 	Lead(ctx context.Context, name string, work Work, options ...Option) error
 }
 
-// New returns a client that connects on first use. If config is invalid, the error wraps [ErrInvalid].
+// New returns a client that connects on first use. If config is invalid, the error wraps
+// [ErrInvalid].
 func New(config Config) (*Client, error) {
 	config = config.withDefaults()
 	if err := checkText("Config.Owner", config.Owner, ownerBytesMax); err != nil {
@@ -72,7 +78,12 @@ func New(config Config) (*Client, error) {
 }
 
 func newClient(config Config, cluster *cluster) (*Client, error) {
-	c := &Client{owner: config.Owner, cluster: cluster, events: newReporter(config), tries: make(chan struct{}, burstMax)}
+	c := &Client{
+		owner:   config.Owner,
+		cluster: cluster,
+		events:  newReporter(config),
+		tries:   make(chan struct{}, burstMax),
+	}
 	c.backend = c
 	c.defaults = terms{ttl: cmp.Or(config.TTL, defaultTTL), maxHold: config.MaxHold, wait: endless}
 	if err := cmp.Or(c.defaults.check(), checkSpan("Config.ConnectTimeout", config.ConnectTimeout)); err != nil {
@@ -88,12 +99,12 @@ func newClient(config Config, cluster *cluster) (*Client, error) {
 	return c, nil
 }
 
-// Close cancels all pending acquisitions, watches and lock contexts with [ErrClosed]. Locks acquired with [Client.Lock]
-// are released immediately. Locks held by [Client.Do], [Client.Once], [Client.Every] and [Client.Lead] are renewed
-// until their work returns.
+// Close cancels all pending acquisitions, watches and lock contexts with [ErrClosed]. Locks
+// acquired with [Client.Lock] are released immediately. Locks held by [Client.Do], [Client.Once],
+// [Client.Every] and [Client.Lead] are renewed until their work returns.
 //
-// Close waits up to 5 seconds for the releases, including those of [AsyncRelease], and for the delivery of queued
-// events. It is safe to call more than once, and always returns nil.
+// Close waits up to 5 seconds for the releases, including those of [AsyncRelease], and for the
+// delivery of queued events. It is safe to call more than once, and always returns nil.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	c.close()
@@ -104,7 +115,8 @@ func (c *Client) Close() error {
 	return nil
 }
 
-// enter registers a call, and returns a context that Close also cancels. The connections stay open until leave is called.
+// enter registers a call, and returns a context that Close also cancels. The connections stay open
+// until leave is called.
 func (c *Client) enter(ctx context.Context) (_ context.Context, leave func(), _ error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -117,7 +129,8 @@ func (c *Client) enter(ctx context.Context) (_ context.Context, leave func(), _ 
 	return ctx, func() { stop(); cancel(nil); c.users.Done() }, nil
 }
 
-// cleanUp runs task in the background, with a timeout. The caller must already be counted in c.users.
+// cleanUp runs task in the background, with a timeout. The caller must already be counted in
+// c.users.
 func (c *Client) cleanUp(task func(context.Context)) (done <-chan struct{}) {
 	ctx, cancel := withCallTimeout(context.Background(), callTimeout)
 	c.users.Add(1)

@@ -6,7 +6,8 @@ import (
 	"unsafe"
 )
 
-// now reads the clock that leases are measured with. Unlike Go's monotonic clock, CLOCK_BOOTTIME keeps running during suspend.
+// now reads the clock that leases are measured with. Unlike Go's monotonic clock, CLOCK_BOOTTIME
+// keeps running during suspend.
 func now() time.Duration {
 	const clockBoottime = 7
 	var t syscall.Timespec

@@ -35,7 +35,11 @@ func (c *cluster) checkClusterID(s *server, id string) error {
 		return nil
 	}
 
-	s.failure = fmt.Errorf("%w, %s (if the cluster was replaced, update the endpoints and restart this client)", errForeign, id)
+	s.failure = fmt.Errorf(
+		"%w, %s (if the cluster was replaced, update the endpoints and restart this client)",
+		errForeign,
+		id,
+	)
 	return s.failure
 }
 

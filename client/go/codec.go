@@ -1,7 +1,8 @@
 package raftlock
 
-// This file encodes and decodes the common operations of a Batch without reflection, which would be a sixth of a busy
-// client's CPU time. Anything unusual is left to encoding/json, and a fuzz test compares the two.
+// This file encodes and decodes the common operations of a Batch without reflection, which would be
+// a sixth of a busy client's CPU time. Anything unusual is left to encoding/json, and a fuzz test
+// compares the two.
 
 import (
 	"bytes"
@@ -144,7 +145,8 @@ func (s *scanner) expect(word string) { s.failed = s.failed || !s.skip(word) }
 
 func (s *scanner) text() (text []byte) {
 	s.expect(`"`)
-	text, s.rest, _ = bytes.Cut(s.rest, []byte(`"`)) // without a closing quote, the next expect fails
+	// Without a closing quote, the next expect fails.
+	text, s.rest, _ = bytes.Cut(s.rest, []byte(`"`))
 	s.failed = s.failed || !isPlain(text)
 	return text
 }

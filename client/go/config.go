@@ -17,34 +17,40 @@ import (
 
 // Config configures a [Client]. Empty fields default to environment variables.
 type Config struct {
-	// Endpoints is a comma-separated list of servers, such as "n1:50051,[fd00::2]:50051". Each address that a DNS name
-	// resolves to counts as one server. For a slice, use [Endpoints]. Defaults to RAFTLOCK_ENDPOINTS.
+	// Endpoints is a comma-separated list of servers, such as "n1:50051,[fd00::2]:50051". Each
+	// address that a DNS name resolves to counts as one server. For a slice, use [Endpoints].
+	// Defaults to RAFTLOCK_ENDPOINTS.
 	Endpoints string
-	// TLS is the path of a certificate directory containing ca.crt, and optionally tls.crt and tls.key (for mTLS) and
-	// crl.pem. New connections pick up changed files. Defaults to RAFTLOCK_TLS, unless TLSConfig is set.
+	// TLS is the path of a certificate directory containing ca.crt, and optionally tls.crt and
+	// tls.key (for mTLS) and crl.pem. New connections pick up changed files. Defaults to
+	// RAFTLOCK_TLS, unless TLSConfig is set.
 	TLS string
-	// AuthToken is the auth token to send to the servers. It requires TLS unless all endpoints are loopback addresses. If
-	// AuthTokenFile is also empty, AuthToken defaults to RAFTLOCK_AUTH_TOKEN.
+	// AuthToken is the auth token to send to the servers. It requires TLS unless all endpoints are
+	// loopback addresses. If AuthTokenFile is also empty, AuthToken defaults to
+	// RAFTLOCK_AUTH_TOKEN.
 	AuthToken string
-	// AuthTokenFile is the path of a file containing the auth token, and takes precedence over AuthToken. Changes to the
-	// file take effect within a second. If AuthToken is also empty, AuthTokenFile defaults to RAFTLOCK_AUTH_TOKEN_FILE.
+	// AuthTokenFile is the path of a file containing the auth token, and takes precedence over
+	// AuthToken. Changes to the file take effect within a second. If AuthToken is also empty,
+	// AuthTokenFile defaults to RAFTLOCK_AUTH_TOKEN_FILE.
 	AuthTokenFile string
-	// Owner is the holder name that other clients see. It does not have to be unique. Defaults to host:pid.
+	// Owner is the holder name that other clients see. It does not have to be unique. Defaults to
+	// host:pid.
 	Owner string
 
-	// TLSConfig enables TLS with certificates from memory, and cannot be combined with TLS. If its RootCAs is nil, the
-	// system's roots are used. The server's certificate must name the endpoint's host, or ServerName if that is set.
-	// InsecureSkipVerify is rejected.
+	// TLSConfig enables TLS with certificates from memory, and cannot be combined with TLS. If its
+	// RootCAs is nil, the system's roots are used. The server's certificate must name the
+	// endpoint's host, or ServerName if that is set. InsecureSkipVerify is rejected.
 	TLSConfig *tls.Config
 	// TTL is the default for the [TTL] option. Defaults to 30 seconds.
 	TTL time.Duration
 	// MaxHold is the default for the [MaxHold] option. Defaults to no limit.
 	MaxHold time.Duration
-	// ConnectTimeout is how long a call tries to reach a server before it fails with [ErrUnavailable]. It should be longer
-	// than a leader election. It does not apply to renewals, releases or [Client.Close]. Defaults to 5 seconds.
+	// ConnectTimeout is how long a call tries to reach a server before it fails with
+	// [ErrUnavailable]. It should be longer than a leader election. It does not apply to renewals,
+	// releases or [Client.Close]. Defaults to 5 seconds.
 	ConnectTimeout time.Duration
-	// Logger receives lost locks as warnings, failovers at info level, and other events at debug level. Defaults to
-	// [slog.Default].
+	// Logger receives lost locks as warnings, failovers at info level, and other events at debug
+	// level. Defaults to [slog.Default].
 	Logger *slog.Logger
 	// Hook receives the client's events, for example to update metrics. See [HookFunc].
 	Hook Hook
@@ -55,7 +61,13 @@ func Endpoints(servers ...string) string { return strings.Join(servers, ",") }
 
 // String formats the configuration without the auth token.
 func (c Config) String() string {
-	return fmt.Sprintf("raftlock.Config{Endpoints:%q, TLS:%q, AuthTokenFile:%q, Owner:%q}", c.Endpoints, c.TLS, c.AuthTokenFile, c.Owner)
+	return fmt.Sprintf(
+		"raftlock.Config{Endpoints:%q, TLS:%q, AuthTokenFile:%q, Owner:%q}",
+		c.Endpoints,
+		c.TLS,
+		c.AuthTokenFile,
+		c.Owner,
+	)
 }
 
 // GoString formats the configuration without the auth token.
@@ -115,13 +127,16 @@ func (c Config) endpoint(text string) (endpoint, error) {
 		return endpoint{}, invalid("endpoints must not contain credentials (@); use host:port")
 	}
 	const malformed = "is not a valid address; use host:port or [IPv6 address]:port, and separate endpoints with commas"
-	wrong := func(why string) (endpoint, error) { return endpoint{}, invalid("endpoint %q %s", text, why) }
+	wrong := func(why string) (endpoint, error) {
+		return endpoint{}, invalid("endpoint %q %s", text, why)
+	}
 	link := strings.TrimSuffix(text, "/")
 	if !strings.Contains(link, "://") {
 		link = "//" + link
 	}
 	if !strings.Contains(link, "%25") {
-		link = strings.Replace(link, "%", "%25", 1) // URLs require the % before an IPv6 zone to be escaped
+		// URLs require the % before an IPv6 zone to be escaped.
+		link = strings.Replace(link, "%", "%25", 1)
 	}
 	u, err := url.Parse(link)
 	if err != nil {

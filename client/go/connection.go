@@ -1,6 +1,7 @@
 package raftlock
 
-// This file has the HTTP/2 connection to one server, which stays open for as long as a call uses it.
+// This file has the HTTP/2 connection to one server, which stays open for as long as a call uses
+// it.
 
 import (
 	"cmp"
@@ -15,35 +16,44 @@ import (
 )
 
 const (
-	pingLimit = 2 * time.Second  // the idle time before a ping, and its timeout: detects a frozen server in 4 s
+	// pingLimit is the idle time before a ping, and its timeout: detects a frozen server in 4 s.
+	pingLimit = 2 * time.Second
 	idleLimit = 90 * time.Second // closes the connections to servers that are not used any more
-	// unusedLimit closes a socket that no request has claimed. Servers close it after 5 s without a request.
+	// unusedLimit closes a socket that no request has claimed. Servers close it after 5 s without a
+	// request.
 	unusedLimit = 2 * time.Second
 )
 
-// connection is an HTTP/2 connection to one server. It ignores proxy settings and does not follow redirects.
+// connection is an HTTP/2 connection to one server. It ignores proxy settings and does not follow
+// redirects.
 //
-// A retired connection accepts no new calls, and closes when its last user leaves. Closing it earlier would cancel its open Lock
-// calls, which would lose their queue positions.
+// A retired connection accepts no new calls, and closes when its last user leaves. Closing it
+// earlier would cancel its open Lock calls, which would lose their queue positions.
 type connection struct {
 	server    *server
 	link      *link
 	transport *http.Transport
-	// gate lets one request at a time look for a socket. Otherwise net/http dials once for each request of a burst.
-	gate         chan struct{}
-	slots        map[string]chan struct{} // a semaphore per method, so that releases cannot starve renewals
-	batchers     map[string]*batcher      // by method
-	noBatchUntil atomic.Int64             // the server rejected Batch, so it is not used until this time
-	life         context.Context          // canceling it closes the sockets
+	// gate lets one request at a time look for a socket. Otherwise net/http dials once for each
+	// request of a burst.
+	gate chan struct{}
+	// slots is a semaphore per method, so that releases cannot starve renewals.
+	slots    map[string]chan struct{}
+	batchers map[string]*batcher // by method
+	// The server rejected Batch, so it is not used until this time.
+	noBatchUntil atomic.Int64
+	life         context.Context // canceling it closes the sockets
 	close        context.CancelFunc
 	began        time.Duration // when the first dial started
-	hasResponded atomic.Bool   // a server of the client's cluster has responded, even if with an error
+	// hasResponded means that a server of the client's cluster has responded, even if with an
+	// error.
+	hasResponded atomic.Bool
 	health
 
-	mu      sync.Mutex
-	dialed  time.Duration // when the first dial succeeded, or 0; written under the cluster's mutex too
-	unused  net.Conn      // the first socket, until the transport claims it
-	sockets int           // net/http opens another one when a socket has its maximum of streams
+	mu sync.Mutex
+	// dialed is when the first dial succeeded, or 0; written under the cluster's mutex too.
+	dialed  time.Duration
+	unused  net.Conn // the first socket, until the transport claims it
+	sockets int      // net/http opens another one when a socket has its maximum of streams
 	users   int
 	retired time.Duration // when the connection was retired, or 0
 }
@@ -53,14 +63,18 @@ type unsentError struct{ error }
 
 func (e unsentError) Unwrap() error { return e.error }
 
-// newConnection starts to dial. The dial outlives the call that needs it, so that short calls get through on a slow network.
+// newConnection starts to dial. The dial outlives the call that needs it, so that short calls get
+// through on a slow network.
 func (c *cluster) newConnection(s *server, l *link) *connection {
 	conn := &connection{
 		server: s,
 		link:   l,
 		gate:   make(chan struct{}, 1),
-		slots:  map[string]chan struct{}{"Renew": make(chan struct{}, upkeepMax), "Unlock": make(chan struct{}, upkeepMax)},
-		began:  now(),
+		slots: map[string]chan struct{}{
+			"Renew":  make(chan struct{}, upkeepMax),
+			"Unlock": make(chan struct{}, upkeepMax),
+		},
+		began: now(),
 	}
 	conn.life, conn.close = context.WithCancel(c.connected)
 	conn.batchers = c.newBatchers(conn)
@@ -80,8 +94,12 @@ func (c *cluster) newConnection(s *server, l *link) *connection {
 	protocols.SetHTTP2(c.tls != nil)
 	protocols.SetUnencryptedHTTP2(c.tls == nil)
 	conn.transport = &http.Transport{
-		Protocols:          &protocols,
-		HTTP2:              &http.HTTP2Config{SendPingTimeout: pingLimit, PingTimeout: pingLimit, WriteByteTimeout: 2 * pingLimit},
+		Protocols: &protocols,
+		HTTP2: &http.HTTP2Config{
+			SendPingTimeout:  pingLimit,
+			PingTimeout:      pingLimit,
+			WriteByteTimeout: 2 * pingLimit,
+		},
 		DialContext:        socket,
 		DialTLSContext:     socket,
 		IdleConnTimeout:    idleLimit,
@@ -151,7 +169,8 @@ func (c *connection) endUse() { c.update(func() { c.users-- }) }
 
 func (c *connection) retire() { c.update(func() { c.retired = cmp.Or(c.retired, now()) }) }
 
-// socketClosed retires a connection that has lost its last socket, so that the next call can race its dial against other servers.
+// socketClosed retires a connection that has lost its last socket, so that the next call can race
+// its dial against other servers.
 func (c *connection) socketClosed() {
 	c.update(func() {
 		c.sockets--
@@ -179,8 +198,13 @@ func (c *connection) roundTrip(ctx context.Context, request *http.Request) (*htt
 	next := sync.OnceFunc(func() { <-c.gate })
 	defer next()
 	var connected atomic.Bool
-	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true); next() }}
-	response, err := c.transport.RoundTrip(request.WithContext(httptrace.WithClientTrace(ctx, trace)))
+	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) {
+		connected.Store(true)
+		next()
+	}}
+	response, err := c.transport.RoundTrip(
+		request.WithContext(httptrace.WithClientTrace(ctx, trace)),
+	)
 	if err != nil && ctx.Err() != nil {
 		err = errSilent
 	}

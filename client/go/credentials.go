@@ -18,12 +18,13 @@ import (
 const (
 	readInterval = time.Second            // the minimum time between two reads of the files
 	readLimit    = 100 * time.Millisecond // a file system that hangs must not stop renewals
-	// tokenBytesMax leaves room for the other headers. Servers discard a request with more than 16 KiB of headers, without
-	// saying why.
+	// tokenBytesMax leaves room for the other headers. Servers discard a request with more than 16
+	// KiB of headers, without saying why.
 	tokenBytesMax = 15 * 1024
 )
 
-// credentials provide the current auth token and TLS settings. Each function is nil if that setting is not configured.
+// credentials provide the current auth token and TLS settings. Each function is nil if that setting
+// is not configured.
 type credentials struct {
 	token func() string
 	tls   func() *tls.Config
@@ -56,8 +57,9 @@ func loadCredentials(config Config) (c credentials, err error) {
 	return c, nil
 }
 
-// reloading reads a value, and returns a getter that rereads it when it is older than readInterval. A failed reread keeps the old
-// value, because the files may be half written. Only one read runs at a time.
+// reloading reads a value, and returns a getter that rereads it when it is older than readInterval.
+// A failed reread keeps the old value, because the files may be half written. Only one read runs at
+// a time.
 func reloading[T any](read func() (T, error)) (func() T, error) {
 	var mu sync.Mutex
 	var reading context.Context
@@ -107,7 +109,9 @@ func (c Config) readToken() (string, error) {
 		return "", fmt.Errorf("%s must be a single non-empty line of printable ASCII", what)
 	}
 	if len(token) > tokenBytesMax {
-		return "", fmt.Errorf("%s is too long: %d bytes do not fit in a request header", what, len(token))
+		return "", fmt.Errorf(
+			"%s is too long: %d bytes do not fit in a request header", what, len(token),
+		)
 	}
 	return token, nil
 }
@@ -121,7 +125,8 @@ func (f *tlsFolder) read() (*tls.Config, error) {
 	files := map[string][]byte{}
 	for _, name := range []string{"ca.crt", "tls.crt", "tls.key", "crl.pem"} {
 		content, err := os.ReadFile(filepath.Join(f.path, name))
-		// An optional file that has disappeared is an error, because the directory may be in the middle of an update.
+		// An optional file that has disappeared is an error, because the directory may be in the
+		// middle of an update.
 		if errors.Is(err, os.ErrNotExist) && name != "ca.crt" && f.inUse[name] == nil {
 			continue
 		} else if err != nil {
@@ -129,7 +134,11 @@ func (f *tlsFolder) read() (*tls.Config, error) {
 		}
 		files[name] = bytes.TrimPrefix(content, []byte(byteOrderMark))
 	}
-	config := &tls.Config{RootCAs: x509.NewCertPool(), MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}}
+	config := &tls.Config{
+		RootCAs:    x509.NewCertPool(),
+		MinVersion: tls.VersionTLS13,
+		NextProtos: []string{"h2"},
+	}
 	if !config.RootCAs.AppendCertsFromPEM(files["ca.crt"]) {
 		return nil, errors.New("ca.crt contains no PEM certificate")
 	}
@@ -143,7 +152,9 @@ func (f *tlsFolder) read() (*tls.Config, error) {
 		if err != nil {
 			return nil, fmt.Errorf("tls.crt and tls.key: %w", err)
 		}
-		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return &pair, nil
+		}
 	}
 	if content, found := files["crl.pem"]; found {
 		lists, err := parseRevocationLists(content)
@@ -176,8 +187,8 @@ func parseRevocationLists(content []byte) (lists revocationLists, _ error) {
 	return lists, nil
 }
 
-// check rejects a revoked server certificate. The lists come from the same directory as ca.crt, so they are trusted without
-// checking their dates or signatures.
+// check rejects a revoked server certificate. The lists come from the same directory as ca.crt, so
+// they are trusted without checking their dates or signatures.
 func (lists revocationLists) check(state tls.ConnectionState) error {
 	for _, chain := range state.VerifiedChains {
 		for _, certificate := range chain {

@@ -13,12 +13,14 @@ import (
 )
 
 const (
-	// redialDelay is how long a dial may hang before another starts in parallel. A load balancer may have chosen a frozen server.
+	// redialDelay is how long a dial may hang before another starts in parallel. A load balancer
+	// may have chosen a frozen server.
 	redialDelay = time.Second
 	dialLimit   = 4 * time.Second // covers TCP and TLS, but not DNS; enough for two lost packets
 )
 
-// dial opens a socket that is closed with conn at the latest. It returns the result of the first attempt to finish.
+// dial opens a socket that is closed with conn at the latest. It returns the result of the first
+// attempt to finish.
 func (c *cluster) dial(conn *connection) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(conn.life, dialLimit)
 	defer cancel()
@@ -48,7 +50,8 @@ func (c *cluster) dial(conn *connection) (net.Conn, error) {
 	}
 }
 
-// dialOnce makes one attempt. With TLS, the server's certificate must match the endpoint's host or the configured ServerName.
+// dialOnce makes one attempt. With TLS, the server's certificate must match the endpoint's host or
+// the configured ServerName.
 func (c *cluster) dialOnce(ctx context.Context, conn *connection) (net.Conn, error) {
 	raw, err := c.dialTCP(ctx, "tcp", conn.server.address.String())
 	if err != nil {

@@ -48,8 +48,9 @@ func (c *cluster) lookUp() {
 	}
 }
 
-// awaitAddress waits until an address is known, the running lookups have failed, or ctx is done. Calls start their timeouts
-// afterwards, because one dead name server can make a lookup take longer than a call's timeout.
+// awaitAddress waits until an address is known, the running lookups have failed, or ctx is done.
+// Calls start their timeouts afterwards, because one dead name server can make a lookup take longer
+// than a call's timeout.
 func (c *cluster) awaitAddress(ctx context.Context) {
 	if c.count() > 0 && !c.isResolving() {
 		return
@@ -88,7 +89,9 @@ func (c *cluster) setAddresses(e endpoint, ips []netip.Addr) {
 			c.servers = append(c.servers, &server{endpoint: e, address: address})
 		}
 	}
-	c.servers = slices.DeleteFunc(c.servers, func(s *server) bool { return s.endpoint == e && !slices.Contains(ips, s.address.Addr()) })
+	c.servers = slices.DeleteFunc(c.servers, func(s *server) bool {
+		return s.endpoint == e && !slices.Contains(ips, s.address.Addr())
+	})
 	if !slices.Contains(c.servers, c.current) && len(c.servers) > 0 {
 		c.current = c.servers[0]
 	}

@@ -17,12 +17,14 @@ var (
 	ErrLost = errors.New("raftlock: lock lost")
 	// ErrReleased means that the lock has already been released.
 	ErrReleased = errors.New("raftlock: lock released")
-	// ErrMayRunAgain means that the work succeeded, but the done mark of [Client.Once], [Client.Every] or [Lock.Finish]
-	// was not confirmed, or was withheld because [Lock.Check] had told the work to stop.
+	// ErrMayRunAgain means that the work succeeded, but the done mark of [Client.Once],
+	// [Client.Every] or [Lock.Finish] was not confirmed, or was withheld because [Lock.Check] had
+	// told the work to stop.
 	ErrMayRunAgain = errors.New("raftlock: work completed but may run again")
 	// ErrUnavailable means that no server could serve the request in time.
 	ErrUnavailable = errors.New("raftlock: cluster unavailable")
-	// ErrInvalid means that an argument or a setting is invalid, or that the cluster is too old for the call.
+	// ErrInvalid means that an argument or a setting is invalid, or that the cluster is too old for
+	// the call.
 	ErrInvalid = errors.New("raftlock: invalid argument")
 	// ErrDenied means that authentication failed or that the principal lacks a required permission.
 	ErrDenied = errors.New("raftlock: permission denied")
@@ -41,7 +43,8 @@ const (
 	CauseExpired LossCause = "expired"
 	// CauseRevoked means that the lock was revoked.
 	CauseRevoked LossCause = "revoked"
-	// CauseNotHolder means that the cluster no longer knows this holder, for example after `raftlock revoke --now`.
+	// CauseNotHolder means that the cluster no longer knows this holder, for example after
+	// `raftlock revoke --now`.
 	CauseNotHolder LossCause = "not_holder"
 	// CauseMaxHold means that the lock reached its [MaxHold] limit.
 	CauseMaxHold LossCause = "max_hold"
@@ -95,7 +98,8 @@ func (e *BusyError) Error() string {
 // Unwrap returns [ErrNotAcquired] or [ErrDone].
 func (e *BusyError) Unwrap() error { return e.kind }
 
-// ServerError is an error response from a server. Depending on Code, it wraps [ErrInvalid], [ErrDenied] or [ErrLimit].
+// ServerError is an error response from a server. Depending on Code, it wraps [ErrInvalid],
+// [ErrDenied] or [ErrLimit].
 type ServerError struct {
 	Code    string // the Connect error code, such as "resource_exhausted"
 	Reason  string // the machine-readable reason, such as "QUEUE_FULL"; may be empty
@@ -132,8 +136,9 @@ func refusal(err error) ServerError {
 	return ServerError{}
 }
 
-// whyEnded returns an error that wraps ctx.Err() and its cause, or nil if ctx is not done. This package's own causes are returned
-// unwrapped, so that a caller that ignores context.Canceled does not miss a lost lock.
+// whyEnded returns an error that wraps ctx.Err() and its cause, or nil if ctx is not done. This
+// package's own causes are returned unwrapped, so that a caller that ignores context.Canceled does
+// not miss a lost lock.
 func whyEnded(ctx context.Context) error {
 	cause := context.Cause(ctx)
 	if cause == nil {

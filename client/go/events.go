@@ -14,7 +14,8 @@ import (
 )
 
 const (
-	// queuedEventsMax bounds memory use when the hook or logger blocks. It is enough for a busy client to lose all of its locks.
+	// queuedEventsMax bounds memory use when the hook or logger blocks. It is enough for a busy
+	// client to lose all of its locks.
 	queuedEventsMax = 65536
 	// droppedInterval is how long dropped events are counted before they are logged.
 	droppedInterval = time.Second
@@ -23,7 +24,8 @@ const (
 // EventKind says what an [Event] reports. Its values are suitable as metric labels.
 type EventKind string
 
-// The kinds of events. Each hold has one EventAcquired, followed by exactly one EventReleased or EventLost.
+// The kinds of events. Each hold has one EventAcquired, followed by exactly one EventReleased or
+// EventLost.
 const (
 	// EventAcquired reports an acquisition, with Names, Token and Waited.
 	EventAcquired EventKind = "acquired"
@@ -31,7 +33,8 @@ const (
 	EventReleased EventKind = "released"
 	// EventLost reports a loss, with Names, Token, Held, Cause and Err.
 	EventLost EventKind = "lost"
-	// EventSkipped reports that [Client.Once] or [Client.Every] found the job done or not due, with Names.
+	// EventSkipped reports that [Client.Once] or [Client.Every] found the job done or not due, with
+	// Names.
 	EventSkipped EventKind = "skipped"
 	// EventFailover reports that the server in use has failed, with Endpoint and Err.
 	EventFailover EventKind = "failover"
@@ -49,19 +52,22 @@ type Event struct {
 	Err      error  // why the lock was lost or the server failed
 }
 
-// Hook receives a client's events in order, on a separate goroutine. A slow hook never delays a lock operation, but events
-// are dropped while 65,536 are queued. A panic is logged and otherwise ignored.
+// Hook receives a client's events in order, on a separate goroutine. A slow hook never delays a
+// lock operation, but events are dropped while 65,536 are queued. A panic is logged and otherwise
+// ignored.
 type Hook interface{ OnEvent(Event) }
 
 // HookFunc returns a [Hook] that calls onEvent.
 func HookFunc(onEvent func(Event)) Hook { return &funcHook{onEvent} }
 
-// funcHook is used through a pointer, because comparing a Config that contained a function would panic.
+// funcHook is used through a pointer, because comparing a Config that contained a function would
+// panic.
 type funcHook struct{ onEvent func(Event) }
 
 func (h *funcHook) OnEvent(e Event) { h.onEvent(e) }
 
-// reporter passes events to the hook and to the logger. Each has its own queue, so neither waits for the other.
+// reporter passes events to the hook and to the logger. Each has its own queue, so neither waits
+// for the other.
 type reporter struct {
 	configured *slog.Logger // may be nil
 	hook       *eventQueue  // nil without a hook
@@ -80,8 +86,11 @@ func newReporter(config Config) *reporter {
 
 func (r *reporter) logger() *slog.Logger { return cmp.Or(r.configured, slog.Default()) }
 
-// isVerbose reports whether routine events are logged. It calls the logger, so the caller must hold no mutex.
-func (r *reporter) isVerbose() bool { return r.logger().Enabled(context.Background(), slog.LevelDebug) }
+// isVerbose reports whether routine events are logged. It calls the logger, so the caller must hold
+// no mutex.
+func (r *reporter) isVerbose() bool {
+	return r.logger().Enabled(context.Background(), slog.LevelDebug)
+}
 
 // report never blocks, and calls none of the application's code.
 func (r *reporter) report(e Event, isLogged bool) {
@@ -101,7 +110,9 @@ func (r *reporter) countDropped() {
 
 func (r *reporter) logDropped() {
 	count := r.dropped.Load()
-	r.logger().Warn("raftlock: dropped events because the hook or the logger is too slow", "count", count)
+	r.logger().Warn(
+		"raftlock: dropped events because the hook or the logger is too slow", "count", count,
+	)
 	if r.dropped.Add(-count) > 0 {
 		time.AfterFunc(droppedInterval, r.logDropped)
 	}
@@ -110,7 +121,9 @@ func (r *reporter) logDropped() {
 func (r *reporter) callHook(hook Hook, e Event) {
 	defer func() {
 		if value := recover(); value != nil {
-			r.logger().Warn("raftlock: the event hook panicked", "event", string(e.Kind), "panic", value)
+			r.logger().Warn(
+				"raftlock: the event hook panicked", "event", string(e.Kind), "panic", value,
+			)
 		}
 	}()
 	e.Names = slices.Clone(e.Names)
@@ -124,17 +137,22 @@ func (r *reporter) write(e Event) {
 	case EventReleased:
 		log.Debug("raftlock: lock released", "lock", name, "token", e.Token, "held", e.Held)
 	case EventLost:
-		log.Warn("raftlock: lock lost", "lock", name, "token", e.Token, "held", e.Held, "cause", string(e.Cause), "error", e.Err.Error())
+		log.Warn("raftlock: lock lost",
+			"lock", name, "token", e.Token, "held", e.Held,
+			"cause", string(e.Cause), "error", e.Err.Error())
 	case EventSkipped:
 		log.Debug("raftlock: job skipped", "lock", name)
 	case EventFailover:
-		log.Info("raftlock: server failed; failing over", "endpoint", e.Endpoint, "error", e.Err.Error())
+		log.Info(
+			"raftlock: server failed; failing over", "endpoint", e.Endpoint, "error", e.Err.Error(),
+		)
 	}
 }
 
 // flush waits up to limit for the queued events, unless it was called by the hook or the logger.
 func (r *reporter) flush(limit time.Duration) {
-	if bytes.Contains(debug.Stack(), []byte("raftlock.(*eventQueue).drain(")) { // Go has no other way to identify a goroutine
+	// Go has no other way to identify a goroutine.
+	if bytes.Contains(debug.Stack(), []byte("raftlock.(*eventQueue).drain(")) {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), limit)

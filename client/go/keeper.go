@@ -9,7 +9,8 @@ import (
 	"time"
 )
 
-// clockInterval is how often a lock checks the clock, because timers do not advance while the machine is suspended.
+// clockInterval is how often a lock checks the clock, because timers do not advance while the
+// machine is suspended.
 const clockInterval = time.Second
 
 // keep renews one lease.
@@ -99,8 +100,8 @@ func (l *Lock) rejection(name, message string) *LostError {
 
 // Callers of the methods below must hold l.mu.
 
-// callContext returns the context for renewals and updates, which is canceled when the hold ends. Unlike [Lock.Context], it is
-// not canceled by Close or by the caller's context.
+// callContext returns the context for renewals and updates, which is canceled when the hold ends.
+// Unlike [Lock.Context], it is not canceled by Close or by the caller's context.
 func (l *Lock) callContext() context.Context {
 	if l.calls == nil {
 		l.calls, l.stopCalls = context.WithCancel(context.Background())
@@ -126,7 +127,8 @@ func (l *Lock) setTimer() {
 	}
 }
 
-// untilCheck returns the delay for the lock's timer. Periodic checks are aligned across locks, to save wakeups.
+// untilCheck returns the delay for the lock's timer. Periodic checks are aligned across locks, to
+// save wakeups.
 func (l *Lock) untilCheck(at time.Duration) time.Duration {
 	next := firstEnd(l.leases)
 	if !l.ended {
@@ -137,18 +139,26 @@ func (l *Lock) untilCheck(at time.Duration) time.Duration {
 
 func (l *Lock) isHeld() bool { return l.isHeldAt(now()) }
 
-// isHeldAt ends the hold at its maximum hold time or when a lease expires. After a pause, whichever came first is the cause.
+// isHeldAt ends the hold at its maximum hold time or when a lease expires. After a pause, whichever
+// came first is the cause.
 func (l *Lock) isHeldAt(at time.Duration) bool {
 	if !l.isLeased {
 		return false
 	}
 	first := firstToEnd(l.leases)
 	if !l.ended && l.holdEnd() <= min(at, first.end) {
-		l.signalLoss(&LostError{l.names[0], CauseMaxHold, fmt.Sprint("the maximum hold time of ", l.maxHold, " was reached")})
+		l.signalLoss(
+			&LostError{
+				l.names[0],
+				CauseMaxHold,
+				fmt.Sprint("the maximum hold time of ", l.maxHold, " was reached"),
+			},
+		)
 	} else if !l.ended && at >= first.end {
 		l.signalLoss(l.expiry(first))
 	}
-	// After the maximum hold time, the holder can still release the lock, unless that would cut a lock delay short.
+	// After the maximum hold time, the holder can still release the lock, unless that would cut a
+	// lock delay short.
 	if l.ended && (at >= first.end || first.delay > 0) {
 		l.abandon()
 	}
@@ -179,7 +189,8 @@ func (l *Lock) lose(loss *LostError) {
 	l.abandon()
 }
 
-// signalLoss notifies the holder. It does not release the lock, because the holder's work may still be running.
+// signalLoss notifies the holder. It does not release the lock, because the holder's work may still
+// be running.
 func (l *Lock) signalLoss(loss *LostError) {
 	l.loss = loss
 	l.end(loss)
@@ -187,7 +198,17 @@ func (l *Lock) signalLoss(loss *LostError) {
 }
 
 func (l *Lock) reportLoss(loss *LostError, held time.Duration) {
-	l.client.events.report(Event{Kind: EventLost, Names: l.names, Token: l.Token(), Held: held, Cause: loss.Cause, Err: loss}, true)
+	l.client.events.report(
+		Event{
+			Kind:  EventLost,
+			Names: l.names,
+			Token: l.Token(),
+			Held:  held,
+			Cause: loss.Cause,
+			Err:   loss,
+		},
+		true,
+	)
 }
 
 // end tells the holder to stop, and stops the renewals.

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// Lock is a held lock. Its lease is renewed in the background until the lock is released or lost. A Lock is safe for
-// concurrent use.
+// Lock is a held lock. Its lease is renewed in the background until the lock is released or lost. A
+// Lock is safe for concurrent use.
 type Lock struct {
 	client     *Client
 	names      []string
@@ -25,30 +25,34 @@ type Lock struct {
 	releasing  sync.WaitGroup
 	released   error // the result of the release
 
-	mu            sync.Mutex // never held during a network call, so that a loss is always signaled on time
+	// mu is never held during a network call, so that a loss is always signaled on time.
+	mu            sync.Mutex
 	leases        []*lease
 	timer         *time.Timer
 	needsRenewals bool // auto-renewal is on but has not started yet
 	noAutoRenew   bool
-	calls         context.Context // for renewals and updates; created lazily, because most locks never need it
-	stopCalls     context.CancelFunc
-	ignoreClose   func() bool
-	ended         bool // the holder has been told to stop
-	isLeased      bool // a release would send Unlock; can stay true after ended only if MaxHold was reached
-	isReleased    bool
-	isFinished    bool // released by Finish
-	loss          error
-	revocation    Revocation
+	// calls is for renewals and updates; created lazily, because most locks never need it.
+	calls       context.Context
+	stopCalls   context.CancelFunc
+	ignoreClose func() bool
+	ended       bool // the holder has been told to stop
+	// isLeased means that a release would send Unlock; can stay true after ended only if MaxHold
+	// was reached.
+	isLeased   bool
+	isReleased bool
+	isFinished bool // released by Finish
+	loss       error
+	revocation Revocation
 }
 
 // Revocation describes who revoked a lock and why. Reason may be empty.
 type Revocation struct{ By, Reason string }
 
-// Lock acquires the named lock, waiting in FIFO order if it is unavailable. The caller must call [Lock.Release]. Locks
-// are not reentrant.
+// Lock acquires the named lock, waiting in FIFO order if it is unavailable. The caller must call
+// [Lock.Release]. Locks are not reentrant.
 //
-// ctx applies only to the wait. If ctx is done first, the request leaves the queue, and the error wraps both ctx.Err()
-// and its cause. The acquired lock has its own context, [Lock.Context].
+// ctx applies only to the wait. If ctx is done first, the request leaves the queue, and the error
+// wraps both ctx.Err() and its cause. The acquired lock has its own context, [Lock.Context].
 func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
 	return c.hold(ctx, context.WithoutCancel(ctx), c.newTerms(name, options), func(l *Lock) {
 		l.tell(ErrClosed)
@@ -56,7 +60,8 @@ func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Loc
 	})
 }
 
-// TryLock is like [Client.Lock] with Wait(0): it returns [ErrNotAcquired] if the lock is unavailable.
+// TryLock is like [Client.Lock] with Wait(0): it returns [ErrNotAcquired] if the lock is
+// unavailable.
 func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*Lock, error) {
 	return c.Lock(ctx, name, append(options[:len(options):len(options)], Wait(0))...)
 }
@@ -84,9 +89,17 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 	c.users.Add(1) // counted until the lock is lost or its release has finished
 	c.cluster.held.Add(1)
 	l := &Lock{
-		client: c, names: t.names, leases: leases, isLeased: true, revoked: make(chan struct{}),
-		isAsync: t.asyncRelease, isMarkable: t.isMarkable(), noAutoRenew: t.noAutoRenew, needsRenewals: !t.noAutoRenew,
-		acquiredAt: now(), maxHold: min(cmp.Or(t.maxHold, endless), endless),
+		client:        c,
+		names:         t.names,
+		leases:        leases,
+		isLeased:      true,
+		revoked:       make(chan struct{}),
+		isAsync:       t.asyncRelease,
+		isMarkable:    t.isMarkable(),
+		noAutoRenew:   t.noAutoRenew,
+		needsRenewals: !t.noAutoRenew,
+		acquiredAt:    now(),
+		maxHold:       min(cmp.Or(t.maxHold, endless), endless),
 	}
 	l.ctx, l.tell = context.WithCancelCause(parent)
 	l.mu.Lock()
@@ -94,12 +107,15 @@ func (c *Client) hold(ctx, parent context.Context, t terms, atClose func(*Lock))
 	l.timer = time.AfterFunc(l.untilCheck(l.acquiredAt), l.onTimer)
 	l.ignoreClose = context.AfterFunc(c.open, func() { atClose(l) })
 	c.backend.track(l)
-	c.events.report(Event{Kind: EventAcquired, Names: l.names, Token: l.Token(), Waited: l.acquiredAt - began}, isVerbose)
+	c.events.report(
+		Event{Kind: EventAcquired, Names: l.names, Token: l.Token(), Waited: l.acquiredAt - began},
+		isVerbose,
+	)
 	return l, nil
 }
 
-// Token returns the fencing token, which is greater than that of every earlier holder. Pass it to the resource that the
-// lock protects.
+// Token returns the fencing token, which is greater than that of every earlier holder. Pass it to
+// the resource that the lock protects.
 func (l *Lock) Token() (token uint64) {
 	for _, one := range l.leases {
 		token = max(token, one.token)
@@ -107,8 +123,9 @@ func (l *Lock) Token() (token uint64) {
 	return token
 }
 
-// TokenOf returns the fencing token of one of the lock's names, or 0 for any other name. With [Also], each name has its own
-// token, which [Client.Holds] and [Client.Revoke] need. For fencing, [Lock.Token] covers all names.
+// TokenOf returns the fencing token of one of the lock's names, or 0 for any other name. With
+// [Also], each name has its own token, which [Client.Holds] and [Client.Revoke] need. For fencing,
+// [Lock.Token] covers all names.
 func (l *Lock) TokenOf(name string) uint64 {
 	for _, one := range l.leases {
 		if one.name == name {
@@ -118,13 +135,14 @@ func (l *Lock) TokenOf(name string) uint64 {
 	return 0
 }
 
-// Context returns a context that is canceled when the lock is lost or released, or the client is closed.
-// [context.Cause] reports which; after a loss, it is a [*LostError]. If renewals fail, the context is canceled before
-// another client can acquire the lock.
+// Context returns a context that is canceled when the lock is lost or released, or the client is
+// closed. [context.Cause] reports which; after a loss, it is a [*LostError]. If renewals fail, the
+// context is canceled before another client can acquire the lock.
 func (l *Lock) Context() context.Context { return l.ctx }
 
-// Check returns nil if it is safe to continue working, and otherwise the reason why [Lock.Context] was canceled. Check
-// makes no network call. It compares the lease with the clock, so it is accurate even right after a process pause.
+// Check returns nil if it is safe to continue working, and otherwise the reason why [Lock.Context]
+// was canceled. Check makes no network call. It compares the lease with the clock, so it is
+// accurate even right after a process pause.
 func (l *Lock) Check() error {
 	err := cmp.Or(l.lost(), whyEnded(l.ctx))
 	if err != nil {
@@ -133,8 +151,8 @@ func (l *Lock) Check() error {
 	return err
 }
 
-// Remaining returns how long the lock is safe to use without another renewal, up to its [MaxHold] limit. It returns 0 once
-// the lock is lost or released. Remaining makes no network call.
+// Remaining returns how long the lock is safe to use without another renewal, up to its [MaxHold]
+// limit. It returns 0 once the lock is lost or released. Remaining makes no network call.
 func (l *Lock) Remaining() time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -145,11 +163,12 @@ func (l *Lock) Remaining() time.Duration {
 	return min(firstEnd(l.leases), l.holdEnd()) - at
 }
 
-// Revoked returns a channel that is closed when a renewal reveals that the lock was revoked. Finish up and release the
-// lock promptly: it is lost when the current lease expires.
+// Revoked returns a channel that is closed when a renewal reveals that the lock was revoked. Finish
+// up and release the lock promptly: it is lost when the current lease expires.
 func (l *Lock) Revoked() <-chan struct{} { return l.revoked }
 
-// Revocation returns who revoked the lock and why, or the zero value until [Lock.Revoked] is closed.
+// Revocation returns who revoked the lock and why, or the zero value until [Lock.Revoked] is
+// closed.
 func (l *Lock) Revocation() Revocation {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -7,17 +7,19 @@ import (
 	"time"
 )
 
-// operation is one attempt of an exchange on one connection. It is sent in a Batch call if possible, and otherwise in a
-// unary call. Until it is settled (has its outcome), it keeps the connection open, is covered by health probes, and occupies one
-// of the connection's slots if its method has a concurrency limit.
+// operation is one attempt of an exchange on one connection. It is sent in a Batch call if
+// possible, and otherwise in a unary call. Until it is settled (has its outcome), it keeps the
+// connection open, is covered by health probes, and occupies one of the connection's slots if its
+// method has a concurrency limit.
 type operation struct {
 	request
 	exchange *exchange
 	conn     *connection
-	sent     time.Duration // read before queueing, so that a lease is never overestimated; 0 for Unlock
-	limit    time.Duration // how long its call may stay open
-	encoded  []byte        // its JSON in a Batch
-	served   func(bool)
+	// sent is read before queueing, so that a lease is never overestimated; 0 for Unlock.
+	sent    time.Duration
+	limit   time.Duration // how long its call may stay open
+	encoded []byte        // its JSON in a Batch
+	served  func(bool)
 
 	done   chan struct{} // closed when answer and err are set
 	answer answer
@@ -35,7 +37,8 @@ type flight struct {
 	wanted atomic.Int32 // operations that are not settled
 }
 
-// start sends r. If conn has slots for the method, the caller must have filled one, except for an update.
+// start sends r. If conn has slots for the method, the caller must have filled one, except for an
+// update.
 func (e *exchange) start(conn *connection, limit time.Duration, r request) *operation {
 	op := &operation{request: r, exchange: e, conn: conn, limit: limit, done: make(chan struct{})}
 	if e.method != "Unlock" {
@@ -43,8 +46,8 @@ func (e *exchange) start(conn *connection, limit time.Duration, r request) *oper
 	}
 	conn.use()
 	op.served = e.expect(conn, &op.request)
-	// A wait may join a Batch only if it uses long polling, because a withdrawn operation stays open on the server for as long as
-	// the rest of its Batch does.
+	// A wait may join a Batch only if it uses long polling, because a withdrawn operation stays
+	// open on the server for as long as the rest of its Batch does.
 	if !e.isUpdate && (r.WaitMs == 0 || r.AnswerMs > 0) && hasPassed(&conn.noBatchUntil) {
 		conn.batchers[e.method].submit(op)
 	} else {
@@ -75,7 +78,8 @@ func newFlight(ops []*operation) (_ *flight, aboard []*operation) {
 	}
 	f := new(flight)
 	f.ctx, f.cancel = context.WithTimeout(context.Background(), limit)
-	f.wanted.Store(int32(len(ops))) // set up front, so that an early withdrawal does not cancel the call for the others
+	// Count them up front, so that an early withdrawal does not cancel the call for the others.
+	f.wanted.Store(int32(len(ops)))
 	aboard = ops[:0]
 	for _, op := range ops {
 		op.mu.Lock()

@@ -29,25 +29,30 @@ const endless = 100 * 365 * 24 * time.Hour
 // Option configures how a lock is acquired.
 type Option func(*terms)
 
-// Wait sets how long to wait for the lock before failing with [ErrNotAcquired]. Wait(0) tries once without waiting. A
-// positive limit must be at least 1 ms. By default, the call waits until its context is done.
-func Wait(limit time.Duration) Option { return func(t *terms) { t.wait = min(max(limit, 0), endless) } }
+// Wait sets how long to wait for the lock before failing with [ErrNotAcquired]. Wait(0) tries once
+// without waiting. A positive limit must be at least 1 ms. By default, the call waits until its
+// context is done.
+func Wait(limit time.Duration) Option {
+	return func(t *terms) { t.wait = min(max(limit, 0), endless) }
+}
 
-// TTL sets the lease TTL: how long the lock stays held without a renewal. It must be between 1 second and 24 hours, and
-// defaults to [Config.TTL]. The TTL does not limit how long the lock is held; [MaxHold] does.
+// TTL sets the lease TTL: how long the lock stays held without a renewal. It must be between 1
+// second and 24 hours, and defaults to [Config.TTL]. The TTL does not limit how long the lock is
+// held; [MaxHold] does.
 func TTL(ttl time.Duration) Option { return func(t *terms) { t.ttl = ttl } }
 
-// MaxHold limits how long the lock is held, counted from the acquisition. At the limit, the lock is lost with the cause
-// [CauseMaxHold] and is no longer renewed. It becomes free when you release it or its lease expires. MaxHold(0) means no
-// limit. Defaults to [Config.MaxHold].
+// MaxHold limits how long the lock is held, counted from the acquisition. At the limit, the lock is
+// lost with the cause [CauseMaxHold] and is no longer renewed. It becomes free when you release it
+// or its lease expires. MaxHold(0) means no limit. Defaults to [Config.MaxHold].
 func MaxHold(limit time.Duration) Option { return func(t *terms) { t.maxHold = limit } }
 
-// NoAutoRenew turns off background renewals. The lock is lost after 90% of its TTL unless you call [Lock.Extend].
+// NoAutoRenew turns off background renewals. The lock is lost after 90% of its TTL unless you call
+// [Lock.Extend].
 func NoAutoRenew() Option { return func(t *terms) { t.noAutoRenew = true } }
 
-// LockDelay keeps a lost lock unavailable for up to 60 seconds after its TTL, so that requests in flight can drain. The
-// delay also follows work that was canceled, except in [Client.Lead]. A normal release frees the lock immediately.
-// The TTL and the delay may total 24 hours.
+// LockDelay keeps a lost lock unavailable for up to 60 seconds after its TTL, so that requests in
+// flight can drain. The delay also follows work that was canceled, except in [Client.Lead]. A
+// normal release frees the lock immediately. The TTL and the delay may total 24 hours.
 func LockDelay(delay time.Duration) Option { return func(t *terms) { t.delay = delay } }
 
 // Also adds lock names to the request, up to 64 in total. The call acquires all of them or none.
@@ -61,7 +66,8 @@ func Permits(count, capacity int) Option {
 	return func(t *terms) { t.counted, t.permits, t.capacity = true, count, capacity }
 }
 
-// Metadata attaches a key-value pair that other clients see in [Holder]. Keys and values may total 4 KiB.
+// Metadata attaches a key-value pair that other clients see in [Holder]. Keys and values may total
+// 4 KiB.
 func Metadata(key, value string) Option {
 	return func(t *terms) {
 		if t.metadata == nil {
@@ -71,7 +77,8 @@ func Metadata(key, value string) Option {
 	}
 }
 
-// terms are the settings of one acquisition: the client's defaults with the caller's options applied.
+// terms are the settings of one acquisition: the client's defaults with the caller's options
+// applied.
 type terms struct {
 	names             []string
 	ttl, wait         time.Duration
@@ -120,7 +127,9 @@ func (t terms) check() error {
 	case t.shared && t.counted:
 		return invalid("Shared and Permits cannot be combined")
 	case t.counted && (t.permits < 1 || t.permits > t.capacity):
-		return invalid("permits must be between 1 and the capacity, got %d of %d", t.permits, t.capacity)
+		return invalid(
+			"permits must be between 1 and the capacity, got %d of %d", t.permits, t.capacity,
+		)
 	case t.run == nil && (t.minGap != nil || t.onSkip != nil):
 		return invalid("MinGap and OnSkip can only be used with Every")
 	}
@@ -149,7 +158,9 @@ func checkTTL(ttl, delay time.Duration) error {
 // checkSpan catches a duration without a unit.
 func checkSpan(what string, span time.Duration) error {
 	if span != 0 && span < time.Millisecond {
-		return invalid("%s must be 0 or at least 1 ms, got %v; add a unit, as in 5*time.Second", what, span)
+		return invalid(
+			"%s must be 0 or at least 1 ms, got %v; add a unit, as in 5*time.Second", what, span,
+		)
 	}
 	return nil
 }
@@ -184,11 +195,17 @@ func checkPrefix(prefix string) error {
 
 func checkName(name string) error { return checkText("lock name", name, nameBytesMax) }
 
-// checkText validates text on the client, because JSON encoding replaces invalid UTF-8, which could make two names identical.
+// checkText validates text on the client, because JSON encoding replaces invalid UTF-8, which could
+// make two names identical.
 func checkText(what, text string, bytesMax int) error {
 	hasValidLength := text != "" && len(text) <= bytesMax
 	if !hasValidLength || !utf8.ValidString(text) || strings.ContainsFunc(text, unicode.IsControl) {
-		return invalid("%s must be 1 to %d bytes of UTF-8 without control characters, got %.40q", what, bytesMax, text)
+		return invalid(
+			"%s must be 1 to %d bytes of UTF-8 without control characters, got %.40q",
+			what,
+			bytesMax,
+			text,
+		)
 	}
 	return nil
 }

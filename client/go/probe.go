@@ -9,17 +9,22 @@ import (
 )
 
 const (
-	probeTimeoutMin = 500 * time.Millisecond // the silence before a probe, and the probe's timeout, on a fast network
-	probeLimit      = 5 * time.Second        // how long a probe stays open, so that a late response updates the latency estimate
+	// probeTimeoutMin is the silence before a probe, and the probe's timeout, on a fast network.
+	probeTimeoutMin = 500 * time.Millisecond
+	// probeLimit is how long a probe stays open, so that a late response updates the latency
+	// estimate.
+	probeLimit = 5 * time.Second
 )
 
-// health tracks whether the server behind a connection is still serving. To a waiter, a frozen or partitioned server looks like a
-// lock that is not free yet, so a silent connection with pending requests is probed. Times are on the awake() clock.
+// health tracks whether the server behind a connection is still serving. To a waiter, a frozen or
+// partitioned server looks like a lock that is not free yet, so a silent connection with pending
+// requests is probed. Times are on the awake() clock.
 type health struct {
-	guard       sync.Mutex
-	trusted     context.Context // canceled and replaced when a probe fails
-	distrust    context.CancelFunc
-	pending     map[*request]struct{} // requests that have no response headers yet, and were not retried elsewhere
+	guard    sync.Mutex
+	trusted  context.Context // canceled and replaced when a probe fails
+	distrust context.CancelFunc
+	// pending has the requests that have no response headers yet, and were not retried elsewhere.
+	pending     map[*request]struct{}
 	silentSince time.Duration
 	heard       time.Duration // the last successful response; 0 if there was none
 	isWaiting   bool          // the last response was that of a probe
@@ -31,8 +36,8 @@ func (c *cluster) probeTimeout() time.Duration {
 	return min(max(3*time.Duration(c.latency.Load()), c.probeTimeoutMin), c.attemptTimeout)
 }
 
-// measured updates the latency estimate with the duration of a request that did not wait. The estimate drops immediately, so that
-// one stall does not slow down the next failover.
+// measured updates the latency estimate with the duration of a request that did not wait. The
+// estimate drops immediately, so that one stall does not slow down the next failover.
 func (c *cluster) measured(sample time.Duration) {
 	c.latency.Store(min(int64(sample), (c.latency.Load()+int64(sample))/2))
 }
@@ -67,7 +72,8 @@ func (c *cluster) expect(conn *connection, r *request) (done func(served bool)) 
 	}
 }
 
-// trust returns a context that is canceled when the next probe fails. Calls that are pending then must be retried elsewhere.
+// trust returns a context that is canceled when the next probe fails. Calls that are pending then
+// must be retried elsewhere.
 func (h *health) trust() context.Context {
 	h.guard.Lock()
 	defer h.guard.Unlock()
@@ -120,8 +126,9 @@ func (c *cluster) monitor(conn *connection) {
 	}
 }
 
-// nextProbe returns the lock name of a pending request, and the time until a probe is due. If the name is empty, the monitor must
-// exit. If a probe is due now, nextProbe has already called conn.use for it.
+// nextProbe returns the lock name of a pending request, and the time until a probe is due. If the
+// name is empty, the monitor must exit. If a probe is due now, nextProbe has already called
+// conn.use for it.
 func (c *cluster) nextProbe(conn *connection) (name string, rest time.Duration) {
 	conn.guard.Lock()
 	defer conn.guard.Unlock()
@@ -143,7 +150,8 @@ func (c *cluster) nextProbe(conn *connection) (name string, rest time.Duration) 
 	return name, rest
 }
 
-// probe checks the server by reading a lock. A read needs a quorum, writes nothing, and is allowed for any user of the lock.
+// probe checks the server by reading a lock. A read needs a quorum, writes nothing, and is allowed
+// for any user of the lock.
 func (c *cluster) probe(conn *connection, name string) error {
 	sent := awake()
 	outcome := make(chan error, 1)
@@ -151,7 +159,8 @@ func (c *cluster) probe(conn *connection, name string) error {
 		defer conn.endUse()
 		ctx, cancel := context.WithTimeout(conn.life, probeLimit)
 		defer cancel()
-		// Filtering by a fencing token keeps the response small, because it omits all other holders and the waiters.
+		// Filtering by a fencing token keeps the response small, because it omits all other holders
+		// and the waiters.
 		body, err := c.send(ctx, conn, "GetLock", request{Name: name, Token: 1})
 		if err == nil {
 			c.served(conn.server)
@@ -165,7 +174,8 @@ func (c *cluster) probe(conn *connection, name string) error {
 	defer conn.guard.Unlock()
 	switch {
 	case conn.heard > sent: // the server is only busy
-	case err == nil || !isRetryable(err): // a server that denies the probe is no reason to retry the calls
+	case err == nil || !isRetryable(err):
+		// A server that denies the probe is no reason to retry the calls.
 		conn.hear(true)
 	default:
 		return err
@@ -173,7 +183,8 @@ func (c *cluster) probe(conn *connection, name string) error {
 	return nil
 }
 
-// awaitInSteps waits for an outcome until limit. A stall of this process uses up only one step, so it does not look like a silent server.
+// awaitInSteps waits for an outcome until limit. A stall of this process uses up only one step, so
+// it does not look like a silent server.
 func awaitInSteps(outcome <-chan error, limit time.Duration) error {
 	const steps = 5
 	for range steps {

@@ -8,24 +8,27 @@ import (
 	"time"
 )
 
-// Release cancels the lock's context and then releases the lock. Subsequent calls return the result of the first.
+// Release cancels the lock's context and then releases the lock. Subsequent calls return the result
+// of the first.
 //
-// If the lock was already lost, Release returns [ErrLost] immediately, except that it first frees a lock that reached its
-// [MaxHold] limit and has no [LockDelay]. Otherwise it blocks for up to 5 seconds. If it returns [ErrUnavailable], the
-// lock becomes free when its lease expires. To avoid blocking, see [Lock.ReleaseContext] and [AsyncRelease].
+// If the lock was already lost, Release returns [ErrLost] immediately, except that it first frees a
+// lock that reached its [MaxHold] limit and has no [LockDelay]. Otherwise it blocks for up to 5
+// seconds. If it returns [ErrUnavailable], the lock becomes free when its lease expires. To avoid
+// blocking, see [Lock.ReleaseContext] and [AsyncRelease].
 func (l *Lock) Release() error { return l.beginRelease(0, callTimeout)() }
 
-// ReleaseContext is like [Lock.Release], but stops waiting when ctx is done. The release then continues in the
-// background, so a canceled ctx does not leave the lock held.
+// ReleaseContext is like [Lock.Release], but stops waiting when ctx is done. The release then
+// continues in the background, so a canceled ctx does not leave the lock held.
 func (l *Lock) ReleaseContext(ctx context.Context) error {
 	return l.await(ctx, l.beginRelease(0, callTimeout))
 }
 
-// Finish cancels the lock's context and then marks the lock done for the retention period keep (1 second to 366 days), as
-// [Client.Once] does. The lock must be exclusive and have a single name. After [ErrInvalid], the lock is still held.
+// Finish cancels the lock's context and then marks the lock done for the retention period keep (1
+// second to 366 days), as [Client.Once] does. The lock must be exclusive and have a single name.
+// After [ErrInvalid], the lock is still held.
 //
-// Finish tries until the lease expires, and returns [ErrMayRunAgain] unless the cluster has confirmed the mark. If ctx is
-// done first, the attempt continues in the background.
+// Finish tries until the lease expires, and returns [ErrMayRunAgain] unless the cluster has
+// confirmed the mark. If ctx is done first, the attempt continues in the background.
 func (l *Lock) Finish(ctx context.Context, keep time.Duration) error {
 	if err := checkKeep(keep); err != nil {
 		return err
@@ -37,7 +40,8 @@ func (l *Lock) Finish(ctx context.Context, keep time.Duration) error {
 	return nil
 }
 
-// beginRelease ends the hold. The caller must call rest, which sends Unlock for up to limit, or waits for an earlier release.
+// beginRelease ends the hold. The caller must call rest, which sends Unlock for up to limit, or
+// waits for an earlier release.
 func (l *Lock) beginRelease(keep, limit time.Duration) (rest func() error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -75,7 +79,8 @@ func (l *Lock) beginRelease(keep, limit time.Duration) (rest func() error) {
 	}
 }
 
-// keepForDelay lets a lock expire after its lock delay, because the requests of its canceled work may still be in flight.
+// keepForDelay lets a lock expire after its lock delay, because the requests of its canceled work
+// may still be in flight.
 func (l *Lock) keepForDelay() {
 	if l.leases[0].delay == 0 {
 		return
@@ -86,7 +91,10 @@ func (l *Lock) keepForDelay() {
 	if at := now(); l.isHeldAt(at) {
 		l.end(ErrReleased)
 		l.isReleased = true
-		l.client.events.report(Event{Kind: EventReleased, Names: l.names, Token: l.Token(), Held: at - l.acquiredAt}, isVerbose)
+		l.client.events.report(
+			Event{Kind: EventReleased, Names: l.names, Token: l.Token(), Held: at - l.acquiredAt},
+			isVerbose,
+		)
 		for _, one := range l.leases {
 			last := *one
 			l.client.cleanUp(func(ctx context.Context) { l.client.shortenToDelay(ctx, last) })
@@ -100,7 +108,8 @@ func (l *Lock) outcome() error {
 	return l.released
 }
 
-// awaitFinish is like outcome, but keeps the time limit of Release: a pending Finish retries until the lease expires.
+// awaitFinish is like outcome, but keeps the time limit of Release: a pending Finish retries until
+// the lease expires.
 func (l *Lock) awaitFinish() error {
 	result := make(chan error, 1)
 	go func() { result <- l.outcome() }()
@@ -112,7 +121,8 @@ func (l *Lock) awaitFinish() error {
 	}
 }
 
-// unlocking is a pending release. The hold has ended, so the lock's leases and loss can be read without its mutex.
+// unlocking is a pending release. The hold has ended, so the lock's leases and loss can be read
+// without its mutex.
 type unlocking struct {
 	*Lock
 	keep, limit, held time.Duration
@@ -134,14 +144,18 @@ func (u unlocking) send() error {
 		u.reportLoss(loss, u.held)
 		return loss
 	}
-	c.events.report(Event{Kind: EventReleased, Names: u.names, Token: u.Token(), Held: u.held}, c.events.isVerbose())
+	c.events.report(
+		Event{Kind: EventReleased, Names: u.names, Token: u.Token(), Held: u.held},
+		c.events.isVerbose(),
+	)
 	return err
 }
 
 // await runs rest and waits for its result, or until ctx is done.
 func (l *Lock) await(ctx context.Context, rest func() error) error {
 	if errors.Is(context.Cause(ctx), ErrReleased) {
-		// ctx descends from the lock's context, which this release has just canceled. Only its deadline still counts.
+		// ctx descends from the lock's context, which this release has just canceled. Only its
+		// deadline still counts.
 		deadline, hasDeadline := ctx.Deadline()
 		if ctx = context.Background(); hasDeadline {
 			var cancel context.CancelFunc

@@ -1,6 +1,7 @@
 package raftlock
 
-// This file has the retry loop that calls run in. It decides which errors cause a failover, and how long to back off.
+// This file has the retry loop that calls run in. It decides which errors cause a failover, and how
+// long to back off.
 
 import (
 	"cmp"
@@ -12,12 +13,18 @@ import (
 )
 
 const (
-	attemptTimeout = 2 * time.Second        // the timeout for an attempt that does not wait, before another server is tried
-	callTimeout    = 5 * time.Second        // the timeout for a call that does not wait; longer than an election
-	pauseMin       = 25 * time.Millisecond  // the initial backoff after all servers have failed
-	pauseMax       = 500 * time.Millisecond // the maximum backoff, so that the end of an outage is noticed soon
-	pauseLimited   = 200 * time.Millisecond // the backoff after a rate limit error that has no retry delay
-	retryDelayMax  = time.Minute            // caps a server's retry delay, so that a bad value cannot stall a call
+	// attemptTimeout is the timeout for an attempt that does not wait, before another server is
+	// tried.
+	attemptTimeout = 2 * time.Second
+	// callTimeout is the timeout for a call that does not wait; longer than an election.
+	callTimeout = 5 * time.Second
+	pauseMin    = 25 * time.Millisecond // the initial backoff after all servers have failed
+	// pauseMax is the maximum backoff, so that the end of an outage is noticed soon.
+	pauseMax = 500 * time.Millisecond
+	// pauseLimited is the backoff after a rate limit error that has no retry delay.
+	pauseLimited = 200 * time.Millisecond
+	// retryDelayMax caps a server's retry delay, so that a bad value cannot stall a call.
+	retryDelayMax = time.Minute
 )
 
 var (
@@ -27,15 +34,19 @@ var (
 
 var processStart = time.Now()
 
-// awake reads Go's monotonic clock, which needs no system call but stops while the machine is suspended. Use it for backoff,
-// never for leases. Its values are not comparable with those of now().
+// awake reads Go's monotonic clock, which needs no system call but stops while the machine is
+// suspended. Use it for backoff, never for leases. Its values are not comparable with those of
+// now().
 func awake() time.Duration { return time.Since(processStart) + 1 } // never 0, which means "not set"
 
-// hasPassed reports whether a time on the now() clock has passed. The time is usually 0, which needs no system call.
+// hasPassed reports whether a time on the now() clock has passed. The time is usually 0, which
+// needs no system call.
 func hasPassed(at *atomic.Int64) bool { return at.Load() == 0 || int64(now()) >= at.Load() }
 
 // withCallTimeout returns a context with a timeout that retry reports as ErrUnavailable.
-func withCallTimeout(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+func withCallTimeout(
+	ctx context.Context, limit time.Duration,
+) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(ctx, limit, errCallTimeout)
 }
 

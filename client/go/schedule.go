@@ -5,12 +5,13 @@ import (
 	"time"
 )
 
-// MinGap sets how long after the start of the last run a job is due again. It must be at least 1 ms and less than the
-// period, and defaults to five sixths of the period. Only [Client.Every] accepts this option.
+// MinGap sets how long after the start of the last run a job is due again. It must be at least 1 ms
+// and less than the period, and defaults to five sixths of the period. Only [Client.Every] accepts
+// this option.
 func MinGap(gap time.Duration) Option { return func(t *terms) { t.minGap = &gap } }
 
-// OnSkip sets a function that is called if the job is not due, with the time between the start of the last run and this
-// call, or 0 if unknown. Only [Client.Every] accepts this option.
+// OnSkip sets a function that is called if the job is not due, with the time between the start of
+// the last run and this call, or 0 if unknown. Only [Client.Every] accepts this option.
 func OnSkip(report func(sinceLastRun time.Duration)) Option {
 	return func(t *terms) { t.onSkip = report }
 }
@@ -19,7 +20,9 @@ func OnSkip(report func(sinceLastRun time.Duration)) Option {
 type scheduledRun struct {
 	period, minGap time.Duration // a minGap of 0 is the default
 	began          time.Duration
-	isUnsupported  bool // a server has rejected the schedule field; the next call of Every sends it again
+	// isUnsupported means that a server has rejected the schedule field; the next call of Every
+	// sends it again.
+	isUnsupported bool
 }
 
 func newScheduledRun(period time.Duration, minGap *time.Duration) (*scheduledRun, error) {
@@ -29,7 +32,11 @@ func newScheduledRun(period time.Duration, minGap *time.Duration) (*scheduledRun
 	run := &scheduledRun{period: period.Truncate(time.Millisecond), began: now()}
 	if minGap != nil {
 		if run.minGap = *minGap; run.minGap < time.Millisecond || run.minGap >= run.period {
-			return nil, invalid("MinGap must be at least 1 ms and less than the period (%v), got %v", period, run.minGap)
+			return nil, invalid(
+				"MinGap must be at least 1 ms and less than the period (%v), got %v",
+				period,
+				run.minGap,
+			)
 		}
 	}
 	return run, nil
@@ -40,17 +47,21 @@ func (r *scheduledRun) field() *schedule {
 	if r == nil || r.isUnsupported {
 		return nil
 	}
-	return &schedule{r.period.Milliseconds(), r.minGap.Milliseconds(), (now() - r.began).Milliseconds()}
+	return &schedule{
+		r.period.Milliseconds(),
+		r.minGap.Milliseconds(),
+		(now() - r.began).Milliseconds(),
+	}
 }
 
-// keep returns the retention period for a run that finishes now. Older servers and clients, which do not support schedules, rely
-// on it alone.
+// keep returns the retention period for a run that finishes now. Older servers and clients, which
+// do not support schedules, rely on it alone.
 func (r *scheduledRun) keep() time.Duration {
 	return max(cmp.Or(r.minGap, r.period*5/6)-(now()-r.began), r.period/12, time.Second)
 }
 
-// isUnexpectedSkip reports whether a skip may have missed a period. A last run within half a period is expected: another host has
-// already run the job for this period.
+// isUnexpectedSkip reports whether a skip may have missed a period. A last run within half a period
+// is expected: another host has already run the job for this period.
 func (r *scheduledRun) isUnexpectedSkip(sinceLastRun time.Duration) bool {
 	return r != nil && sinceLastRun > r.period/2
 }

@@ -7,11 +7,13 @@ import (
 	"time"
 )
 
-// Extend renews the lease for at least ttl from now, and raises the lock's TTL to ttl. It never shortens either, so if
-// this process crashes or reaches its [MaxHold] limit, others wait for the longer lease.
+// Extend renews the lease for at least ttl from now, and raises the lock's TTL to ttl. It never
+// shortens either, so if this process crashes or reaches its [MaxHold] limit, others wait for the
+// longer lease.
 //
-// Extend returns [ErrLost] if the lock is lost or revoked; a revoked lock remains usable until its lease expires. After
-// other errors, the lock is still held. Raising the TTL requires state machine version 3.
+// Extend returns [ErrLost] if the lock is lost or revoked; a revoked lock remains usable until its
+// lease expires. After other errors, the lock is still held. Raising the TTL requires state machine
+// version 3.
 func (l *Lock) Extend(ctx context.Context, ttl time.Duration) error {
 	delay := l.leases[0].delay
 	if err := checkTTL(ttl, delay); err != nil {
@@ -36,10 +38,11 @@ func (l *Lock) Extend(ctx context.Context, ttl time.Duration) error {
 	})
 }
 
-// Annotate replaces all of the lock's metadata, which other clients see in [Holder]. Keys and values may total 4 KiB.
+// Annotate replaces all of the lock's metadata, which other clients see in [Holder]. Keys and
+// values may total 4 KiB.
 //
-// Annotate returns [ErrLost] if the lock is lost. After other errors, the lock is still held. It requires state machine
-// version 3.
+// Annotate returns [ErrLost] if the lock is lost. After other errors, the lock is still held. It
+// requires state machine version 3.
 func (l *Lock) Annotate(ctx context.Context, metadata map[string]string) error {
 	if err := checkMetadata(metadata); err != nil {
 		return err
@@ -52,8 +55,11 @@ func (l *Lock) Annotate(ctx context.Context, metadata map[string]string) error {
 	})
 }
 
-// update sends r for each lock name, independently of renewals, and passes the responses to apply. It stops when the hold ends.
-func (l *Lock) update(ctx context.Context, method string, r request, apply func(*lease, answer) error) error {
+// update sends r for each lock name, independently of renewals, and passes the responses to apply.
+// It stops when the hold ends.
+func (l *Lock) update(
+	ctx context.Context, method string, r request, apply func(*lease, answer) error,
+) error {
 	ctx, cancel := withCallTimeout(ctx, l.client.cluster.connectTimeout)
 	defer cancel()
 	l.mu.Lock()
@@ -85,7 +91,8 @@ func (l *Lock) update(ctx context.Context, method string, r request, apply func(
 	return lossFirst(errs)
 }
 
-// update sends an extension or an annotation as a unary call, and retries it until a server responds.
+// update sends an extension or an annotation as a unary call, and retries it until a server
+// responds.
 func (c *Client) update(ctx context.Context, method string, r request) (answer, error) {
 	e := c.cluster.newExchange(ctx, method)
 	defer e.close()
@@ -97,8 +104,12 @@ func (c *Client) update(ctx context.Context, method string, r request) (answer, 
 			plain := r
 			plain.AtLeastMs = 0
 			return e.ask(conn, e.attemptTimeout, plain)
-		case method == "Annotate" && (refusal(err).Code == "unimplemented" || err == statusError(http.StatusNotFound)):
-			return a, &ServerError{Code: "invalid_argument", Message: "updating metadata requires state machine version 3; upgrade the cluster"}
+		case method == "Annotate" &&
+			(refusal(err).Code == "unimplemented" || err == statusError(http.StatusNotFound)):
+			return a, &ServerError{
+				Code:    "invalid_argument",
+				Message: "updating metadata requires state machine version 3; upgrade the cluster",
+			}
 		}
 		return a, err
 	})

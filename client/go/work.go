@@ -7,16 +7,18 @@ import (
 	"time"
 )
 
-// Work is a function that runs while a lock is held. It must return when ctx is canceled, which happens when the lock
-// is lost, the caller's context is done, or the client is closed. In the last two cases, the lease is renewed until the
-// function returns.
+// Work is a function that runs while a lock is held. It must return when ctx is canceled, which
+// happens when the lock is lost, the caller's context is done, or the client is closed. In the last
+// two cases, the lease is renewed until the function returns.
 type Work func(ctx context.Context, lock *Lock) error
 
-// Do acquires the lock, calls work, and releases the lock, even if work panics. It returns the error from work, joined
-// with [ErrLost] if the lock was lost in the meantime. Failing to reach a server for the release is not an error.
-// Test for ErrLost first: after a loss, the error also matches [context.Canceled] if work has returned ctx.Err().
+// Do acquires the lock, calls work, and releases the lock, even if work panics. It returns the
+// error from work, joined with [ErrLost] if the lock was lost in the meantime. Failing to reach a
+// server for the release is not an error. Test for ErrLost first: after a loss, the error also
+// matches [context.Canceled] if work has returned ctx.Err().
 //
-// If work returns an error while its context is done, it was canceled. The lock then stays held for its [LockDelay].
+// If work returns an error while its context is done, it was canceled. The lock then stays held for
+// its [LockDelay].
 func (c *Client) Do(ctx context.Context, name string, work Work, options ...Option) error {
 	lock, err := c.holdForWork(ctx, c.newTerms(name, options))
 	if err != nil {
@@ -25,17 +27,21 @@ func (c *Client) Do(ctx context.Context, name string, work Work, options ...Opti
 	return lock.run(work, nil)
 }
 
-// Once runs work on one of the hosts that call it, then marks the lock done for the retention period keep (1 second to
-// 366 days). The other callers wait, and one of them takes over if work fails. The lock must be exclusive and have a
-// single name.
+// Once runs work on one of the hosts that call it, then marks the lock done for the retention
+// period keep (1 second to 366 days). The other callers wait, and one of them takes over if work
+// fails. The lock must be exclusive and have a single name.
 //
-// ran reports whether this call ran work. If the lock is already marked done, Once returns false and nil.
-// [ErrMayRunAgain] means that work succeeded but the done mark was not confirmed. If work fails, Once returns the same
-// error as [Client.Do] would. [ErrLimit] with ran false can mean that the cluster has no room for another done mark.
+// ran reports whether this call ran work. If the lock is already marked done, Once returns false
+// and nil. [ErrMayRunAgain] means that work succeeded but the done mark was not confirmed. If work
+// fails, Once returns the same error as [Client.Do] would. [ErrLimit] with ran false can mean that
+// the cluster has no room for another done mark.
 //
-// If [Lock.Check] has returned an error, for example because ctx is done or the client is closed, work may have stopped
-// early. Once then sets no done mark and returns [ErrMayRunAgain], unless work has called [Lock.Finish].
-func (c *Client) Once(ctx context.Context, name string, keep time.Duration, work Work, options ...Option) (ran bool, err error) {
+// If [Lock.Check] has returned an error, for example because ctx is done or the client is closed,
+// work may have stopped early. Once then sets no done mark and returns [ErrMayRunAgain], unless
+// work has called [Lock.Finish].
+func (c *Client) Once(
+	ctx context.Context, name string, keep time.Duration, work Work, options ...Option,
+) (ran bool, err error) {
 	t := c.newTerms(name, options)
 	if err := checkKeep(keep); err != nil {
 		return false, err
@@ -45,16 +51,19 @@ func (c *Client) Once(ctx context.Context, name string, keep time.Duration, work
 	return c.runUnlessDone(ctx, t, work, func() time.Duration { return keep })
 }
 
-// Every runs one period of a periodic job. Call it on every host each time the job is scheduled; it starts no timer.
-// The job is due if the last successful run started at least the minimum gap ([MinGap]) before this call, however long
-// that run took. period must be between 1 second and 366 days. A skip is logged as a warning if the last run started more
-// than half a period ago.
+// Every runs one period of a periodic job. Call it on every host each time the job is scheduled; it
+// starts no timer. The job is due if the last successful run started at least the minimum gap
+// ([MinGap]) before this call, however long that run took. period must be between 1 second and 366
+// days. A skip is logged as a warning if the last run started more than half a period ago.
 //
-// All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a loop inside [Client.Lead].
-// Leadership ends when the work returns, so do not move that loop to another goroutine.
+// All hosts must fire at the same time, as with cron. To run a job at an interval instead, use a
+// loop inside [Client.Lead]. Leadership ends when the work returns, so do not move that loop to
+// another goroutine.
 //
 // In all other respects, including its results, Every is like [Client.Once].
-func (c *Client) Every(ctx context.Context, name string, period time.Duration, work Work, options ...Option) (ran bool, err error) {
+func (c *Client) Every(
+	ctx context.Context, name string, period time.Duration, work Work, options ...Option,
+) (ran bool, err error) {
 	t := c.newTerms(name, options)
 	if t.run, err = newScheduledRun(period, t.minGap); err != nil {
 		return false, err
@@ -64,9 +73,11 @@ func (c *Client) Every(ctx context.Context, name string, period time.Duration, w
 	return c.runUnlessDone(ctx, t, work, t.run.keep)
 }
 
-// runUnlessDone runs work unless the lock is marked done. If work succeeds, it marks the lock done for the period that keep
-// returns.
-func (c *Client) runUnlessDone(ctx context.Context, t terms, work Work, keep func() time.Duration) (ran bool, err error) {
+// runUnlessDone runs work unless the lock is marked done. If work succeeds, it marks the lock done
+// for the period that keep returns.
+func (c *Client) runUnlessDone(
+	ctx context.Context, t terms, work Work, keep func() time.Duration,
+) (ran bool, err error) {
 	t.marksDone = true
 	lock, err := c.holdForWork(ctx, t)
 	var busy *BusyError
@@ -99,11 +110,13 @@ func (l *Lock) mayHaveStoppedEarly() bool {
 	return l.hasWarned.Load() && !l.isFinished
 }
 
-// Lead performs leader election: it runs work on one host at a time. If the lock is lost, Lead waits for work to
-// return, reacquires the lock, and calls work again. If work returns before the lock is lost, Lead returns its result.
+// Lead performs leader election: it runs work on one host at a time. If the lock is lost, Lead
+// waits for work to return, reacquires the lock, and calls work again. If work returns before the
+// lock is lost, Lead returns its result.
 //
-// While a quota, the lock table, the lock's queue or the leader's disk is full, Lead retries about once a second, within
-// its [Wait], and logs the reason to [Config.Logger] once a minute. Lead returns if acquiring the lock fails in any other way.
+// While a quota, the lock table, the lock's queue or the leader's disk is full, Lead retries about
+// once a second, within its [Wait], and logs the reason to [Config.Logger] once a minute. Lead
+// returns if acquiring the lock fails in any other way.
 func (c *Client) Lead(ctx context.Context, name string, work Work, options ...Option) error {
 	t := c.newTerms(name, options)
 	t.candidate = &candidate{events: c.events}

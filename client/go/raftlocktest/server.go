@@ -34,8 +34,9 @@ type Server struct {
 	exited    chan struct{}
 }
 
-// StartServer starts a server and waits until it serves requests, for up to a minute or until ctx is done. It runs the
-// binary that RAFTLOCK_PROGRAM names, or else `raftlock` from PATH. The caller must call [Server.Close].
+// StartServer starts a server and waits until it serves requests, for up to a minute or until ctx
+// is done. It runs the binary that RAFTLOCK_PROGRAM names, or else `raftlock` from PATH. The caller
+// must call [Server.Close].
 func StartServer(ctx context.Context) (*Server, error) {
 	program, err := exec.LookPath(cmp.Or(os.Getenv("RAFTLOCK_PROGRAM"), "raftlock"))
 	if err != nil {
@@ -130,7 +131,9 @@ func readEndpoint(log io.Reader) (string, error) {
 }
 
 func (s *Server) awaitLeader(ctx context.Context) error {
-	client, err := raftlock.New(raftlock.Config{Endpoints: "http://" + s.Endpoint, ConnectTimeout: startLimit})
+	client, err := raftlock.New(
+		raftlock.Config{Endpoints: "http://" + s.Endpoint, ConnectTimeout: startLimit},
+	)
 	if err != nil {
 		return err
 	}

@@ -1,5 +1,6 @@
-// Package raftlocktest provides test support for code that uses raftlock. [Stub] needs no server and is controlled by the test.
-// [Server] is a real server, for tests of contention, queues and done marks.
+// Package raftlocktest provides test support for code that uses raftlock. [Stub] needs no server
+// and is controlled by the test. [Server] is a real server, for tests of contention, queues and
+// done marks.
 package raftlocktest
 
 import (
@@ -11,19 +12,21 @@ import (
 	"raftlock/internal/seam"
 )
 
-// Stub is a [raftlock.Locker] without a server. It grants every lock that is not denied, even one that is already held,
-// with increasing fencing tokens. It keeps no done marks, so Once and Every run their work each time. Its locks and events
-// behave like the real client's. A Stub is safe for concurrent use.
+// Stub is a [raftlock.Locker] without a server. It grants every lock that is not denied, even one
+// that is already held, with increasing fencing tokens. It keeps no done marks, so Once and Every
+// run their work each time. Its locks and events behave like the real client's. A Stub is safe for
+// concurrent use.
 //
-// Leases and [raftlock.MaxHold] run on the system's clock, even inside a testing/synctest bubble. To simulate an expired
-// lease, call [Stub.Lose].
+// Leases and [raftlock.MaxHold] run on the system's clock, even inside a testing/synctest bubble.
+// To simulate an expired lease, call [Stub.Lose].
 type Stub struct {
 	raftlock.Locker
 	close   func() error
 	cluster *cluster
 }
 
-// NewStub returns a stub that uses the TTL, MaxHold, Logger and Hook of config. It panics if they are invalid.
+// NewStub returns a stub that uses the TTL, MaxHold, Logger and Hook of config. It panics if they
+// are invalid.
 func NewStub(config raftlock.Config) *Stub {
 	c := &cluster{denied: map[string]chan struct{}{}, holds: map[uint64]seam.Hold{}}
 	created, err := seam.NewClient(config, c)
@@ -34,8 +37,9 @@ func NewStub(config raftlock.Config) *Stub {
 	return &Stub{client, client.Close, c}
 }
 
-// Deny makes the lock unavailable until [Stub.Grant] is called. TryLock and calls with [raftlock.Wait] fail immediately
-// with [raftlock.ErrNotAcquired]. Other calls wait. Current holders are not affected.
+// Deny makes the lock unavailable until [Stub.Grant] is called. TryLock and calls with
+// [raftlock.Wait] fail immediately with [raftlock.ErrNotAcquired]. Other calls wait. Current
+// holders are not affected.
 func (s *Stub) Deny(name string) {
 	s.cluster.mu.Lock()
 	defer s.cluster.mu.Unlock()
@@ -54,8 +58,8 @@ func (s *Stub) Grant(name string) {
 	}
 }
 
-// Lose makes the lock's current holders lose it, with the cause [raftlock.CauseExpired]. It waits up to 5 seconds for
-// the hook to receive the event.
+// Lose makes the lock's current holders lose it, with the cause [raftlock.CauseExpired]. It waits
+// up to 5 seconds for the hook to receive the event.
 func (s *Stub) Lose(name string) {
 	for token, hold := range s.cluster.holdsOf(name) {
 		hold.Lose(name)

@@ -13,7 +13,8 @@ import (
 	"raftlock"
 )
 
-// Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
+// Keep this below your provider's retention period for idempotency keys, or a late retry charges
+// again.
 const retryWindow = "5 hours"
 
 // Each statement autocommits, so a paused process holds no row lock.
@@ -48,8 +49,9 @@ type Payments struct {
 	Charge func(ctx context.Context, idempotencyKey string, cents int64) (approved bool, err error)
 }
 
-// Pay charges a payment unless it is finished, and returns "charged", "declined" or "canceled". After any error other
-// than ErrNoSuchPayment or ErrTooOld, call Pay again: the customer may have been charged.
+// Pay charges a payment unless it is finished, and returns "charged", "declined" or "canceled".
+// After any error other than ErrNoSuchPayment or ErrTooOld, call Pay again: the customer may have
+// been charged.
 func (p Payments) Pay(ctx context.Context, id int64) (state string, err error) {
 	// The maximum hold time frees the lock if the database connection goes silent.
 	err = p.Locks.Do(ctx, fmt.Sprint("payment:", id), func(ctx context.Context, lock *raftlock.Lock) error {
@@ -96,7 +98,8 @@ func (p Payments) finalState(ctx context.Context, id int64) (state string, err e
 	return state, err
 }
 
-// Sweep finishes payments whose outcome is unknown, because their callers may never retry. Call it every minute.
+// Sweep finishes payments whose outcome is unknown, because their callers may never retry. Call it
+// every minute.
 func (p Payments) Sweep(ctx context.Context) error {
 	rows, err := p.DB.QueryContext(ctx, sweepSQL, retryWindow)
 	if err != nil {

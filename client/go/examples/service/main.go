@@ -1,4 +1,5 @@
-// This example shows a lock, a cron job that runs once, and leader election. Set RAFTLOCK_ENDPOINTS before running it.
+// This example shows a lock, a cron job that runs once, and leader election. Set RAFTLOCK_ENDPOINTS
+// before running it.
 package main
 
 import (
