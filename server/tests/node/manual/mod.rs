@@ -1,5 +1,6 @@
 //! Keeps the manual in step with the code. The checks that need the command-line parser are in `server/cli/src/manual_*.rs`.
 
 mod api_reference;
+mod clients;
 mod links;
 mod references;
