@@ -42,20 +42,19 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
     let view = disks::with_own_reports(view, statuses);
     let mut voters: Vec<_> = view.members.iter().filter(|member| member.role == "voter").collect();
     voters.sort_by_key(|voter| &voter.name);
-    let status_of = |voter: &MemberStatus| {
-        own_status(voter, statuses).or_else(|| status_by_elimination(&view.members, statuses))
-    };
+    let guessed = status_by_elimination(&view.members, statuses);
 
     // `first` is exempt from the checks only if it is not ready. If it is ready but other voters cannot reach it, the network is
     // at fault, and a restart would not fix that.
     let is_excused = |voter: &MemberStatus| {
-        first == Some(&voter.name) && status_of(voter).is_some_and(|own| !is_healthy(own))
+        let own = own_status(voter, statuses).or(guessed);
+        first == Some(&voter.name) && own.is_some_and(|own| !is_healthy(own))
     };
     let mut objections: Vec<_> = voters
         .iter()
         .filter(|voter| !is_excused(voter))
         .filter_map(|voter| {
-            objection(voter, status_of(voter)).or_else(|| broken_links(voter, &voters, statuses))
+            objection(voter, statuses, guessed).or_else(|| broken_links(voter, &voters, statuses))
         })
         .collect();
     // A slow voter matters only if a restart would make the quorum depend on it. If the quorum already does, the restart may be the
@@ -121,8 +120,21 @@ fn status_by_elimination<'a>(
     }
 }
 
-fn objection(voter: &MemberStatus, own: Option<&ServerStatus>) -> Option<String> {
-    let MemberStatus { name, state, lag, .. } = voter;
+/// `guessed` is the result of [`status_by_elimination`]. It can be wrong, if the endpoints still list a server that was replaced.
+fn objection(
+    voter: &MemberStatus,
+    statuses: &[ServerStatus],
+    guessed: Option<&ServerStatus>,
+) -> Option<String> {
+    let MemberStatus { name, address, state, lag, .. } = voter;
+    let own = own_status(voter, statuses);
+    if let (None, Some(guessed)) = (own, guessed) {
+        let failure = in_words(guessed);
+        return Some(format!(
+            "voter {name} is not ready: {failure}; if that endpoint is another server, add {address} to --endpoints"
+        ));
+    }
+
     match own {
         Some(own) if !is_healthy(own) => Some(format!("voter {name} is not ready: {}", in_words(own))),
         _ if state == "dead" => Some(format!("voter {name} is not ready: it is down; restart or replace it")),
@@ -284,6 +296,7 @@ mod tests {
             let endpoints = if members.contains("l4") { "1 2 4! 7!" } else { "1 2 7!" };
             let text = check(members, endpoints);
             assert!(text.starts_with("voter n3 is not ready: n7:1"), "{members}: {text}");
+            assert!(text.ends_with("add n3:1 to --endpoints"), "{members}: {text}");
             assert_eq!(check_with_first(members, endpoints, Some("n2")), text);
             assert_eq!(check_with_first(members, endpoints, Some("n3")), "");
         }
