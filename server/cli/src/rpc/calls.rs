@@ -306,7 +306,7 @@ impl Rounds<'_> {
         mut self,
         call: impl AsyncFn(Attempt) -> Result<Response<A>, Status>,
     ) -> Result<A, NoResponse> {
-        let limit = PATIENCE + self.wait;
+        let mut limit = PATIENCE + self.wait;
         let mut dials = Dials::new(&self.target.environment, &self.target.endpoints, limit);
         let mut abandoned = VecDeque::new();
         let is_probed = self.is_idempotent && self.lasts.is_zero();
@@ -348,7 +348,9 @@ impl Rounds<'_> {
                     }
                 }
             }
-            dials.extend(self.take_extension(started.elapsed()));
+            let extension = self.take_extension(started.elapsed());
+            dials.extend(extension);
+            limit += extension;
             self.may_change = true;
             self.next_round = self.next_round.min(Instant::now() + ROUND_PAUSE);
         }
