@@ -1,5 +1,7 @@
 package raftlock
 
+// This file acquires locks: it sends the Lock calls, and waits with long polls.
+
 import (
 	"cmp"
 	"context"

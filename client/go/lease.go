@@ -1,5 +1,7 @@
 package raftlock
 
+// This file tracks the lease of one lock name, and sends its renewals and its release.
+
 import (
 	"cmp"
 	"context"
