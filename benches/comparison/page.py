@@ -89,7 +89,7 @@ Each system runs on three servers and fsyncs each change. Servers and callers sh
 
 A handover passes one lock among 64 waiters; Redlock has no queue. In `raftlock bench`, a pair takes {latency} ms, and failover after a leader crash takes {failover} ms.
 The table shows clients connected to the leader. Busy Go, Java and JavaScript clients find the leader if they know all servers.
-With only a load balancer's address, they can stay on a follower, which [can cost throughput](benches/RESULTS.md#starting-on-a-follower).
+With only a load balancer's address, they may stay on a follower, which [can reduce throughput](benches/RESULTS.md#starting-on-a-follower).
 All figures are medians from one run of `benches/compare`. The [full results](benches/RESULTS.md) have the
 ranges, the method, and a comparison of the servers alone, including those that are faster than RaftLock. To benchmark RaftLock on your machine, run `cargo bench` (criterion).
 """
@@ -218,8 +218,7 @@ A pair waits for two consecutive fsyncs. `raftlock bench floor` measures your ow
 
 {operations_table(results)}
 
-The p99 with one caller [mostly measures our virtual machines](profile.md#tail-latency), where even three bare fsync loops stall together for up to 19 ms
-every 100 ms. With the data in memory, that p99 is 2.1 to 2.7 ms.
+The p99 with one caller [mostly measures our virtual machines](profile.md#tail-latency), which stall every 100 ms while they write to disk.
 
 ## Method
 

@@ -59,7 +59,7 @@ adoption, which --atomic does by itself, must not delete the running cluster.
 {{- end }}
 
 {{/*
-The endpoints for a long-running client. The pod names let it avoid a lost node, which stays in the Service for a while. The Service
+The endpoints for a long-running client. The pod names let it avoid a lost node, whose pod stays in the Service for a while. The Service
 works while a DNS cache still has the addresses of replaced pods.
 */}}
 {{- define "raftlock.clientEndpoints" -}}
