@@ -1,7 +1,7 @@
 // Looks up the endpoints' DNS names in the background. It chooses no server: endpoints.js turns the
 // addresses into servers.
 "use strict";
-const { dns } = require("./builtins.js");
+const { crypto, dns } = require("./builtins.js");
 const { isIP } = require("./builtins.js").net;
 const { now } = require("./clock.js");
 
@@ -46,6 +46,9 @@ class Resolver {
       trouble: "DNS lookup pending",
       lookupDue: 0,
     }));
+
+    const hasNames = endpoints.some(({ host }) => !isIP(host));
+    if (hasNames) startThreadPool();
   }
 
   /** Resolves the DNS names in the background. The known addresses are used meanwhile. */
@@ -91,6 +94,15 @@ class Resolver {
   unresolved() {
     return this.entries.filter(({ servers }) => servers.length === 0);
   }
+}
+
+/**
+ * Starts the thread pool that lookups run on. Node starts the pool at its first use, and aborts the
+ * process if that fails. The first lookup may come much later, when the process is at its thread
+ * limit. Any asynchronous crypto call uses the pool, and needs no permission.
+ */
+function startThreadPool() {
+  crypto.randomBytes(1, () => {});
 }
 
 module.exports = { LOOKUP_LIMIT, Resolver };
