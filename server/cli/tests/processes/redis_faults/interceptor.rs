@@ -92,6 +92,11 @@ impl Trap {
 }
 
 impl CaughtCall {
+    /// The request as it was sent.
+    pub fn body(&self) -> &[u8] {
+        &self.body
+    }
+
     /// Sends a copy of the call to the server.
     pub async fn execute(&self) -> Executed {
         soon("the server responds", self.forward()).await.expect("the server is up")

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftlock::Holder;
+use tokio::time::Instant;
 
 use super::client::{History, Kind, RIVAL, SHORT_TTL, Step};
 use crate::redis_faults::redis::Reply;
@@ -35,7 +36,8 @@ pub enum Property {
 }
 
 /// The properties that apply to a history, and whether each is kept. `holder` is the final holder of the lock.
-pub fn properties(History { steps, .. }: &History, holder: Option<&Holder>) -> Vec<(Property, bool)> {
+pub fn properties(history: &History, holder: Option<&Holder>) -> Vec<(Property, bool)> {
+    let steps = &history.steps;
     let mut properties = Vec::new();
     let holder = holder.filter(|holder| holder.metadata["redis-value"] != RIVAL);
     for value in steps.iter().map(|step| &step.value).collect::<BTreeSet<_>>() {
@@ -48,7 +50,11 @@ pub fn properties(History { steps, .. }: &History, holder: Option<&Holder>) -> V
         }
     }
     for (at, step) in steps.iter().enumerate() {
-        if step.reduces() && step.reply.is_some() && must_be_accepted(step, &steps[..at]) {
+        let is_completed_reduction = step.reduces() && step.reply.is_some();
+        if is_completed_reduction
+            && must_be_accepted(step, &steps[..at])
+            && !meets_late_acquire(step, history)
+        {
             let is_rejected =
                 matches!(&step.reply, Some(Reply::Error(error)) if !error.starts_with("NOLEADER"));
             properties.push((Property::Accepted, !is_rejected));
@@ -101,6 +107,14 @@ fn must_be_accepted(reduction: &Step, earlier: &[Step]) -> bool {
         (step.confirms() || step.reply == Some(Reply::Integer(1)))
             && (is_own || step.ended + YOUNG <= reduction.sent.0)
     })
+}
+
+/// Whether a failed attempt of an earlier acquire reached the leader just before or during a shorter TTL. Such an attempt renews the
+/// lease, and a shorter TTL must not undo a renewal that may be newer than the command.
+fn meets_late_acquire(step: &Step, history: &History) -> bool {
+    let overlaps =
+        |(earliest, latest): &(Instant, Instant)| *earliest <= step.ended && step.sent.0 < *latest + YOUNG;
+    step.kind == Kind::Shorten && history.late_acquires.iter().any(overlaps)
 }
 
 impl Step {

@@ -45,6 +45,8 @@ pub struct Step {
 pub struct History {
     pub key: String,
     pub steps: Vec<Step>,
+    /// For each of the gateway's failed attempts to acquire this lock: the times between which it reached the leader after all.
+    pub late_acquires: Vec<(Instant, Instant)>,
 }
 
 struct OpenConnection {
@@ -108,7 +110,7 @@ pub async fn generate(key: String, gateways: [String; 2], mut rng: StdRng) -> Hi
             wait_until_read(&gateways[gateway]).await;
         }
     }
-    History { key, steps }
+    History { key, steps, late_acquires: Vec::new() }
 }
 
 /// The first pause spreads the clients around the start of the fault. A client retries quickly after a timeout.

@@ -73,6 +73,20 @@ const OTHER_FAULTS: [Fault; 4] = [
     Fault::StallReleases,
 ];
 
+/// A call that the gateway had given up on, and that reached the leader between these times.
+struct LateCall {
+    body: Vec<u8>,
+    arrived: (Instant, Instant),
+}
+
+impl LateCall {
+    /// Protobuf puts the length before a string, so a longer lock name does not match.
+    fn names(&self, key: &str) -> bool {
+        let field = [&[u8::try_from(key.len()).expect("a short name")], key.as_bytes()].concat();
+        self.body.windows(field.len()).any(|bytes| bytes == field)
+    }
+}
+
 struct Lab {
     cluster: Processes,
     /// One for each server, in the path of the first gateway.
@@ -111,23 +125,30 @@ impl Lab {
             });
         }
         sleep_until(started + CALM).await;
-        self.inject(fault, leader, rng).await;
-        let histories = clients.join_all().await;
+        let late_calls = self.inject(fault, leader, rng).await;
+        let mut histories = clients.join_all().await;
+        for history in &mut histories {
+            let own = late_calls.iter().filter(|call| call.names(&history.key));
+            history.late_acquires = own.map(|call| call.arrived).collect();
+        }
         self.cluster.ready().await;
         histories
     }
 
-    async fn inject(&mut self, fault: Fault, leader: usize, rng: &mut StdRng) {
+    /// Returns the calls that [`Fault::DeliverLate`] has failed, and delivered later.
+    async fn inject(&mut self, fault: Fault, leader: usize, rng: &mut StdRng) -> Vec<LateCall> {
         let (methods, length) = match fault {
             Fault::FreezeLeader => {
                 self.cluster.signal(leader, libc::SIGSTOP);
                 sleep(FAULT).await;
-                return self.cluster.signal(leader, libc::SIGCONT);
+                self.cluster.signal(leader, libc::SIGCONT);
+                return Vec::new();
             }
             Fault::KillLeader => {
                 self.cluster.kill(leader);
                 sleep(FAULT).await;
-                return self.cluster.spawn(leader);
+                self.cluster.spawn(leader);
+                return Vec::new();
             }
             Fault::StallResponses(length) => ("Lock Renew Unlock Batch GetLock", length),
             Fault::DelayCalls(methods) => (methods, FAULT),
@@ -137,11 +158,13 @@ impl Lab {
         let (mut trap, end, mut calls) =
             (self.interceptors[leader].trap(methods), Instant::now() + length, JoinSet::new());
         let mut deliver = |mut call: CaughtCall| {
+            let mut late_body = None;
             let (executed, answered) = match fault {
                 Fault::StallResponses(_) => (Instant::now(), end),
                 Fault::StallReleases => (end + Duration::from_millis(rng.random_range(0..1_000)), end),
                 Fault::DeliverLate if rng.random_bool(0.5) => {
                     call.fail();
+                    late_body = Some(call.body().to_vec());
                     (end + Duration::from_millis(rng.random_range(500..1_500)), end)
                 }
                 Fault::DeliverLate => (Instant::now(), Instant::now()),
@@ -150,15 +173,17 @@ impl Lab {
             calls.spawn(async move {
                 sleep_until(executed).await;
                 let response = call.forward().await;
+                let arrived = (executed, Instant::now());
                 sleep_until(answered).await;
                 response.into_iter().for_each(|response| call.respond(response));
+                late_body.map(|body| LateCall { body, arrived })
             });
         };
         while let Ok(call) = timeout_at(end, trap.next()).await {
             deliver(call);
         }
         trap.close().into_iter().for_each(deliver);
-        calls.join_all().await;
+        calls.join_all().await.into_iter().flatten().collect()
     }
 
     /// Waits until each gateway can read every lock, which it does only after the earlier commands on that lock.
