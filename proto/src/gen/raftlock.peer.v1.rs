@@ -153,6 +153,9 @@ pub struct AppendReply {
     /// The follower's disk hangs, or it has recently failed to replicate as the leader. It also sets `last_resort`.
     #[prost(bool, tag = "15")]
     pub stalled: bool,
+    /// The follower is shutting down or leaving the cluster, so the leader should prefer another successor. It also sets `cannot_lead`.
+    #[prost(bool, tag = "16")]
+    pub stopping: bool,
     #[prost(oneof = "append_reply::Result", tags = "2, 3, 4")]
     pub result: ::core::option::Option<append_reply::Result>,
 }

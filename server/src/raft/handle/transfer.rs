@@ -4,6 +4,7 @@
 //! unavailable until the next election, in which the old leader may campaign too. Before the trigger, the target must therefore be
 //! connected and caught up, and have a working disk with enough space.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::async_runtime::{Instant as _, WatchReceiver};
@@ -73,9 +74,7 @@ impl RaftHandle {
         let mut metrics = self.raft.metrics();
         loop {
             let last_log = metrics.borrow_watched().last_log_index.unwrap_or(0);
-            let mut candidates = self.membership().voters;
-            candidates
-                .retain(|id| *id != self.me() && to.is_none_or(|to| to == *id) && !self.ranks.is_unfit(*id));
+            let candidates = self.eligible_voters(to);
             let mut targets = self.transfer_targets();
             targets.retain(|target| candidates.contains(&target.id));
             match transfer_readiness(&targets, candidates.len(), last_log) {
@@ -94,6 +93,19 @@ impl RaftHandle {
                 TransferReadiness::Nobody => return None,
             }
         }
+    }
+
+    /// The other voters that may take over (only `to`, if given), whether or not they are alive.
+    fn eligible_voters(&self, to: Option<u64>) -> BTreeSet<u64> {
+        let mut voters = self.membership().voters;
+        voters.retain(|id| *id != self.me() && to.is_none_or(|to| to == *id) && !self.ranks.is_unfit(*id));
+
+        // A stopping voter may exit before the transfer request arrives. But if all of them are stopping, one should still take
+        // over, so that their clients can release their locks.
+        if voters.iter().any(|id| !self.ranks.is_stopping(*id)) {
+            voters.retain(|id| !self.ranks.is_stopping(*id));
+        }
+        voters
     }
 
     /// Opens a replication connection to `address` in the background. Returns whether the connection is already open.

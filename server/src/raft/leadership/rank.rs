@@ -83,6 +83,9 @@ pub struct RankReport {
     pub cannot_lead: bool,
     /// The follower cannot connect to the leader to forward requests.
     pub cannot_forward: bool,
+    /// The follower is shutting down or leaving the cluster. `cannot_lead` does not show this, because a healthy server also reports
+    /// `cannot_lead` for about a second after it starts.
+    pub is_stopping: bool,
 }
 
 /// This server's rank, and the latest reports of its peers.
@@ -180,13 +183,15 @@ impl Ranks {
         let stalled =
             disk == DiskState::Stalled || lock(&self.stalled_at).is_some_and(|at| at.elapsed() < STALLED_FOR);
         let corrupt = disk == DiskState::Corrupt;
+        let stopping = self.stopping.load(Ordering::Relaxed);
         AppendReply {
             disk_low: self.disk_is_low(),
             corrupt,
             stalled,
             // Older releases know no worse rank for a server that has enough disk space.
             last_resort: self.last_resort || corrupt || stalled,
-            cannot_lead: self.stopping.load(Ordering::Relaxed) || self.lacks_quorum.load(Ordering::Relaxed),
+            stopping,
+            cannot_lead: stopping || self.lacks_quorum.load(Ordering::Relaxed),
             cannot_forward: self.cannot_forward(),
             ..AppendReply::default()
         }
@@ -195,8 +200,12 @@ impl Ranks {
     /// Records the report in a peer's response.
     pub fn note_peer(&self, peer: u64, reply: &AppendReply) {
         let rank = LeaderRank::of(reply);
-        let report =
-            RankReport { rank, cannot_lead: reply.cannot_lead, cannot_forward: reply.cannot_forward };
+        let report = RankReport {
+            rank,
+            cannot_lead: reply.cannot_lead,
+            cannot_forward: reply.cannot_forward,
+            is_stopping: reply.stopping,
+        };
         lock(&self.peers).insert(peer, (report, Instant::now()));
     }
 
@@ -209,6 +218,11 @@ impl Ranks {
     /// Whether a peer's current report rules out a leadership transfer to that peer.
     pub fn is_unfit(&self, peer: u64) -> bool {
         self.peer(peer).is_some_and(|report| report.rank >= LeaderRank::LowDisk)
+    }
+
+    /// Whether a peer currently reports that it is shutting down or leaving the cluster.
+    pub fn is_stopping(&self, peer: u64) -> bool {
+        self.peer(peer).is_some_and(|report| report.is_stopping)
     }
 
     /// A peer's rank. A peer without a current report ranks as `LowDisk`.
@@ -234,7 +248,12 @@ mod tests {
         leader.note_peer(2, &AppendReply::default());
         assert_eq!(
             leader.peer(2),
-            Some(RankReport { rank: LeaderRank::Normal, cannot_lead: false, cannot_forward: false }),
+            Some(RankReport {
+                rank: LeaderRank::Normal,
+                cannot_lead: false,
+                cannot_forward: false,
+                is_stopping: false
+            }),
             "an old peer"
         );
         tokio::time::advance(PEER_REPORT_VALID).await;

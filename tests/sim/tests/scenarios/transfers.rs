@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftlock_harness::raw::lock;
+use raftlock_harness::raw::{Stream, lock};
 use raftlock_proto::v1::admin_client::AdminClient;
 use raftlock_proto::v1::change_members_request::Change;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
@@ -203,6 +203,58 @@ fn a_stopping_leader_transfers_to_a_voter_that_is_alive() {
             cluster.until_ready().await;
         }
     });
+}
+
+/// The stopping voter is the first to have the whole log, and is still connected.
+#[test]
+fn a_stopping_leader_skips_a_voter_that_is_stopping_too() {
+    scenario(async |cluster| {
+        let [leader, stopping, staying] = cluster.bootstrap().await;
+        let term = cluster.status(leader).term;
+        while_stopping(cluster, stopping, async {
+            cluster.hold(leader, staying);
+            replicate(cluster, &[stopping]).await;
+            let catch_up_late = async {
+                sleep(Duration::from_millis(50)).await;
+                cluster.release(leader, staying);
+            };
+            tokio::join!(cluster.stop(leader), catch_up_late);
+
+            assert_eq!(cluster.status(staying).leader_id, cluster.id(staying));
+            assert_eq!(cluster.status(staying).term, term + 1);
+        })
+        .await;
+    });
+}
+
+/// The remaining servers need a leader while their clients release their locks.
+#[test]
+fn a_stopping_leader_still_transfers_if_every_voter_is_stopping() {
+    scenario(async |cluster| {
+        let [leader, one, other] = cluster.bootstrap().await;
+        let mut admin = AdminClient::new(cluster.channel(one));
+        let term = cluster.status(leader).term;
+        let stop_leader = async {
+            replicate(cluster, &[one, other]).await;
+            let began = now();
+            cluster.stop(leader).await;
+            assert_elapsed(began, ..=200);
+
+            let status = admin.status(StatusRequest {}).await.expect("it is still draining");
+            assert_eq!(status.into_inner().term, term + 1);
+        };
+        while_stopping(cluster, one, while_stopping(cluster, other, stop_leader)).await;
+    });
+}
+
+/// Stops `server` gracefully, and runs `steps` while the server waits for its last client to disconnect.
+async fn while_stopping(cluster: &Cluster, server: Server, steps: impl Future<Output = ()>) {
+    let mut stream = Stream::over(cluster.raw_client(server)).await;
+    let delay_exit = async move {
+        stream.hear_draining().await;
+        steps.await;
+    };
+    tokio::join!(cluster.stop(server), delay_exit);
 }
 
 /// Builds a request to transfer leadership to `name`. An empty name means any voter.
