@@ -97,9 +97,11 @@ class Application:
         same(holder.wait(), 0, "the exit code of `raftlock run`")
 
     def _renew_through_gateway(self, address: str, key: str) -> None:
-        """Retries errors, as a Redis lock library does."""
+        """Retries errors, as a Redis lock library does, for as long as the key's longest lease."""
+        deadline = time.monotonic() + 2 * TTL_MS / 1000
         while (reply := self._redis(address, f"PEXPIRE {key} {TTL_MS}")).startswith("-"):
             self._lab.step(f"gateway {address}: {reply}")
+            check(time.monotonic() < deadline, f"gateway {address} should recover before the lock expires")
             time.sleep(0.1)
         same(reply, ":1", "the reply to a renewal")
 
