@@ -21,7 +21,7 @@ use crate::admission::Admission;
 use crate::arrival::{ArrivalClock, Watermark};
 use crate::cluster::{Dialer, Health, PATIENCE, Releaser, Servers};
 use crate::connection::{self, HANDSHAKE_LIMIT};
-use crate::listener::{Accepted, Listener, ca_only_config, server_config};
+use crate::listener::{Accepted, Listener, PendingListener, ca_only_config, server_config};
 use crate::order::Order;
 use crate::recent::RecentGrants;
 use crate::rejection::{Rejection, RejectionLog};
@@ -55,8 +55,8 @@ impl Gateway {
         let tls = settings.listen_tls.map(|directory| TlsDirectory::open(&directory, server_config));
         let tls = tls.transpose().map_err(|error| StartError::Tls("--listen-tls", error))?;
         let watermark = Watermark::new();
-        let listener =
-            Listener::bind(&listen).await.map_err(|error| StartError::Listen(listen.clone(), error))?;
+        let cannot_listen = |error| StartError::Listen(listen.clone(), error);
+        let listener = PendingListener::new(&listen).await.map_err(cannot_listen)?;
         let is_public = listener.is_public();
         if is_public && tls.is_none() && !settings.insecure {
             return Err(StartError::NeedsTls(listen));
@@ -79,6 +79,7 @@ impl Gateway {
         if is_public {
             servers.check_acl_files().await?;
         }
+        let listener = listener.open().map_err(cannot_listen)?;
         let shared = Arc::new(Shared {
             health: Health::new(servers.clone()),
             servers,

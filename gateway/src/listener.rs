@@ -22,18 +22,8 @@ pub enum Listener {
 }
 
 impl Listener {
-    /// `address` is `HOST:PORT`, or a path with a slash.
-    pub async fn bind(address: &str) -> io::Result<Listener> {
-        if address.contains('/') {
-            #[cfg(unix)]
-            return unix::SocketFile::bind(address).await.map(Listener::Unix);
-            #[cfg(not(unix))]
-            return Err(io::Error::other("this platform has no Unix sockets; use HOST:PORT"));
-        }
-        let hint = |error| {
-            io::Error::other(format!("{error}; expected HOST:PORT, or a socket path such as ./redis.sock"))
-        };
-        let listener = listen(&look_up(address).await.map_err(hint)?)?;
+    fn tcp(addresses: &[SocketAddr]) -> io::Result<Listener> {
+        let listener = listen(addresses)?;
         let address = listener.local_addr()?;
         Ok(Listener::Tcp(listener, address))
     }
@@ -44,11 +34,6 @@ impl Listener {
             #[cfg(unix)]
             Listener::Unix(socket) => socket.path.clone(),
         }
-    }
-
-    /// Whether other machines can connect.
-    pub fn is_public(&self) -> bool {
-        matches!(self, Listener::Tcp(_, address) if !address.ip().to_canonical().is_loopback())
     }
 
     pub async fn accept(&self) -> Accepted {
@@ -64,6 +49,56 @@ impl Listener {
             Listener::Unix(socket) => Ok((Box::new(socket.listener.accept().await?.0), None)),
         }
     }
+}
+
+/// The listener of a gateway that is starting.
+pub enum PendingListener {
+    /// Only public addresses. The port stays closed while the gateway checks the servers, because a TCP readiness probe would
+    /// otherwise pass for a gateway that may never start.
+    Closed(Vec<SocketAddr>),
+    /// Any other address. If a name has both loopback and public addresses, only binding shows which one is used.
+    Open(Listener),
+}
+
+impl PendingListener {
+    /// `address` is `HOST:PORT`, or a path with a slash.
+    pub async fn new(address: &str) -> io::Result<PendingListener> {
+        if address.contains('/') {
+            #[cfg(unix)]
+            return Ok(PendingListener::Open(Listener::Unix(unix::SocketFile::bind(address).await?)));
+            #[cfg(not(unix))]
+            return Err(io::Error::other("this platform has no Unix sockets; use HOST:PORT"));
+        }
+        let hint = |error| {
+            io::Error::other(format!("{error}; expected HOST:PORT, or a socket path such as ./redis.sock"))
+        };
+        let addresses = look_up(address).await.map_err(hint)?;
+        if addresses.iter().all(is_public) {
+            return Ok(PendingListener::Closed(addresses));
+        }
+        Listener::tcp(&addresses).map(PendingListener::Open)
+    }
+
+    /// Whether other machines will be able to connect.
+    pub fn is_public(&self) -> bool {
+        match self {
+            PendingListener::Closed(_) => true,
+            PendingListener::Open(listener) => {
+                matches!(listener, Listener::Tcp(_, address) if is_public(address))
+            }
+        }
+    }
+
+    pub fn open(self) -> io::Result<Listener> {
+        match self {
+            PendingListener::Closed(addresses) => Listener::tcp(&addresses),
+            PendingListener::Open(listener) => Ok(listener),
+        }
+    }
+}
+
+fn is_public(address: &SocketAddr) -> bool {
+    !address.ip().to_canonical().is_loopback()
 }
 
 /// The TLS configuration for serving Redis clients. They authenticate with a password, not with a certificate.

@@ -1,6 +1,7 @@
 //! Passwords, permissions and quotas. A gateway is "public" if other machines can reach it. These tests bind such a gateway to
 //! `0.0.0.0`, but connect only over loopback.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -8,7 +9,9 @@ use raftlock::auth_token::{AuthToken, TokenSource};
 use raftlock_redis::{Gateway, Settings, StartError};
 use raftlock_testing::Cluster;
 use raftlock_testing::wait::eventually;
+use raftlock_testing::wires::FreePorts;
 use tempfile::TempDir;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::{RELEASE, Redis, assert_starts, request, settings, start};
 
@@ -87,6 +90,25 @@ async fn an_unauthenticated_client_has_a_size_limit_and_a_deadline() {
     assert_starts(&silent.reply().await, "-NOAUTH the client did not authenticate");
     assert_eq!(silent.reply().await, "closed");
     known.check("PING => PONG").await;
+}
+
+/// The Helm chart's readiness probe checks only the port.
+#[tokio::test]
+async fn a_public_gateway_keeps_its_port_closed_while_it_checks_the_servers() {
+    let silent_server = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let ports = FreePorts::take(1);
+    let address = &ports.addresses[0];
+    let mut settings = Settings::new(vec![silent_server.local_addr().expect("it is bound").to_string()]);
+    settings.listen = address.replace("127.0.0.1", "0.0.0.0");
+    settings.insecure = true;
+
+    let probe_during_check = async {
+        let _check = silent_server.accept().await.expect("the gateway connects");
+        TcpStream::connect(address).await
+    };
+    let (started, probed) = tokio::join!(Gateway::bind(settings), probe_during_check);
+    assert_eq!(probed.expect_err("the port is closed").kind(), ErrorKind::ConnectionRefused);
+    assert!(matches!(started, Err(StartError::Unreachable(_))), "{started:?}");
 }
 
 #[tokio::test]
