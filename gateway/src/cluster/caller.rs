@@ -8,7 +8,7 @@ use raftlock::environment::PROBE_DELAY;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Request, Response, Status};
 
-use super::link::{Credentials, Link, LockClient, Miss, greet};
+use super::link::{Credentials, Link, LockClient, Miss, greet, greet_as_stranger};
 use super::servers::Servers;
 use crate::rejection::Rejection;
 
@@ -70,8 +70,7 @@ impl Caller {
         // Success proves nothing if the server accepts any password. `Dialer::dial` ruled that out when it connected, but a proxy
         // can keep the connection open while the servers behind it restart without an ACL file. So check again that invalid
         // credentials are rejected.
-        let stranger = Caller { credentials: Credentials::invented(), ..self.clone() };
-        match stranger.call((), greet).await.response {
+        match self.call((), greet_as_stranger).await.response {
             Err(Rejection::NoAuth(_)) => Ok(()),
             Err(other) => Err(other),
             Ok(()) => Err(Rejection::NoLeader(
@@ -157,5 +156,77 @@ impl Caller {
             self.servers.check_leader(&self.credentials);
             sleep(RETRY_PAUSE).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftlock::environment::{ClientEnvironment, Connection};
+    use raftlock_proto::{CLUSTER_ID_KEY, LEADER_KEY};
+    use tokio::io::DuplexStream;
+    use tonic::Code;
+    use tonic_types::{ErrorDetails, StatusExt};
+
+    use super::*;
+    use crate::cluster::link::Dialer;
+
+    /// Two servers with an ACL file. The follower takes over as soon as the first leader freezes.
+    #[derive(Default)]
+    struct FakeCluster {
+        freezes_on_invalid_password: AtomicBool,
+        has_frozen: AtomicBool,
+    }
+
+    impl FakeCluster {
+        fn servers(self: Arc<Self>) -> Arc<Servers> {
+            let environment = ClientEnvironment {
+                resolve: None,
+                dial: Arc::new(move |target| {
+                    let (ours, theirs) = tokio::io::duplex(1 << 16);
+                    tokio::spawn(self.clone().serve(theirs, target.name == "leader:1"));
+                    Box::pin(async { Ok(Box::new(ours) as Connection) })
+                }),
+                ..ClientEnvironment::production()
+            };
+            let dialer = Dialer { environment, has_tls: true, is_public: true };
+            Arc::new(Servers::new(vec!["leader:1".to_owned(), "follower:1".to_owned()], dialer))
+        }
+
+        async fn serve(self: Arc<Self>, socket: DuplexStream, is_first_leader: bool) {
+            let Ok(mut connection) = h2::server::handshake(socket).await else { return };
+            while let Some(Ok((request, mut respond))) = connection.accept().await {
+                let is_valid = request.headers()["authorization"] == "Bearer right";
+                if is_first_leader && !is_valid && self.freezes_on_invalid_password.load(Ordering::Relaxed) {
+                    self.has_frozen.store(true, Ordering::Relaxed);
+                    std::future::pending::<()>().await;
+                }
+
+                let code = if is_valid { Code::Ok } else { Code::Unauthenticated };
+                let details = ErrorDetails::with_error_info("ANY", "raftlock", []);
+                let mut response = Status::with_error_details(code, "", details).into_http();
+                response.headers_mut().insert(CLUSTER_ID_KEY, 1.into());
+                if !is_first_leader && !self.has_frozen.load(Ordering::Relaxed) {
+                    response.headers_mut().insert(LEADER_KEY, "leader:1".parse().expect("ASCII"));
+                }
+                let _ = respond.send_response(response, true);
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn authentication_fails_over_promptly_if_the_leader_freezes_during_the_acl_check() {
+        let cluster = Arc::new(FakeCluster::default());
+        let caller = Caller {
+            servers: cluster.clone().servers(),
+            credentials: Credentials::password(b"right").expect("a valid password"),
+            deadline: Instant::now() + PATIENCE,
+        };
+        caller.authenticate().await.expect("the first leader accepts the password");
+
+        cluster.freezes_on_invalid_password.store(true, Ordering::Relaxed);
+        let began = Instant::now();
+        caller.authenticate().await.expect("the next leader accepts the password");
+        assert!(cluster.has_frozen.load(Ordering::Relaxed));
+        assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
     }
 }

@@ -22,6 +22,9 @@ pub const ATTEMPT_LIMIT: Duration = Duration::from_secs(2);
 /// The interval and the timeout of HTTP/2 pings.
 const PING: Duration = Duration::from_secs(5);
 
+/// The `authorization` header of [`Credentials::invented`].
+const INVENTED_HEADER: &str = "invented";
+
 pub type LockClient = Arc<Batcher>;
 
 /// The identity under which a call is made.
@@ -44,7 +47,7 @@ impl Credentials {
 
     /// Invalid credentials that only a server without an ACL file accepts. Unlike a wrong auth token, they are not audit-logged.
     pub fn invented() -> Credentials {
-        Credentials::Client(AsciiMetadataValue::from_static("invented"))
+        Credentials::Client(AsciiMetadataValue::from_static(INVENTED_HEADER))
     }
 }
 
@@ -173,6 +176,13 @@ impl Dialer {
 /// contain the cluster ID and, if the server is a follower, the leader's address.
 pub async fn greet(client: LockClient, request: Request<()>) -> Result<Response<()>, Status> {
     Ok(client.grpc().session(request.map(|()| stream::empty::<SessionRequest>())).await?.map(drop))
+}
+
+/// Like [`greet`], but sends [`Credentials::invented`]. The caller keeps its valid credentials, because it needs them to find the next
+/// leader if this server does not respond.
+pub async fn greet_as_stranger(client: LockClient, mut request: Request<()>) -> Result<Response<()>, Status> {
+    request.metadata_mut().insert("authorization", AsciiMetadataValue::from_static(INVENTED_HEADER));
+    greet(client, request).await
 }
 
 fn classify(status: &Status) -> Miss {
