@@ -220,9 +220,10 @@ impl Ranks {
         self.peer(peer).is_some_and(|report| report.rank >= LeaderRank::LowDisk)
     }
 
-    /// Whether a peer currently reports that it is shutting down or leaving the cluster.
+    /// Whether a peer's last report says that it is shutting down or leaving the cluster. The report's age does not matter, because a
+    /// peer that has exited sends no more reports.
     pub fn is_stopping(&self, peer: u64) -> bool {
-        self.peer(peer).is_some_and(|report| report.is_stopping)
+        lock(&self.peers).get(&peer).is_some_and(|(report, _)| report.is_stopping)
     }
 
     /// A peer's rank. A peer without a current report ranks as `LowDisk`.
@@ -269,6 +270,19 @@ mod tests {
         assert_eq!(ranks.own(), LeaderRank::Normal);
         ranks.disk().corruption = Some(String::new());
         assert_eq!((ranks.own(), ranks.report().last_resort), (LeaderRank::Corrupt, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_counts_as_stopping_until_it_reports_otherwise() {
+        let (leader, peer) = (Ranks::default(), Ranks::default());
+        peer.note_stopping();
+        leader.note_peer(1, &peer.report());
+        tokio::time::advance(PEER_REPORT_VALID).await;
+        assert!(leader.is_stopping(1));
+
+        let restarted = Ranks::default();
+        leader.note_peer(1, &restarted.report());
+        assert!(!leader.is_stopping(1));
     }
 
     #[test]
