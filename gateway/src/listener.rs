@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raftlock::environment::{Connection, look_up};
 use raftlock::listen::listen;
 use raftlock::tls::{self, TlsFiles};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
@@ -73,7 +73,9 @@ impl PendingListener {
             io::Error::other(format!("{error}; expected HOST:PORT, or a socket path such as ./redis.sock"))
         };
         let addresses = look_up(address).await.map_err(hint)?;
-        if addresses.iter().all(is_public) {
+
+        // If no address can be bound, report the error now. Otherwise unreachable servers would hide it.
+        if addresses.iter().all(is_public) && !addresses.iter().all(fails_to_bind) {
             return Ok(PendingListener::Closed(addresses));
         }
         Listener::tcp(&addresses).map(PendingListener::Open)
@@ -99,6 +101,17 @@ impl PendingListener {
 
 fn is_public(address: &SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback()
+}
+
+/// Whether `address` is in use, is not local, or needs a privilege. Does not listen, so the port stays closed.
+fn fails_to_bind(address: &SocketAddr) -> bool {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    // On a host without IPv6, `listen` may still fall back to IPv4.
+    let Ok(socket) = socket else { return false };
+    // As in `listen`, the connections of an earlier process do not block the port.
+    #[cfg(unix)]
+    let _ = socket.set_reuseaddr(true);
+    socket.bind(*address).is_err()
 }
 
 /// The TLS configuration for serving Redis clients. They authenticate with a password, not with a certificate.

@@ -112,6 +112,19 @@ async fn a_public_gateway_keeps_its_port_closed_while_it_checks_the_servers() {
 }
 
 #[tokio::test]
+async fn a_public_gateway_reports_a_port_in_use_although_no_server_responds() {
+    let occupant = TcpListener::bind("0.0.0.0:0").await.expect("a free port");
+    let no_server = FreePorts::take(1);
+    let mut settings = Settings::new(no_server.addresses.clone());
+    settings.listen = occupant.local_addr().expect("it is bound").to_string();
+    settings.insecure = true;
+
+    let started = Gateway::bind(settings).await;
+    let Err(StartError::Listen(_, cause)) = started else { panic!("{started:?}") };
+    assert_eq!(cause.kind(), ErrorKind::AddrInUse);
+}
+
+#[tokio::test]
 async fn a_public_gateway_does_not_start_without_tls_or_an_acl_file() {
     let cluster = Cluster::start(1).await;
     let mut plaintext = public(&cluster);
