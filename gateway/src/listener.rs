@@ -108,7 +108,7 @@ fn fails_to_bind(address: &SocketAddr) -> bool {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     // On a host without IPv6, `listen` may still fall back to IPv4.
     let Ok(socket) = socket else { return false };
-    // As in `listen`, the connections of an earlier process do not block the port.
+    // Ignore connections in TIME_WAIT, as `listen` does.
     #[cfg(unix)]
     let _ = socket.set_reuseaddr(true);
     socket.bind(*address).is_err()
