@@ -88,8 +88,8 @@ pub const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
 /// `FAILED_PRECONDITION`. Peer port only. The message is addressed to another server, usually one that previously had this address. No
 /// action is needed once the sender learns that server's new address.
 pub const WRONG_NODE: &str = "WRONG_NODE";
-/// `FAILED_PRECONDITION`. Peer port only. The sender is running on a restored or cloned copy of a data directory. Empty that directory and
-/// let the server rejoin the cluster.
+/// `FAILED_PRECONDITION`. Peer port only. The sender is running on a restored or cloned copy of a data directory, and stops. It can rejoin
+/// with an empty directory, but empty it only if `raftlock health` shows that the other servers have a quorum.
 pub const STALE_STORAGE: &str = "STALE_STORAGE";
 /// `FAILED_PRECONDITION`. Peer port only. The message contains an implausibly large number, such as a term or boot count that no cluster
 /// could have reached. Retrying does not help: check the sender for corruption.

@@ -84,7 +84,7 @@ async fn misaddressed_stale_and_implausible_peer_messages_are_rejected() {
             (rejected.code(), reason(&rejected).as_str()),
             (Code::FailedPrecondition, "STALE_STORAGE")
         );
-        assert!(rejected.message().contains("server rejoin"), "it says what to do: {rejected}");
+        assert!(rejected.message().contains("have a quorum"), "it says what to do: {rejected}");
     }
 
     for absurd in [term + (1 << 21), u64::MAX] {
@@ -230,7 +230,8 @@ async fn a_server_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     let (server, failed) = restored(&mut cluster, at, &copied).await;
     let NodeError::StaleStorage(why) = &failed else { panic!("{failed}") };
     assert!(why.contains("was restored from a copy"), "{why}");
-    assert!(why.contains("Empty the directory and let this server rejoin"), "{why}");
+    assert!(why.contains("only with an empty data directory"), "{why}");
+    assert!(why.contains("the other servers have a quorum") && why.contains("runbook"), "{why}");
     server.shutdown().await;
 
     let again = Node::start(cluster.configs[at].clone(), Default::default()).await;

@@ -7,6 +7,7 @@ use crate::config::{Config, ConfigError};
 use crate::peers::identity::Boot;
 use crate::raft::random_u64;
 use crate::store::{Store, StoreError, StoreOptions, WriterMode};
+use crate::system::advice;
 
 const STORAGE_ID: &str = "storage_id";
 const BOOT: &str = "boot";
@@ -34,6 +35,19 @@ pub async fn open_store(config: &Config, environment: &Environment) -> Result<St
             tokio::task::spawn_blocking(|| Store::open(options)).await.expect("opening does not panic")
         }
     }
+}
+
+/// Fails if an earlier start found that the server was removed, or that its data is stale.
+pub fn check_may_restart(store: &Store) -> Result<(), NodeError> {
+    if store.value(REMOVED).is_some() {
+        return Err(NodeError::Removed);
+    }
+    let Some(reason) = store.value(STALE) else { return Ok(()) };
+
+    // Older releases stored unconditional advice to empty the directory, so keep only the cause.
+    let reason = String::from_utf8_lossy(&reason);
+    let cause = reason.split_once(". ").map_or(&*reason, |(cause, _)| cause);
+    Err(NodeError::StaleStorage(advice::for_stale_storage(cause)))
 }
 
 /// Stores the cluster name, and rejects a change once the server belongs to a cluster. A renamed server would stay in its old
@@ -73,4 +87,22 @@ pub async fn next_boot(store: &Store) -> Result<(u64, Boot), NodeError> {
     let boot = Boot { count: number(BOOT)?.unwrap_or(0) + 1, nonce: random_u64() };
     store.put_value(BOOT, boot.count.to_be_bytes().to_vec().into()).await?;
     Ok((id, boot))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::test_store;
+
+    #[tokio::test]
+    async fn the_advice_that_an_older_release_stored_is_replaced() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let store = test_store(&dir);
+        let cause = "the data directory was restored from a copy: this is boot 1";
+        let stored = format!("{cause}. Empty the directory and let this server rejoin");
+        store.put_value(STALE, stored.into()).await.expect("no disk error");
+
+        let error = check_may_restart(&store).expect_err("the data is stale");
+        assert_eq!(error.to_string(), advice::for_stale_storage(cause));
+    }
 }

@@ -60,10 +60,11 @@ use crate::proposer::Proposer;
 use crate::raft::Member;
 use crate::raft::leadership::rank::Ranks;
 use crate::store::{DiskSpace, FreeSpace, Store, StoreError, WriterMode};
+use crate::system::advice::CHECK_QUORUM_FIRST;
 use crate::system::clock::{Clock, SystemClock};
 use crate::system::connection_threads::ConnectionThreads;
 use crate::system::threads::DedicatedRuntime;
-use disk::{REMOVED, STALE, check_cluster_name, next_boot, open_store};
+use disk::{check_cluster_name, check_may_restart, next_boot, open_store};
 pub use extra_config::ExtraConfig;
 use http_port::HttpEndpoints;
 use in_process::InProcessClient;
@@ -134,7 +135,7 @@ pub enum NodeError {
         source: Arc<std::io::Error>,
     },
     /// The server's identity cannot be read from the data directory.
-    #[error("cannot read the {what} stored in the data directory: replace this server")]
+    #[error("cannot read the {what} stored in the data directory: replace this server. {CHECK_QUORUM_FIRST}")]
     Identity {
         /// The name of the unreadable value.
         what: &'static str,
@@ -143,7 +144,7 @@ pub enum NodeError {
     #[error("Raft stopped: {0}")]
     Raft(String),
     /// The data directory is stale: a member has seen a newer state of it, or another server running on a copy of it.
-    /// Restarting does not help; empty the directory.
+    /// Restarting does not help. Empty the directory only if the other servers have a quorum.
     #[error("{0}")]
     StaleStorage(String),
     /// This server's lock table has diverged from the leader's.
@@ -151,8 +152,8 @@ pub enum NodeError {
         "state divergence after log entry {index}: this server's lock table differs from that of the \
          leader {leader} (hash {ours:#018x} here, {theirs:#018x} on the leader). Either one may be \
          wrong. If the other followers keep running, they agree with the leader: replace this server. If \
-         they also stop with this error, the leader is wrong: replace the leader, then restart the \
-         followers"
+         they also stop with this error, the leader is wrong: stop the leader, restart the \
+         followers, and then replace the old leader. {CHECK_QUORUM_FIRST}"
     )]
     Diverged {
         /// The index of the log entry after which the tables differ.
@@ -249,6 +250,7 @@ impl Node {
         let tls = NodeTls::open(&config, thread_count.max(1))?;
         let acl = Acl::open_with(&config, &extra.jwks, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
+        check_may_restart(&store)?;
         let listeners = Listeners::bind(&config, tls.as_ref(), &mut environment).await?;
         let (bootstrap, boot) =
             load_identity(&config, &store, &listeners, tls.as_deref(), environment.rules).await?;
@@ -502,7 +504,7 @@ impl Listeners {
     }
 }
 
-/// Reads this server's ID and cluster from the store, and records a new boot. Fails if the server was removed, or its data is stale.
+/// Reads this server's ID and cluster from the store, and records a new boot.
 async fn load_identity(
     config: &Config,
     store: &Store,
@@ -511,12 +513,6 @@ async fn load_identity(
     rules: u32,
 ) -> Result<(Arc<Bootstrap>, Boot), NodeError> {
     let Listeners { client_port, peer_port, http_port } = listeners;
-    if store.value(REMOVED).is_some() {
-        return Err(NodeError::Removed);
-    }
-    if let Some(why) = store.value(STALE) {
-        return Err(NodeError::StaleStorage(String::from_utf8_lossy(&why).into_owned()));
-    }
     let (id, boot) = next_boot(store).await?;
     let reached_at = |given: &Option<String>, port: &dyn Listen| {
         advertised(given.as_deref(), &port.address(), &config.node_name)

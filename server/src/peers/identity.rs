@@ -14,6 +14,7 @@ use raftlock_proto::peer::{Envelope, StaleStorage};
 use tokio::sync::watch;
 
 use crate::store::{Store, StoreError};
+use crate::system::advice::{self, CHECK_QUORUM_FIRST};
 use crate::system::mutex::lock;
 
 /// The random id of a cluster, generated once by the server that bootstraps it.
@@ -91,13 +92,13 @@ pub enum PeerRejection {
     /// The sender's disk is older than one that we have seen: it was restored from a copy.
     #[error(
         "server {sender} reports boot count {}, but {} was already seen: its data directory was rolled \
-         back. Empty that directory and let the server rejoin", shown.count, seen.count
+         back, so it can rejoin only with an empty one. {CHECK_QUORUM_FIRST}", shown.count, seen.count
     )]
     RolledBack { sender: u64, shown: Boot, seen: Boot },
     /// Two servers run on copies of one disk.
     #[error(
         "server {sender} reports boot count {}, which another server also reported: one of them is \
-         running on a copy of the other's data directory. Empty the copy and let that server rejoin", shown.count
+         running on a copy of the other's data directory. Stop the copy. {CHECK_QUORUM_FIRST}", shown.count
     )]
     Cloned { sender: u64, shown: Boot, seen: Boot },
     /// A boot counter that no data directory can have reached.
@@ -304,12 +305,12 @@ impl PeerGuard {
             return;
         }
         let which = if later { "a later" } else { "another" };
-        self.stale.send_replace(Some(format!(
+        let cause = format!(
             "the data directory was restored from a copy, or the original is in use elsewhere: this is \
-             boot {}, but server {asked} has seen {which} boot {}. Empty the directory and let this \
-             server rejoin",
+             boot {}, but server {asked} has seen {which} boot {}",
             ours.count, seen.count
-        )));
+        );
+        self.stale.send_replace(Some(advice::for_stale_storage(&cause)));
     }
 
     /// Watches for the reason why this server must stop permanently, set once a member has proved that its data directory is
@@ -390,7 +391,7 @@ mod tests {
         guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the first");
         let rejected = guard.check_request(from(2, 5, 51, 1).as_ref()).await.expect_err("the copy");
         assert!(matches!(rejected, PeerRejection::Cloned { sender: 2, .. }), "{rejected}");
-        assert!(rejected.to_string().contains("Empty the copy"), "{rejected}");
+        assert!(rejected.to_string().contains(CHECK_QUORUM_FIRST), "{rejected}");
         guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the first is still accepted");
     }
 
@@ -470,6 +471,6 @@ mod tests {
         assert_eq!(*guard.stale().borrow(), None);
         guard.stop_if_storage_is_stale(2, &claim(good, US.boot.count, US.boot.nonce + 1)).await;
         let why = guard.stale().borrow().clone().expect("the same start with another nonce is a clone");
-        assert!(why.contains("Empty the directory and let this server rejoin"), "{why}");
+        assert!(why.contains(CHECK_QUORUM_FIRST), "{why}");
     }
 }

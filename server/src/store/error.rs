@@ -11,6 +11,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
+use crate::system::advice::CHECK_QUORUM_FIRST;
+
 /// Why a call to the store failed. Cheap to clone, because one failed commit is reported to many callers.
 #[derive(Debug, Clone, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
@@ -18,7 +20,8 @@ pub enum StoreError {
     /// A row or page is corrupt or was modified externally. If the corruption is not in a known row, `table` and `row` are
     /// `-`.
     #[error(
-        "{file}: {}{what}. This server's disk cannot be trusted: replace the server, and do not repair or copy the file",
+        "{file}: {}{what}. This server's disk cannot be trusted: replace the server, and do not repair or copy the file. \
+         {CHECK_QUORUM_FIRST}",
         if *table == "-" { String::new() } else { format!("table {table}, row {row}: ") }
     )]
     Corrupt {
@@ -44,7 +47,8 @@ pub enum StoreError {
 
     /// A read or write failed. After a failed fsync, the page cache may differ from the disk, so the store does not retry.
     #[error(
-        "{file}: {doing} failed. Do not restart on this disk: replace the server, or reboot the host first"
+        "{file}: {doing} failed. Do not restart on this disk: replace the server, or reboot the host first. \
+         {CHECK_QUORUM_FIRST}"
     )]
     Io {
         file: &'static str,
@@ -69,7 +73,7 @@ pub enum StoreError {
     /// The data directory was written by a newer release.
     #[error(
         "{file} has format version {found}, but this server supports only up to {known}: run the newer \
-         release that wrote it, or replace the server"
+         release that wrote it, or replace the server. {CHECK_QUORUM_FIRST}"
     )]
     Newer { file: &'static str, found: i64, known: i64 },
 

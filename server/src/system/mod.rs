@@ -1,5 +1,6 @@
 //! Low-level utilities: clocks, threads, mutexes and process limits. Nothing here depends on the lock table or the cluster.
 
+pub mod advice;
 pub mod backlog;
 pub mod clock;
 pub mod connection_threads;

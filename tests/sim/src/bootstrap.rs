@@ -352,10 +352,12 @@ impl Run<'_> {
         }
     }
 
-    /// Acts as an operator: wipes the servers whose logs ask for it, and restarts the others.
+    /// Acts as an operator: wipes the servers whose logs ask for it, and restarts the others. The
+    /// quorum loss runbook also says to wipe the servers of a cluster that has never served.
     fn operate(&mut self) {
         self.outcome.blocked = true;
-        let emptied = self.logged("empty its data directory");
+        let mut emptied = self.logged("empty its data directory");
+        emptied.extend(self.logged("follow the quorum loss runbook"));
         assert!(!emptied.is_empty(), "{}", self.failure("no cluster formed, and no server asks to be wiped"));
         let until = self.sim.elapsed() + WIPED_FOR;
         for host in &emptied {

@@ -117,8 +117,11 @@ impl Bootstrap {
         if id == self.me().0 {
             seen.among_seeds |= is_seed;
             if hello.nonce != self.nonce {
-                seen.silent
-                    .push(format!("{seed} is running on a copy of this server's data directory: empty one of the two directories"));
+                // The other directory may hold a cluster's data by now, but this one does not.
+                seen.silent.push(format!(
+                    "{seed} is running on a copy of this server's data directory: stop this server and \
+                     empty its data directory, which holds no locks"
+                ));
             }
             return;
         }

@@ -15,6 +15,7 @@ use crate::config::MEMBERS_MAX;
 use crate::peers::identity::ClusterId;
 use crate::raft::Member;
 use crate::store::{Store, StoreError};
+use crate::system::advice::FOLLOW_RUNBOOK;
 use crate::system::mutex::lock;
 
 /// The maximum number of abandoned proposals to remember. A server proposes only before it belongs to a cluster, and a proposal
@@ -275,8 +276,8 @@ impl Bootstrap {
         let left = Duration::from_secs(state.waits_for.as_secs() + 1);
         let why = match &state.has_lost_data {
             Some(server) => format!(
-                "{server} belongs to a cluster that is not serving. If that cluster is permanently lost, \
-                 stop {server} and empty its data directory (--grant-after)"
+                "{server} belongs to a cluster that is not serving. This server waits until {server} \
+                 is gone (--grant-after). If that cluster's quorum is permanently lost, {FOLLOW_RUNBOOK}"
             ),
             None => format!("waiting at least {left:?} before bootstrapping a new cluster (--grant-after)"),
         };

@@ -15,6 +15,7 @@ use crate::peers::identity::ClusterId;
 use crate::peers::links::PeerLinks;
 use crate::raft::{RaftHandle, random_u64};
 use crate::store::StoreError;
+use crate::system::advice::FOLLOW_RUNBOOK;
 use crate::system::clock::Clock;
 
 /// How often the seeds are asked.
@@ -211,13 +212,15 @@ impl Bootstrap {
                 tracing::warn!(
                     maker = proposer,
                     "this server agreed to join the cluster that {proposer} was bootstrapping, but {proposer} \
-                     has lost its data directory: stop this server and empty its data directory"
+                     has lost its data directory. If this persists with all other servers running, stop this \
+                     server and empty its data directory"
                 );
             } else {
                 tracing::info!(
                     maker = proposer,
                     "waiting for {proposer} to bootstrap the cluster that this server agreed to join. If \
-                     {proposer} is permanently gone, stop this server and empty its data directory"
+                     {proposer} is permanently gone and this persists with all other servers running, stop this \
+                     server and empty its data directory"
                 );
             }
         } else if let Some(member) = seen.members.first() {
@@ -228,8 +231,8 @@ impl Bootstrap {
         } else if !seen.knowing.is_empty() || self.knows_cluster() {
             tracing::info!(
                 known_to = ?seen.knowing,
-                "waiting for an existing cluster that is unreachable. If that cluster is permanently \
-                 gone, restart the servers that know of it"
+                "waiting for an existing cluster that is unreachable. If its quorum is permanently \
+                 lost, {FOLLOW_RUNBOOK}"
             );
         } else if plan.expect.is_some_and(|expect| !seen.is_majority(expect)) {
             tracing::warn!(

@@ -256,10 +256,11 @@ impl Bootstrap {
             if let Some(other) = &other {
                 tracing::warn!(
                     "split brain: another cluster is serving at {other}, and both clusters grant the \
-                     same locks. Stop the servers of both. Wait for the longest TTL plus lock delay in \
-                     use, then start the cluster you want to keep with a --token-floor above the other \
-                     cluster's fencing tokens (`raftlock list --stopped`). Finally, empty the other \
-                     cluster's data directories and start its servers"
+                     same locks. Stop the servers of both, and choose one cluster to keep. Wait for the \
+                     longest TTL plus lock delay in use, then start that cluster with a --token-floor above \
+                     the discarded cluster's fencing tokens (`raftlock list --stopped`). Once `raftlock \
+                     health` shows that it is serving, empty the data directories of the discarded cluster, \
+                     and start those servers"
                 );
             }
             self.note_other_cluster(other);
@@ -314,8 +315,9 @@ fn described((seed, name): &(String, String)) -> String {
 fn split_brain_advice(other @ (seed, _): &(String, String)) -> String {
     format!(
         "split brain: another cluster is serving at {}, so this single-server cluster has stopped \
-         serving. To join that cluster, stop this server, empty its data directory, and start it again. \
-         If that cluster is permanently gone, restart this server without {seed} in --seeds, and with \
+         serving. If `raftlock health` shows that the other cluster is still serving, join it: stop this \
+         server, empty its data directory, and start it again. If that cluster is permanently gone, keep \
+         the directory, and restart this server without {seed} in --seeds, and with \
          --grant-after set to the longest TTL plus lock delay in use",
         described(other)
     )

@@ -17,6 +17,7 @@ use crate::peers::identity::ClusterId;
 use crate::peers::links::{Lane, PeerLinks};
 use crate::raft::RaftHandle;
 use crate::store::{Store, StoreError};
+use crate::system::advice::{CHECK_QUORUM_FIRST, FOLLOW_RUNBOOK};
 
 /// The timeout of one request. The leader responds only once the new membership is committed.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(12);
@@ -82,7 +83,12 @@ pub async fn run(
                     break;
                 }
                 // This server would never accept that cluster's log entries.
-                Ok(Some(_)) => why = "a seed belongs to a different cluster with the same name".to_owned(),
+                Ok(Some(_)) => {
+                    why = format!(
+                        "a seed belongs to a different cluster with the same name, which this server \
+                         can join only with an empty data directory. {CHECK_QUORUM_FIRST}"
+                    );
+                }
                 Err(because) => why = because,
             }
         }
@@ -90,8 +96,8 @@ pub async fn run(
             next_warning = Instant::now() + LOG_EVERY;
             tracing::warn!(
                 why,
-                "this server has not been admitted to its cluster yet. If that cluster is permanently \
-                 gone, stop this server and empty its data directory"
+                "this server has not been admitted to its cluster yet. That requires a leader, so run \
+                 `raftlock health` with all endpoints. If the quorum is permanently lost, {FOLLOW_RUNBOOK}"
             );
         }
         let mut applied = raft.machine().applied();

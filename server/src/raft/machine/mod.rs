@@ -41,6 +41,7 @@ use crate::raft::storage::snapshot::{self, SnapshotRef, Transfers};
 use crate::raft::types::{LogId, Payload, Snapshot, SnapshotMeta, StoredMembership};
 use crate::responses::streams::Streams;
 use crate::store::Store;
+use crate::system::advice::CHECK_QUORUM_FIRST;
 use crate::system::clock::yield_thread;
 use crate::system::priority_mutex::{PriorityGuard, PriorityMutex};
 use audit::{log_early_runs, log_revocations};
@@ -488,7 +489,7 @@ impl RaftStateMachine<Types> for Machine {
         let corrupt = |chunk: u64, error: lock_table::DecodeError| {
             let id = &info.id;
             io::Error::other(format!(
-                "cannot read chunk {chunk} of snapshot {id}: {error}; replace this server"
+                "cannot read chunk {chunk} of snapshot {id}: {error}; replace this server. {CHECK_QUORUM_FIRST}"
             ))
         };
         let mut restore = Restore::new();

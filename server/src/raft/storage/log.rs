@@ -21,6 +21,7 @@ use crate::raft::leadership::pre_vote::PreVotePause;
 use crate::raft::types::{Entry, LogId, Payload, Vote};
 use crate::raft::{EncodedBatch, Types};
 use crate::store::{Floor, READ_BYTES_MAX, Store, StoreError};
+use crate::system::advice::CHECK_QUORUM_FIRST;
 
 /// The log of this server. Clones are readers of the same log.
 #[derive(Clone, Debug)]
@@ -206,7 +207,8 @@ pub(crate) fn missing(index: u64) -> io::Error {
 
 pub(crate) fn unreadable(what: &str, error: Malformed) -> io::Error {
     io::Error::other(format!(
-        "raft.db: cannot read {what}: {error}. This server's disk cannot be trusted: replace the server"
+        "raft.db: cannot read {what}: {error}. This server's disk cannot be trusted: replace the server. \
+         {CHECK_QUORUM_FIRST}"
     ))
 }
 

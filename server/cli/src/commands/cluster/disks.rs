@@ -84,7 +84,8 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
         }
         "corrupt" if next == Some(member.id) => "replace it next; do not restart it with its current data",
         "deleted" if next == Some(member.id) => {
-            "restart it next, with SIGTERM. If it crashes or refuses to start, wipe its data directory"
+            "restart it next, with SIGTERM. If it crashes or refuses to start, wipe its data directory, \
+             provided that `raftlock health` shows that the other servers still have a quorum"
         }
         "corrupt" | "deleted" => {
             "do not restart it. Replace it once the other voters are up to date and form a quorum without it"
