@@ -11,7 +11,7 @@ pub(crate) mod tls;
 
 use std::fmt;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ impl Net for TcpNet {
                     "the host name resolved to no addresses",
                 ));
             }
-            let dials = found.into_iter().map(|at| Box::pin(TcpStream::connect(at)));
+            let dials = found.into_iter().map(|at| Box::pin(connect(at)));
             let (stream, _) = futures_util::future::select_ok(dials).await?;
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Connection)
@@ -94,6 +94,22 @@ impl Net for TcpNet {
             Ok(Box::new(TcpPort { listener, address }) as Box<dyn Listen>)
         })
     }
+}
+
+async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    reject_self_connection(TcpStream::connect(address).await?)
+}
+
+/// A dial to a closed local port connects to itself if the OS picks that port as the source. Such
+/// a connection would keep a server from listening on the port.
+fn reject_self_connection(stream: TcpStream) -> io::Result<TcpStream> {
+    if stream.local_addr()? != stream.peer_addr()? {
+        return Ok(stream);
+    }
+
+    // Close with a reset, so that the port does not stay in TIME_WAIT.
+    sockopt::set_socket_linger(&stream, Some(Duration::ZERO))?;
+    Err(io::ErrorKind::ConnectionRefused.into())
 }
 
 struct TcpPort {
@@ -147,6 +163,19 @@ mod tests {
         let found = TcpNet.resolve(&name).await.expect("it is in every hosts file");
         assert!(found.contains(&port.address()), "{found:?}");
         assert_eq!(TcpNet.resolve("127.0.0.1:7").await.expect("no name"), ["127.0.0.1:7"]);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_connection_to_itself_is_refused_and_frees_its_port() {
+        let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let address = socket.local_addr().expect("it is bound");
+        let stream = socket.connect(address).await.expect("it connects to itself");
+
+        let error = reject_self_connection(stream).expect_err("no server is listening");
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+        TcpNet.listen(&address.to_string()).await.expect("the port is free");
     }
 
     #[cfg(target_os = "linux")]
