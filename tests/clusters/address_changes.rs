@@ -146,6 +146,8 @@ async fn a_stale_copy_of_a_data_directory_does_not_replace_the_original_server()
         wait_for_current_addresses(&cluster).await;
         cluster.stop(at).await;
     }
+    // The copy cannot find an original that has moved, so the peers must reject it.
+    let _new_ports = relocate(&mut cluster, at);
     cluster.restart(at).await;
     wait_for_current_addresses(&cluster).await;
 

@@ -273,7 +273,8 @@ async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continue
     cluster.end().await;
 }
 
-/// Two servers start from copies of one disk. The peers reject the second one to contact them, which then stops.
+/// Two servers start from copies of one disk, and the second cannot find the first, which has moved. The peers reject the second
+/// one to contact them, which then stops.
 #[tokio::test]
 async fn the_second_of_two_clones_stops() {
     let mut cluster = TestCluster::start(3).await;
@@ -283,9 +284,10 @@ async fn the_second_of_two_clones_stops() {
     let mut clone = cluster.configs[at].clone();
     clone.data_dir = dir.with_file_name("clone");
     copy_dir(&dir, &clone.data_dir);
-    let reserved = raftlock_harness::wires::FreePorts::take(2);
+    let reserved = raftlock_harness::wires::FreePorts::take(3);
     let ports = &reserved.addresses;
     (clone.listen, clone.peer_listen) = (ports[0].clone(), ports[1].clone());
+    cluster.configs[at].peer_listen = ports[2].clone();
     // The clone advertises the addresses of the original.
     clone.peer_advertise = Some(cluster.configs[at].peer_listen.clone());
     clone.advertise = Some(cluster.configs[at].listen.clone());

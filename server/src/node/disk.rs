@@ -13,8 +13,8 @@ const STORAGE_ID: &str = "storage_id";
 const BOOT: &str = "boot";
 const CLUSTER_NAME: &str = "cluster_name";
 
-/// A store key that is present once a peer has proved that this data directory was rolled back or cloned. Its value is the
-/// reason.
+/// A store key that is present once this data directory is known to be rolled back or cloned. Its
+/// value is the reason.
 pub const STALE: &str = "stale";
 
 /// A store key that is present once the server has been removed from its cluster.
@@ -69,14 +69,7 @@ pub async fn check_cluster_name(store: &Store, name: &str, is_member: bool) -> R
 
 /// Increments the stored boot counter, and returns it with the server's ID, which is generated at the first start.
 pub async fn next_boot(store: &Store) -> Result<(u64, Boot), NodeError> {
-    let number = |name: &'static str| match store.value(name) {
-        None => Ok(None),
-        Some(bytes) => match bytes[..].try_into() {
-            Ok(bytes) => Ok(Some(u64::from_be_bytes(bytes))),
-            Err(_) => Err(NodeError::Identity { what: name }),
-        },
-    };
-    let id = match number(STORAGE_ID)? {
+    let id = match storage_id(store)? {
         Some(id) => id,
         None => {
             let id = random_u64();
@@ -84,9 +77,26 @@ pub async fn next_boot(store: &Store) -> Result<(u64, Boot), NodeError> {
             id
         }
     };
-    let boot = Boot { count: number(BOOT)?.unwrap_or(0) + 1, nonce: random_u64() };
+
+    let boot = Boot { count: boot_count(store)? + 1, nonce: random_u64() };
     store.put_value(BOOT, boot.count.to_be_bytes().to_vec().into()).await?;
     Ok((id, boot))
+}
+
+/// The server's ID, or `None` before the first start.
+pub fn storage_id(store: &Store) -> Result<Option<u64>, NodeError> {
+    stored_number(store, STORAGE_ID)
+}
+
+/// The number of starts that the data directory has recorded.
+pub fn boot_count(store: &Store) -> Result<u64, NodeError> {
+    Ok(stored_number(store, BOOT)?.unwrap_or(0))
+}
+
+fn stored_number(store: &Store, key: &'static str) -> Result<Option<u64>, NodeError> {
+    let Some(bytes) = store.value(key) else { return Ok(None) };
+    let bytes = bytes[..].try_into().map_err(|_| NodeError::Identity { what: key })?;
+    Ok(Some(u64::from_be_bytes(bytes)))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::disk::{REMOVED, STALE};
 use super::placement::Placement;
-use super::{Environment, NodeError, disk_health, disk_space, first_some, route};
+use super::{Environment, NodeError, copy_check, disk_health, disk_space, first_some, route};
 use crate::api::admin::AdminService;
 use crate::api::peer::{MemberContext, PeerService};
 use crate::api::relay::Relays;
@@ -172,6 +172,12 @@ impl NodeTask {
                 tracing::error!(%error, "failed to persist the timer for the state machine version upgrade");
             }
         };
+        let record_address = async {
+            let address = &admin.bootstrap.me().1.peer_address;
+            if let Err(error) = copy_check::record_address(store, &admin.roster, address).await {
+                tracing::error!(%error, "failed to persist this server's peer address");
+            }
+        };
         let relays = Relays::new(links.clone(), config.auth.is_some());
         let placement = Placement::new(raft, &admin.proposer, &admin.roster, config.election_max);
         let work = async {
@@ -189,6 +195,7 @@ impl NodeTask {
                 admin.bootstrap.look_for_other_clusters(seeds, &links.links, raft),
                 local.members.run(),
                 upgrade_countdown,
+                record_address,
                 join_cluster,
                 elect_first_leader
             )

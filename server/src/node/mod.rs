@@ -9,6 +9,7 @@
 
 pub(crate) mod builder;
 pub(crate) mod coordinator;
+mod copy_check;
 mod disk;
 mod disk_health;
 mod disk_space;
@@ -64,6 +65,7 @@ use crate::system::advice::CHECK_QUORUM_FIRST;
 use crate::system::clock::{Clock, SystemClock};
 use crate::system::connection_threads::ConnectionThreads;
 use crate::system::threads::DedicatedRuntime;
+use copy_check::check_not_a_copy;
 use disk::{check_cluster_name, check_may_restart, next_boot, open_store};
 pub use extra_config::ExtraConfig;
 use http_port::HttpEndpoints;
@@ -143,7 +145,7 @@ pub enum NodeError {
     /// Raft stopped because of an invariant violation or a disk failure.
     #[error("Raft stopped: {0}")]
     Raft(String),
-    /// The data directory is stale: a member has seen a newer state of it, or another server running on a copy of it.
+    /// The data directory is stale: a member has seen a newer state of it, or another server is running on a copy of it.
     /// Restarting does not help. Empty the directory only if the other servers have a quorum.
     #[error("{0}")]
     StaleStorage(String),
@@ -217,8 +219,9 @@ impl Node {
     /// Opens the data directory, binds the ports, and starts looking for the cluster.
     ///
     /// # Errors
-    /// Fails if the configuration is invalid, or the disk or a port is unusable. A failed start may have written to the data
-    /// directory, but has no other effect.
+    /// Fails if the configuration is invalid, the disk or a port is unusable, or the data directory
+    /// is a copy of a running server's. A failed start may have written to the data directory, but
+    /// has no other effect.
     pub fn start(config: Config, environment: Environment) -> BoxFuture<'static, Result<Node, NodeError>> {
         Self::start_with(config, ExtraConfig::default(), environment)
     }
@@ -251,7 +254,15 @@ impl Node {
         let acl = Acl::open_with(&config, &extra.jwks, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
         check_may_restart(&store)?;
-        let listeners = Listeners::bind(&config, tls.as_ref(), &mut environment).await?;
+
+        let listen_net = environment.net.clone();
+        environment.net = peer_net(listen_net.clone(), tls.as_ref());
+        if let Err(error) = check_not_a_copy(&store, environment.net.clone()).await {
+            store.close().await?;
+            return Err(error);
+        }
+
+        let listeners = Listeners::bind(&config, tls.as_ref(), &*listen_net).await?;
         let (bootstrap, boot) =
             load_identity(&config, &store, &listeners, tls.as_deref(), environment.rules).await?;
         let admin = AdminService {
@@ -481,26 +492,32 @@ struct Listeners {
 }
 
 impl Listeners {
-    /// Also adds a DNS cache and TLS to the connections that `environment` dials.
     async fn bind(
         config: &Config,
         tls: Option<&Arc<NodeTls>>,
-        environment: &mut Environment,
+        net: &dyn Net,
     ) -> Result<Listeners, NodeError> {
         let mut client_port = match config.public_port {
-            true => Some(listen(&*environment.net, "listen", &config.listen).await?),
+            true => Some(listen(net, "listen", &config.listen).await?),
             false => None,
         };
-        let mut peer_port = listen(&*environment.net, "peer-listen", &config.peer_listen).await?;
-        let mut http_port = http_port::open(&*environment.net, &config.http_listen).await?;
-        environment.net = Arc::new(DnsCache::new(environment.net.clone()));
+        let mut peer_port = listen(net, "peer-listen", &config.peer_listen).await?;
+        let mut http_port = http_port::open(net, &config.http_listen).await?;
         if let Some(tls) = tls {
             client_port = client_port.map(|port| tls.listen(port, Callers::Clients));
             peer_port = tls.listen(peer_port, Callers::Peers);
             http_port = http_port.map(|port| tls.listen(port, Callers::Anybody));
-            environment.net = tls.net(environment.net.clone());
         }
         Ok(Listeners { client_port, peer_port, http_port })
+    }
+}
+
+/// Adds a DNS cache and TLS to the connections that `net` dials.
+fn peer_net(net: Arc<dyn Net>, tls: Option<&Arc<NodeTls>>) -> Arc<dyn Net> {
+    let net: Arc<dyn Net> = Arc::new(DnsCache::new(net));
+    match tls {
+        Some(tls) => tls.net(net),
+        None => net,
     }
 }
 

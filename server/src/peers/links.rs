@@ -314,6 +314,15 @@ impl PeerLinks {
     }
 }
 
+/// Opens a connection outside the pool, for a single short call. A failure is not logged.
+pub async fn dial_once(
+    net: Arc<dyn Net>,
+    address: &str,
+) -> Result<PeerClient<Channel>, tonic::transport::Error> {
+    let closed = CancellationToken::new();
+    connect(net, Lane::Control, RESPONSE_LIMIT_MIN, address, closed, |_| {}).await.map(sized)
+}
+
 async fn connect(
     net: Arc<dyn Net>,
     lane: Lane,

@@ -39,6 +39,7 @@ mod cli_transfer;
 mod cli_watch;
 mod cli_why;
 mod connect;
+mod copies;
 mod crash;
 mod fatal;
 mod floods;

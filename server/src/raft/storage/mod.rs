@@ -2,4 +2,5 @@
 
 pub mod deferred;
 pub mod log;
+pub mod membership;
 pub mod snapshot;

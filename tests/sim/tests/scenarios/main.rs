@@ -3,6 +3,7 @@
 mod bad_links;
 mod batching;
 mod compaction;
+mod copies;
 mod corruption;
 mod failover;
 mod members;

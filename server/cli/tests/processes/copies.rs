@@ -1,0 +1,75 @@
+//! A restore test boots copies of the servers' disks where they can reach production.
+
+use raftlock_harness::cluster::{copy_dir, eventually};
+
+use crate::cli_support::{Done, finish, raftlock};
+use crate::support::Processes;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_of_all_servers_exit_with_74_and_the_originals_keep_their_locks() {
+    let mut originals = Processes::start_with_tls(3, &[]).await;
+    let client = originals.tls("client").display().to_string();
+    let endpoints = originals.endpoints();
+    let run = |arguments: &[&str]| -> Done {
+        finish(raftlock(arguments.iter().chain(&["--endpoints", &endpoints, "--tls", &client])))
+    };
+    run(&["lock", "held", "--ttl", "10m"]).exits(0);
+    let token = || run(&["get", "held", "--json"]).exits(0).json()["holders"][0]["fencing_token"].clone();
+    let held = token();
+    assert!(!held.is_null());
+
+    let mut copies = copy(&originals);
+    for (at, copy) in copies.servers.iter_mut().enumerate() {
+        copy.args.push(format!("--tls={}", originals.tls(&copy.name).display()));
+        if at == 0 {
+            copy.args.push(format!("--peer-advertise={}", originals.servers[at].peer));
+        }
+    }
+    for at in 0..3 {
+        assert_refuses(&mut copies, at, &originals.servers[at].peer).await;
+    }
+
+    for at in 0..3 {
+        assert_eq!(originals.terminate(at).await, Some(0));
+        assert_refuses(&mut copies, at, &originals.servers[at].peer).await;
+        originals.spawn(at);
+        originals.ready().await;
+    }
+    assert_eq!(token(), held);
+
+    // The runbook relies on this, in case the copy is all that is left.
+    let listed =
+        finish(raftlock(["list".as_ref(), "--stopped".as_ref(), copies.servers[0].data.as_os_str()]));
+    listed.exits(0).complains(&["--token-floor"]);
+}
+
+/// Released servers do not store their address, so the copy must find it in the membership.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs RELEASED_PROGRAM; tests/compat/upgrade runs it"]
+async fn a_copy_of_a_released_servers_directory_exits_with_74() {
+    let originals = Processes::start_released(3, &[]).await;
+    let mut copies = copy(&originals);
+    assert_refuses(&mut copies, 0, &originals.servers[0].peer).await;
+    originals.ready().await;
+}
+
+/// Configures servers at new addresses, each with a disk snapshot of a running original.
+fn copy(originals: &Processes) -> Processes {
+    let copies = Processes::of(originals.servers.len(), &[]);
+    for (at, (original, copy)) in originals.servers.iter().zip(&copies.servers).enumerate() {
+        originals.signal(at, libc::SIGSTOP);
+        copy_dir(&original.data, &copy.data);
+        originals.signal(at, libc::SIGCONT);
+    }
+    copies
+}
+
+async fn assert_refuses(copies: &mut Processes, at: usize, original_address: &str) {
+    copies.spawn(at);
+    let code = eventually("the copy exits", async || copies.ended(at)).await;
+    let log = copies.log(at);
+    assert_eq!(code, Some(74), "{log}");
+    assert!(log.contains(&format!("the original server is running at {original_address}")), "{log}");
+    assert!(!log.contains("server starting"), "the copy has opened its ports: {log}");
+    copies.kill(at);
+}
