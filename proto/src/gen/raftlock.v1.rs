@@ -1572,7 +1572,7 @@ pub struct StatusResponse {
     #[prost(string, tag = "40")]
     pub other_cluster: ::prost::alloc::string::String,
     /// A human-readable explanation of why new locks are being rejected. Empty if they are not, and absent if this server cannot tell.
-    /// The leader's value applies to the whole cluster.
+    /// The leader's value applies to the whole cluster. A server without a cluster reports what it is waiting for.
     #[prost(string, optional, tag = "41")]
     pub no_new_locks: ::core::option::Option<::prost::alloc::string::String>,
     /// Set while this server's election timeouts are too short for its network and disk: what was measured, and which flags would help.
@@ -1594,6 +1594,25 @@ pub struct StatusResponse {
     /// How long this server's periodic test write has been waiting for the disk, in milliseconds, or 0 if it has finished.
     #[prost(uint64, tag = "50")]
     pub disk_wait_ms: u64,
+    /// This server's `--election-max`, in milliseconds. Older servers report 0.
+    #[prost(uint64, tag = "51")]
+    pub election_max_ms: u64,
+    /// The ACL, TLS and JWKS files that this server has failed to load. Older servers report none.
+    #[prost(message, repeated, tag = "52")]
+    pub reload_failures: ::prost::alloc::vec::Vec<ReloadFailure>,
+}
+/// A file that a server has failed to load. The server keeps using the last valid version, and logs the cause.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReloadFailure {
+    /// The flag that names the file: `auth`, `tls` or `jwks`.
+    #[prost(string, tag = "1")]
+    pub flag: ::prost::alloc::string::String,
+    /// The path of the file on the server. For `tls`, the certificate directory.
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// Whether the server would refuse to start with the file as it is.
+    #[prost(bool, tag = "3")]
+    pub prevents_start: bool,
 }
 /// The request for `SetLogLevel`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1768,6 +1787,9 @@ pub struct MemberStatus {
     /// file is gone), or `slow` (fsyncs take too long for the election timeout). Empty if there is none.
     #[prost(string, tag = "13")]
     pub disk_problem: ::prost::alloc::string::String,
+    /// Whether a server with another member ID responds at this member's peer address, as after a rebuild with an empty disk.
+    #[prost(bool, tag = "14")]
+    pub address_taken: bool,
 }
 /// The request for `ChangeMembers`. Identify a member by its name or its decimal ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
