@@ -47,7 +47,7 @@ pub use node::{Node, NodeError};
 pub use raft::{machine::last_state::LastState, seed_thread_rng};
 
 #[doc(hidden)]
-pub use api::admin::{LAG_MAX, lacks_voters};
+pub use api::{admin::LAG_MAX, missing_voters::lacks_voters};
 
 /// Converts protobuf responses to JSON, for the CLI's output.
 #[doc(hidden)]

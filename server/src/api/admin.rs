@@ -166,6 +166,7 @@ impl AdminService {
                 }
                 .to_owned(),
                 round_trip_us: round_trip.map(|time| time.as_micros() as u64),
+                address_taken: contact.is_some_and(|contact| contact.is_address_taken),
             }
         });
         status.members = members.collect();
@@ -249,27 +250,6 @@ fn no_new_locks(table: MidBatchView<'_>, disk_is_low: bool) -> String {
 
 /// The maximum number of log entries by which a ready server may lag. Under load, a follower always lags by a few.
 pub const LAG_MAX: u64 = 100;
-
-/// If too few voters are alive to elect a leader, returns a message that names the dead voters and says what to do.
-pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
-    let voters: Vec<&MemberStatus> = status.members.iter().filter(|member| member.role == "voter").collect();
-    if voters.is_empty() {
-        let advice =
-            "start as many servers as --bootstrap-expect requires, and check --seeds and --peer-advertise";
-        return Some(format!("waiting for other servers to bootstrap or join a cluster: {advice}"));
-    }
-    let dead: Vec<&str> =
-        voters.iter().filter(|member| member.state == "dead").map(|member| &*member.name).collect();
-    let needed = (voters.len() / 2 + 1).saturating_sub(voters.len() - dead.len());
-    (needed > 0).then(|| {
-        format!(
-            "{} of {} voters are dead ({}): start {needed} of them to restore the quorum",
-            dead.len(),
-            voters.len(),
-            dead.join(", ")
-        )
-    })
-}
 
 /// Formats a membership change as the CLI command that requests it.
 fn in_words(change: &Change) -> String {

@@ -26,6 +26,7 @@ pub mod json;
 pub mod lock;
 pub mod log_level;
 pub mod middleware;
+pub mod missing_voters;
 pub mod peer;
 pub mod ports;
 mod principals;

@@ -11,6 +11,7 @@ use super::disk::{REMOVED, STALE};
 use super::placement::Placement;
 use super::{Environment, NodeError, copy_check, disk_health, disk_space, first_some, route};
 use crate::api::admin::AdminService;
+use crate::api::missing_voters::report_rebuilt_voters;
 use crate::api::peer::{MemberContext, PeerService};
 use crate::api::relay::Relays;
 use crate::cluster::bootstrap::BootstrapPlan;
@@ -190,6 +191,7 @@ impl NodeTask {
                 disk_health::run(&admin.ranks, store, &*environment.clock, config),
                 clock_drift::run(&admin.pace, raft, &*environment.clock),
                 report_leader(raft),
+                report_rebuilt_voters(admin),
                 report_little_memory(raft),
                 admin.bootstrap.report_unheard(raft),
                 admin.bootstrap.look_for_other_clusters(seeds, &links.links, raft),

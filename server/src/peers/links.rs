@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint, Uri};
+use tonic_types::StatusExt;
 
 use crate::net::Net;
 use crate::peers::identity::{Identity, PeerGuard, PeerRejection};
@@ -106,6 +107,14 @@ pub enum PeerCallError {
         #[source]
         rejection: PeerRejection,
     },
+}
+
+impl PeerCallError {
+    /// Whether the peer rejected the call with this [reason](raftlock_proto::reason).
+    pub fn has_reason(&self, reason: &str) -> bool {
+        let PeerCallError::Status { status, .. } = self else { return false };
+        status.get_details_error_info().is_some_and(|info| info.reason == reason)
+    }
 }
 
 /// The connections of this server to the others.

@@ -51,6 +51,7 @@ mod jwt;
 mod languages;
 mod lifecycle;
 mod lost_quorum;
+mod mistakes;
 mod mixed_versions;
 mod one_way_link;
 mod overload;

@@ -40,6 +40,7 @@ struct Contact {
     last_log: Option<u64>,
     disk: DiskState,
     round_trips: RecentDurations,
+    is_address_taken: bool,
 }
 
 /// The observed state of one member.
@@ -54,6 +55,17 @@ pub struct Contacted {
     pub disk: DiskState,
     /// The median round-trip time of recent pings. `None` until there are enough samples, and while the member is dead.
     pub round_trip: Option<Duration>,
+    /// Whether a server with another ID responded to the latest ping at the member's address.
+    pub is_address_taken: bool,
+}
+
+/// Why a ping got no valid response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PingFailure {
+    /// A server of this cluster rejected the ping, because it has another ID.
+    OtherServer,
+    /// Any other failure, such as a timeout.
+    NoResponse,
 }
 
 impl Contacts {
@@ -71,6 +83,14 @@ impl Contacts {
         if let Some(contact) = self.members.get_mut(&id) {
             (contact.at, contact.last_log, contact.disk) = (self.now, Some(last_log), disk);
             contact.round_trips.record(round_trip);
+            contact.is_address_taken = false;
+        }
+    }
+
+    /// Records a failed ping to a member's listed address.
+    pub fn failed(&mut self, id: u64, failure: PingFailure) {
+        if let Some(contact) = self.members.get_mut(&id) {
+            contact.is_address_taken = failure == PingFailure::OtherServer;
         }
     }
 
@@ -88,6 +108,7 @@ impl Contacts {
             last_log: contact.last_log,
             disk: contact.disk,
             round_trip: contact.round_trips.median().filter(|_| silent_for < DEAD_AFTER),
+            is_address_taken: contact.is_address_taken,
         })
     }
 }

@@ -15,11 +15,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use raftlock_proto::peer;
+use raftlock_proto::{peer, reason};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::contacts::{Contacted, Contacts, PING_EVERY};
+use super::contacts::{Contacted, Contacts, PING_EVERY, PingFailure};
 use super::events::{MemberEvent, events};
 use super::{Liveness, MemberView, introduced};
 use crate::config::MEMBERS_MAX;
@@ -94,7 +94,13 @@ impl Roster {
                 biased;
                 Some((was_member, (at, response))) = responses.next() => {
                     asked.remove(&at);
-                    let Some((reply, round_trip)) = response else { continue };
+                    let (reply, round_trip) = match response {
+                        Ok(response) => response,
+                        Err(failure) => {
+                            self.note_failure(&at, failure);
+                            continue;
+                        }
+                    };
                     let disk = peer::PingReply::disk(&reply);
                     let peer::PingReply { envelope, last_log_index, removed, leader, me, .. } = reply;
                     if removed && was_member {
@@ -134,6 +140,14 @@ impl Roster {
                     }
                 }
             }
+        }
+    }
+
+    /// Records a failed ping, unless it went to an unconfirmed address.
+    fn note_failure(&self, (id, address): &(u64, String), failure: PingFailure) {
+        let is_listed = |view: &MemberView| view.id == *id && view.peer_address == *address;
+        if self.0.views.borrow().iter().any(is_listed) {
+            lock(&self.0.contacts).failed(*id, failure);
         }
     }
 
@@ -226,17 +240,21 @@ async fn ping(
     links: ClusterLinks,
     me: Member,
     (id, address): (u64, String),
-) -> ((u64, String), Option<(peer::PingReply, Duration)>) {
+) -> ((u64, String), Result<(peer::PingReply, Duration), PingFailure>) {
     let request = peer::PingRequest { envelope: links.identity().envelope(id), me: Some(me) };
     let timed_ping = |mut peer: Peer| async move {
         let sent = Instant::now();
         Ok(peer.client.ping(request).await?.map(|reply| (reply, sent.elapsed())))
     };
     let response = match links.links.call(Lane::Control, &address, RESPONSE_LIMIT_MIN, timed_ping).await {
-        Ok(timed) => links.check(&address, id, timed.0.envelope.as_ref()).await.is_ok().then_some(timed),
+        Ok((reply, round_trip)) => match links.check(&address, id, reply.envelope.as_ref()).await {
+            Ok(()) => Ok((reply, round_trip)),
+            Err(_) => Err(PingFailure::NoResponse),
+        },
+        Err(error) if error.has_reason(reason::WRONG_NODE) => Err(PingFailure::OtherServer),
         Err(error) => {
             links.stop_if_storage_is_stale(id, &error).await;
-            None
+            Err(PingFailure::NoResponse)
         }
     };
     ((id, address), response)

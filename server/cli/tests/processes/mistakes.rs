@@ -1,0 +1,42 @@
+//! Operators' ordinary mistakes: `raftlock health` must name the cause and a remedy that is safe.
+
+use raftlock_harness::cluster::eventually;
+
+use crate::cli_support::{Done, finish, raftlock};
+use crate::support::Processes;
+
+const RUNBOOK: &str = "keep every data directory, and follow the quorum loss runbook";
+
+#[tokio::test]
+async fn two_rebuilt_voters_lead_to_the_quorum_loss_runbook() {
+    let mut cluster = Processes::start(3, &[]).await;
+    for at in [1, 2] {
+        cluster.kill(at);
+    }
+    // A leader that has not noticed the loss yet would send its log to the rebuilt servers.
+    until_health_says(&cluster.servers[0].listen, "start 1 of them to restore the quorum").await;
+    for at in [1, 2] {
+        std::fs::remove_dir_all(&cluster.servers[at].data).expect("wiped");
+        cluster.spawn(at);
+    }
+
+    let survivor = until_health_says(&cluster.servers[0].listen, "in place of n").await;
+    survivor.exits(69).complains(&["2 of 3 voters are dead", "empty disk", "original disk", RUNBOOK]);
+    for at in [1, 2] {
+        let rebuilt = until_health_says(&cluster.servers[at].listen, "has a new data directory").await;
+        rebuilt.exits(69).complains(&[RUNBOOK]);
+    }
+    for at in 0..3 {
+        eventually("the log names the runbook", async || cluster.log(at).find(RUNBOOK)).await;
+        assert!(!cluster.log(at).contains("empty its data directory"), "{}", cluster.log(at));
+    }
+}
+
+fn health(endpoints: &str, flags: &[&str]) -> Done {
+    finish(raftlock(["health", "--endpoints", endpoints].iter().chain(flags)))
+}
+
+async fn until_health_says(endpoints: &str, text: &str) -> Done {
+    let says = async || Some(health(endpoints, &[])).filter(|done| done.stderr.contains(text));
+    eventually(&format!("health says {text:?}"), says).await
+}

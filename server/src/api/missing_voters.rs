@@ -1,0 +1,76 @@
+//! Explains a missing quorum to the operator, in `raftlock health`, `/readyz` and the log.
+
+use std::time::Duration;
+
+use raftlock_proto::v1::{MemberStatus, StatusResponse};
+
+use super::admin::AdminService;
+use crate::system::advice::FOLLOW_RUNBOOK;
+
+/// How often a server without a quorum logs that voters were rebuilt.
+const LOG_EVERY: Duration = Duration::from_secs(5);
+
+/// If too few voters are alive to elect a leader, returns a message that names the dead voters and says what to do.
+pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
+    let voters: Vec<&MemberStatus> = status.members.iter().filter(|member| member.role == "voter").collect();
+    if voters.is_empty() {
+        return Some(without_membership(status));
+    }
+
+    let dead: Vec<&MemberStatus> = voters.iter().copied().filter(|voter| voter.state == "dead").collect();
+    let quorum = voters.len() / 2 + 1;
+    let needed = quorum.saturating_sub(voters.len() - dead.len());
+    if needed == 0 {
+        return None;
+    }
+
+    let problem = format!("{} of {} voters are dead ({})", dead.len(), voters.len(), names(&dead));
+    let rebuilt: Vec<&MemberStatus> = dead.into_iter().filter(|voter| voter.address_taken).collect();
+    if rebuilt.is_empty() {
+        return Some(format!("{problem}: start {needed} of them to restore the quorum"));
+    }
+
+    // The advice is conditional, because a stale DNS record or a swapped address looks the same.
+    Some(format!(
+        "{problem}. A server with another ID responds in place of {}, as after a rebuild with an empty \
+         disk, and cannot vote until a quorum admits it. If you can, start {needed} of the dead voters \
+         on the original disk. Otherwise, {FOLLOW_RUNBOOK}",
+        names(&rebuilt)
+    ))
+}
+
+/// Logs the advice while rebuilt voters leave this server without a quorum. Never returns.
+pub async fn report_rebuilt_voters(admin: &AdminService) {
+    loop {
+        tokio::time::sleep(LOG_EVERY).await;
+        if admin.is_ready() {
+            continue;
+        }
+
+        let status = admin.status_now();
+        let is_rebuilt = |member: &MemberStatus| member.role == "voter" && member.address_taken;
+        if status.members.iter().any(is_rebuilt)
+            && let Some(advice) = lacks_voters(&status)
+        {
+            tracing::warn!("no quorum: {advice}");
+        }
+    }
+}
+
+fn without_membership(status: &StatusResponse) -> String {
+    if status.cluster_id.is_empty() {
+        return "waiting for other servers to bootstrap or join a cluster: start as many servers as \
+                --bootstrap-expect requires, and check --seeds and --peer-advertise"
+            .to_owned();
+    }
+    format!(
+        "this server has a new data directory, and is waiting for its cluster's leader to contact it. \
+         Check that the other servers have a quorum, and can reach this server's --peer-advertise \
+         address. If the quorum is permanently lost, {FOLLOW_RUNBOOK}"
+    )
+}
+
+fn names(members: &[&MemberStatus]) -> String {
+    let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+    names.join(", ")
+}
