@@ -30,6 +30,12 @@ async fn two_rebuilt_voters_lead_to_the_quorum_loss_runbook() {
         eventually("the log names the runbook", async || cluster.log(at).find(RUNBOOK)).await;
         assert!(!cluster.log(at).contains("empty its data directory"), "{}", cluster.log(at));
     }
+
+    cluster.kill(1);
+    let listed =
+        finish(raftlock(["list".as_ref(), "--stopped".as_ref(), cluster.servers[1].data.as_os_str()]));
+    let listed = listed.exits(0).complains(&["contains no cluster data"]);
+    assert!(!listed.stderr.contains("--token-floor"), "{listed:?}");
 }
 
 fn health(endpoints: &str, flags: &[&str]) -> Done {

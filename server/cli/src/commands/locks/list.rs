@@ -79,6 +79,12 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
     let source = match &args.stopped {
         Some(dir) => {
             let server = StoppedServer::read(dir).await?;
+            if !server.has_cluster_data() {
+                print::aside(format_args!(
+                    "warning: {} contains no cluster data; use another server's directory",
+                    dir.display()
+                ));
+            }
             if args.commands {
                 // Honor only an explicit --json. A user who has RAFTLOCK_JSON set still expects `--commands > FILE` to write a
                 // shell script.
@@ -117,7 +123,9 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
             break;
         }
     }
-    if let Source::Stopped(server) = &source {
+    if let Source::Stopped(server) = &source
+        && server.has_cluster_data()
+    {
         server.explain();
     }
     if !any && next.prefix.contains('*') {

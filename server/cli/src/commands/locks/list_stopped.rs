@@ -41,6 +41,11 @@ impl StoppedServer {
         ListLocksResponse { locks, next_page_token: last.unwrap_or_default() }
     }
 
+    /// Whether the server has ever received its cluster's state. A rebuilt server has not.
+    pub fn has_cluster_data(&self) -> bool {
+        self.0.voters().is_some()
+    }
+
     /// Prints how old this state is, and how to start a new cluster.
     pub fn explain(&self) {
         #[allow(clippy::disallowed_methods, reason = "for people")]
