@@ -38,6 +38,20 @@ async fn two_rebuilt_voters_lead_to_the_quorum_loss_runbook() {
     assert!(!listed.stderr.contains("--token-floor"), "{listed:?}");
 }
 
+#[tokio::test]
+async fn five_servers_with_three_voters_are_told_that_they_tolerate_one_failure() {
+    let cluster = Processes::start(5, &[]).await;
+    cluster.until_logged("set --voters 5 on every server").await;
+
+    let noted = until_health_says(&cluster.endpoints(), "3 voters among its 5 servers").await;
+    let noted = noted.exits(0).complains(&["tolerates 1 failure", "`raftlock members voters 5`"]);
+    assert_eq!(noted.stdout.lines().count(), 5, "{noted:?}");
+
+    finish(raftlock(["members", "voters", "5", "--endpoints", &cluster.endpoints()])).exits(0);
+    let is_quiet = async || health(&cluster.endpoints(), &[]).stderr.is_empty().then_some(());
+    eventually("the note is gone", is_quiet).await;
+}
+
 fn health(endpoints: &str, flags: &[&str]) -> Done {
     finish(raftlock(["health", "--endpoints", endpoints].iter().chain(flags)))
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::readiness::{in_words, is_healthy};
 use super::status::{self, ServerStatus};
-use super::{disks, latency, restart_check};
+use super::{disks, latency, restart_check, tolerance};
 use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::output::print;
@@ -78,6 +78,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         if member.role == "voter" && member.state == "dead" {
             print::aside(format_args!("warning: voter {} is down; restart or replace it", member.name));
         }
+    }
+    if let Some(note) = view.and_then(tolerance::note) {
+        print::aside(format_args!("note: {note}"));
     }
     // Without a leader, a stalled disk may be the reason.
     let any_view = || {

@@ -10,4 +10,5 @@ mod readiness;
 mod restart_check;
 pub mod status;
 pub mod teams;
+mod tolerance;
 pub mod transfer_leader;

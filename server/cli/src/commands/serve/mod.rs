@@ -6,6 +6,7 @@ mod data_dir;
 mod settings;
 #[cfg(unix)]
 mod systemd;
+pub mod warnings;
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -92,6 +93,7 @@ fn start(
 ) -> Result<(), Failure> {
     let log_format = flags.log_format.or(file.log_format).unwrap_or(LogFormat::Text);
     let stay_when_failed = flags.stay_when_failed.or(file.stay_when_failed).unwrap_or(false);
+    let is_voters_set = flags.voters.or(file.voters).is_some();
     let invalid = |error: ConfigError| Failure::Usage(format!("--{error}"));
     let mut extra = extra_config(&file, &flags).map_err(invalid)?;
     let config = layered(file, &ComposeEnv::read()?, flags, &host::host_name())?;
@@ -103,13 +105,18 @@ fn start(
     // An empty configuration file or a mangled data directory path is fatal for a server without data, which might otherwise
     // bootstrap a separate cluster by accident. A server that has data only warns, because settings that an earlier release
     // accepted must keep working after an upgrade.
-    if !has_data(&config.data_dir)
-        && let Some(warning) = warnings.first()
-    {
+    let is_new = !has_data(&config.data_dir);
+    if is_new && let Some(warning) = warnings.first() {
         return Err(Failure::Usage(warning.clone()));
     }
     extra.log_control = Some(logging::start_adjustable(logging::SERVER_FILTER, log_format)?);
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    if is_new
+        && !is_voters_set
+        && let Some(warning) = warnings::default_voters(&config)
+    {
+        tracing::warn!("{warning}");
+    }
     if !unknown.is_empty() {
         tracing::warn!(
             variables = unknown.join(", "),

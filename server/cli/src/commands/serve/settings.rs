@@ -80,7 +80,7 @@ pub struct ServeSettings {
     /// Number of voters in a new cluster: an odd number up to 9. Three voters tolerate one failure, and five tolerate two. Default: 3.
     #[arg(long, value_name = "N")]
     #[serde(deserialize_with = "values::number")]
-    voters: Option<u32>,
+    pub voters: Option<u32>,
     /// Lead only when no other server can, and transfer leadership as soon as one can. Use this for a tiebreaker in a distant region.
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
     last_resort_leader: Option<bool>,
