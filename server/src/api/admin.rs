@@ -2,6 +2,7 @@
 //! outage. Any server accepts membership changes, and the leader executes them.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use lock_table::MidBatchView;
 use raftlock_proto::limits::NAME_BYTES_MAX;
@@ -51,6 +52,7 @@ pub struct AdminService {
     pub acl: Option<Arc<Acl>>,
     pub tls: Option<Arc<NodeTls>>,
     pub log_level: Arc<LogLevel>,
+    pub election_max: Duration,
 }
 
 impl AdminService {
@@ -82,6 +84,7 @@ impl AdminService {
             last_resort_leader: self.ranks.is_last_resort(),
             cluster_clock: self.pace.as_str().to_owned(),
             timing_warning: self.timing.warning().unwrap_or_default(),
+            election_max_ms: self.election_max.as_millis().try_into().unwrap_or(u64::MAX),
             other_cluster: self.bootstrap.other_cluster().unwrap_or_default(),
             ..Default::default()
         };

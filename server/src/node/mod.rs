@@ -208,7 +208,6 @@ pub struct Node {
     tasks: JoinSet<()>,
     /// The address of the HTTP port, and the task that serves it until the server is dropped, even after a failure.
     http: Option<(String, AbortOnDropHandle<()>)>,
-    election_max: Duration,
     in_process: Arc<InProcessClient>,
     _connection_threads: ConnectionThreads,
     /// Must be the last field, so that it is dropped last: dropping the runtime cancels its tasks.
@@ -278,6 +277,7 @@ impl Node {
             acl: acl.clone(),
             tls,
             log_level: Arc::new(LogLevel::new(extra.log_control.clone())),
+            election_max: config.election_max,
         };
         let peers = PeerService::new(bootstrap, acl);
         let (connection_threads, stop) = (threads.runtimes(), CancellationToken::new());
@@ -325,7 +325,6 @@ impl Node {
             };
             (port.address(), AbortOnDropHandle::new(tokio::spawn(endpoints.serve(port))))
         });
-        let election_max = config.election_max;
         let at_the_end = (admin.edge.clone(), in_process.clone());
         tasks.spawn(async move {
             let lived = AssertUnwindSafe(life.run()).catch_unwind().await;
@@ -346,7 +345,6 @@ impl Node {
             ports,
             tasks,
             http,
-            election_max,
             in_process,
             _connection_threads: threads,
             runtime: None,
@@ -440,7 +438,7 @@ impl Node {
             self.admin.ranks.note_stopping();
             self.in_process.close().await;
             if let Some(raft) = self.admin.raft.get() {
-                self.admin.proposer.hand_over(raft, None, self.election_max).await;
+                self.admin.proposer.hand_over(raft, None, self.admin.election_max).await;
             }
             self.admin.edge.drain();
             self.streams_gone().await;

@@ -1,5 +1,7 @@
 //! `raftlock health`: for health checks of containers and load balancers.
 
+use std::time::Duration;
+
 use raftlock_proto::v1::StatusResponse;
 use serde_json::{Value, json};
 
@@ -7,6 +9,7 @@ use super::readiness::{in_words, is_healthy};
 use super::status::{self, ServerStatus};
 use super::{disks, latency, restart_check, tolerance};
 use crate::args::target::Target;
+use crate::commands::serve::warnings::long_election;
 use crate::output::failure::Failure;
 use crate::output::print;
 
@@ -94,9 +97,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     {
         print::aside(format_args!("warning: {warning}"));
     }
-    for (address, warning) in statuses.iter().filter_map(|server| Some((&server.0, timing_warning(server)?)))
-    {
-        print::aside(format_args!("warning: {address}: {warning}"));
+    for server @ (address, _) in &statuses {
+        for warning in own_warnings(server) {
+            print::aside(format_args!("warning: {address}: {warning}"));
+        }
     }
     if let Some(percent) = statuses
         .iter()
@@ -138,6 +142,14 @@ fn no_new_locks(status: &StatusResponse) -> Option<&str> {
     let leads = status.node.as_ref().is_some_and(|node| node.role == "leader");
     let yields = !status.ready && !status.other_cluster.is_empty();
     status.no_new_locks.as_deref().filter(|why| leads && !yields && !why.is_empty())
+}
+
+/// The warnings about one server's own settings and files.
+fn own_warnings(server @ (_, response): &ServerStatus) -> Vec<String> {
+    let Ok(status) = response else { return Vec::new() };
+    let mut warnings = Vec::from_iter(timing_warning(server).map(str::to_owned));
+    warnings.extend(long_election(Duration::from_millis(status.election_max_ms)));
+    warnings
 }
 
 fn done_marks_percent((_, response): &ServerStatus) -> Option<u32> {

@@ -117,6 +117,9 @@ fn start(
     {
         tracing::warn!("{warning}");
     }
+    if let Some(warning) = warnings::long_election(config.election_max) {
+        tracing::warn!("{warning}");
+    }
     if !unknown.is_empty() {
         tracing::warn!(
             variables = unknown.join(", "),

@@ -255,12 +255,13 @@ pub fn parse(text: &str) -> Result<ServeSettings, String> {
 }
 
 /// Validates a configuration file on its own, without flags or environment variables.
-pub fn check(text: &str) -> Result<(), String> {
+pub fn check(text: &str) -> Result<Config, String> {
     let settings = parse(text)?;
     let mut config = Config::new("server", "raftlock-data");
     let extra = extra_config(&settings, &ServeSettings::default()).map_err(|error| error.to_string())?;
     settings.lay_over(&mut config);
-    config.validate().and_then(|()| extra.validate(&config)).map_err(|error| error.to_string())
+    config.validate().and_then(|()| extra.validate(&config)).map_err(|error| error.to_string())?;
+    Ok(config)
 }
 
 pub fn layered(
@@ -331,7 +332,7 @@ mod tests {
     #[test]
     fn the_default_number_of_threads_follows_the_cores() {
         assert_eq!([1, 2, 4, 16, 128].map(default_threads), [1, 1, 3, 15, 16]);
-        assert_eq!(check("threads = 0"), Err("threads: must be between 1 and 256, got 0".to_owned()));
+        assert_eq!(check("threads = 0").expect_err("too few"), "threads: must be between 1 and 256, got 0");
     }
 
     #[derive(clap::Parser)]
