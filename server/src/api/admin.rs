@@ -19,8 +19,8 @@ use tonic::{Code, Request, Response, Status};
 use crate::api::edge::{Edge, NoRouteReason};
 use crate::api::lock::{LockService, execute, requester};
 use crate::api::log_level::LogLevel;
-use crate::api::principals;
 use crate::api::relay::CallKind;
+use crate::api::{principals, reload_failures};
 use crate::auth::Acl;
 use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::clock_drift::PaceReport;
@@ -85,6 +85,7 @@ impl AdminService {
             cluster_clock: self.pace.as_str().to_owned(),
             timing_warning: self.timing.warning().unwrap_or_default(),
             election_max_ms: self.election_max.as_millis().try_into().unwrap_or(u64::MAX),
+            reload_failures: reload_failures::all(self.acl.as_deref(), self.tls.as_deref()),
             other_cluster: self.bootstrap.other_cluster().unwrap_or_default(),
             ..Default::default()
         };
@@ -188,6 +189,7 @@ impl Admin for AdminService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let admitted = requester(&request)?.admit(&mut request.into_inner());
         admitted.map_err(|denial| status::access_denied(&denial))?;
+        reload_failures::refresh(self.acl.as_deref(), self.tls.as_deref());
         Ok(Response::new(self.status_now()))
     }
 

@@ -31,6 +31,7 @@ pub mod peer;
 pub mod ports;
 mod principals;
 pub mod relay;
+mod reload_failures;
 mod stream;
 mod unary;
 pub mod watch;

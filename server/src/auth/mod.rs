@@ -30,7 +30,7 @@ mod stream_quota;
 mod table;
 
 use std::future::pending;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -57,11 +57,9 @@ use crate::config::{Config, ConfigError, IssuerKeys};
 use crate::system::clock::{Clock, SystemClock};
 pub use crate::system::log_throttle::AUDIT;
 use crate::system::log_throttle::LogThrottle;
+use crate::system::reload_timer::{READ_INTERVAL, ReloadTimer};
 use file::AclText;
 use stream_quota::QuotaSlots;
-
-/// How often the ACL file and the JWKS files are reread.
-const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a client should wait before it retries a JWT whose key is not in the JWKS file yet. Each attempt makes the server
 /// reread the file.
@@ -144,6 +142,7 @@ pub struct Acl {
     current: watch::Sender<Arc<AclFile>>,
     /// Whether the file on disk is invalid, so that the last valid version is still in use.
     is_file_wrong: AtomicBool,
+    reload_timer: ReloadTimer,
     /// Throttles the log lines about requests with missing or unknown credentials.
     unauthenticated_log: LogThrottle,
     slots: QuotaSlots,
@@ -176,6 +175,7 @@ impl Acl {
             needs_certificate,
             current: watch::Sender::new(Arc::new(file)),
             is_file_wrong: AtomicBool::new(false),
+            reload_timer: ReloadTimer::default(),
             unauthenticated_log: LogThrottle::default(),
             slots: QuotaSlots::default(),
             jwts: JwtVerifier::open(issuers, clock),
@@ -207,6 +207,16 @@ impl Acl {
         self.is_file_wrong.load(Ordering::Relaxed)
     }
 
+    /// The path of the ACL file, if the file on disk is invalid.
+    pub(crate) fn invalid_file(&self) -> Option<&Path> {
+        if self.is_file_wrong() { self.path.as_deref() } else { None }
+    }
+
+    /// Makes the next reload of the ACL file happen soon.
+    pub(crate) fn request_reload(&self) {
+        self.reload_timer.request();
+    }
+
     /// Whether this ACL is more restrictive than having no ACL file. If so, this server accepts no forwarded requests from
     /// followers without an ACL file, because their clients would bypass the restrictions.
     pub fn is_strict(&self) -> bool {
@@ -228,7 +238,7 @@ impl Acl {
         // Parsing a large file is expensive, so each version is parsed only once, even if it is invalid.
         let (mut last_hash, mut last_error) = (Some(self.current().hash), None);
         loop {
-            tokio::time::sleep(READ_INTERVAL).await;
+            self.reload_timer.due().await;
             let text = read().await;
             let hash = text.as_ref().ok().map(|text| text.hash);
             if hash.is_some() && hash == last_hash {
@@ -252,7 +262,7 @@ impl Acl {
                 Err(error) => Some(error),
             };
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
-                tracing::warn!(target: AUDIT, error, "the rights file is wrong; the one from before stays in use");
+                tracing::warn!(target: AUDIT, error, "the ACL file is invalid; the previous version stays in use");
             }
             self.is_file_wrong.store(error.is_some(), Ordering::Relaxed);
             (last_hash, last_error) = (hash, error);
@@ -286,6 +296,7 @@ impl Acl {
             needs_certificate: false,
             current: watch::Sender::new(Arc::new(AclFile::parse(text, "test").expect("a valid ACL file"))),
             is_file_wrong: AtomicBool::new(false),
+            reload_timer: ReloadTimer::default(),
             unauthenticated_log: LogThrottle::default(),
             slots: QuotaSlots::default(),
             jwts: JwtVerifier::open(&[], SystemClock::shared()),

@@ -27,6 +27,7 @@ use crate::config::{Config, ConfigError, peer_certificate_name};
 use crate::net::ca_expiry::ca_expiry;
 use crate::net::client_certificates::{self, NameRecorder, SeenCertificates, names, with_presented_names};
 use crate::net::handshake_queue::HandshakeQueue;
+use crate::net::tls_start_check::StartCheck;
 use crate::net::{BoxFuture, Connection, Listen, Net, RemoteEnd};
 use crate::system::log_throttle::{AUDIT, LogThrottle};
 use crate::system::threads::DedicatedRuntime;
@@ -40,6 +41,7 @@ const TLS_HANDSHAKE: u8 = 22;
 /// The TLS state of one server.
 pub struct NodeTls {
     directory: Arc<TlsDirectory<NodeTlsConfigs>>,
+    pub start_check: Arc<StartCheck>,
     /// The name that every server certificate in this cluster contains.
     peer_name: ServerName<'static>,
     /// Whether plaintext connections are also allowed.
@@ -97,9 +99,11 @@ impl NodeTls {
                 .to_owned(),
         })?;
         let (path, expected, has_tokens) = (directory.clone(), peer_name.clone(), config.auth.is_some());
-        let directory = TlsDirectory::open(directory, move |files| {
-            NodeTlsConfigs::new(&path, files, &expected, has_tokens)
-        });
+        let load = move |files: &TlsFiles| NodeTlsConfigs::new(&path, files, &expected, has_tokens);
+        let validate = load.clone();
+        let start_check =
+            StartCheck::new(directory.clone(), Box::new(move |files| validate(files).map(drop)));
+        let directory = TlsDirectory::open(directory, load);
         let directory =
             directory.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
         let threads = |count| {
@@ -111,6 +115,7 @@ impl NodeTls {
         };
         Ok(Some(Arc::new(NodeTls {
             directory,
+            start_check,
             peer_name,
             is_optional: config.tls_optional,
             for_clients: threads(client_threads)?,
@@ -154,6 +159,17 @@ impl NodeTls {
     /// Whether the files on disk are invalid, so that the last valid ones are still in use.
     pub fn are_files_wrong(&self) -> bool {
         self.directory.is_wrong()
+    }
+
+    /// Keeps checking the files on disk, so that the status is current even if no connection opens.
+    /// Never returns.
+    pub async fn keep_checking(&self) {
+        loop {
+            self.start_check.timer.due().await;
+            self.start_check.run().await;
+            // This reloads the files if that is due, and logs why they are invalid.
+            self.directory.current().await;
+        }
     }
 
     /// The number of handshakes, by port and result.

@@ -309,6 +309,10 @@ impl Node {
             let (stop, inline) = (stop.clone(), !matches!(environment.writer, WriterMode::Thread));
             tasks.spawn(async move { _ = stop.run_until_cancelled(acl.keep_current(inline)).await });
         }
+        if let Some(tls) = admin.tls.clone() {
+            let stop = stop.clone();
+            tasks.spawn(async move { _ = stop.run_until_cancelled(tls.keep_checking()).await });
+        }
         let peer_port = (peer_port, gates[1].clone());
         tasks.spawn(serve_peers(peers.clone(), admin.clone(), peer_port, threads.runtimes(), ports.clone()));
         let http = http_port.map(|port| {

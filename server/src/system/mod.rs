@@ -11,6 +11,7 @@ pub mod log_throttle;
 pub mod mutex;
 pub mod priority_mutex;
 pub mod recent;
+pub mod reload_timer;
 pub mod size;
 pub mod threads;
 pub mod wakeups;

@@ -580,5 +580,5 @@ async fn an_invalid_acl_file_is_rejected_at_startup_and_ignored_on_reload() {
     let mut billing = RawClient::new(&cluster, 0, "billing").await;
     denied(billing.lock("x", "w").await);
     billing.lock("payment:1", "w").await.expect("the old file applies");
-    cluster.until_logged("the rights file is wrong").await;
+    cluster.until_logged("the ACL file is invalid").await;
 }

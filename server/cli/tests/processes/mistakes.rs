@@ -65,6 +65,49 @@ async fn election_timeouts_in_etcds_milliseconds_cause_a_warning() {
     health(&cluster.endpoints(), &[]).exits(0).complains(&warning);
 }
 
+#[tokio::test]
+async fn an_invalid_acl_file_blocks_the_restart_check_until_it_is_fixed() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let file = dir.path().join("auth.toml");
+    let valid = "[anonymous]\nlock = [\"search:*\"]\nobserve = true\n";
+    std::fs::write(&file, valid).expect("written");
+    let cluster = Processes::start(3, &[&format!("--auth={}", file.display())]).await;
+    let endpoints = cluster.endpoints();
+
+    std::fs::write(&file, valid.replace("[\"search:*\"]", "\"search:*\"")).expect("written");
+    let named = format!("the ACL file {}", file.display());
+    let refused = health(&endpoints, &["--before-restart"]).exits(69);
+    let refused = refused.complains(&["would fail to restart", &named, "needs no restart"]);
+    assert!(!refused.stderr.contains("search:"), "the file is quoted: {refused:?}");
+    health(&endpoints, &[]).exits(0).complains(&["warning: ", &named, "in place"]);
+    health(&endpoints, &["--before-restart", "--restart-first=n3"]).exits(0).complains(&[&named]);
+    cluster.until_logged("the ACL file is invalid").await;
+
+    std::fs::write(&file, valid).expect("written");
+    assert_eq!(health(&endpoints, &["--before-restart"]).exits(0).stderr, "");
+}
+
+#[tokio::test]
+async fn an_invalid_tls_key_blocks_the_restart_check_but_an_invalid_jwks_file_does_not() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (acl, jwks) = (dir.path().join("auth.toml"), dir.path().join("jwks.json"));
+    std::fs::write(&acl, "[client]\nobserve = true\n").expect("written");
+    std::fs::write(&jwks, "<html>").expect("written");
+    let flags =
+        [format!("--auth={}", acl.display()), format!("--jwks=https://issuer.example={}", jwks.display())];
+    let cluster = Processes::start_with_tls(3, &[&flags[0], &flags[1]]).await;
+    let tls = format!("--tls={}", cluster.tls("client").display());
+    let check = || health(&cluster.endpoints(), &["--before-restart", &tls]);
+    check().exits(0).complains(&[&format!("cannot load the JWKS file {}", jwks.display())]);
+
+    let key = cluster.tls("n2").join("tls.key");
+    std::fs::copy(cluster.tls("n1").join("tls.key"), &key).expect("copied");
+    let refusal =
+        format!("{} would fail to restart, because it cannot load the TLS files", cluster.servers[1].listen);
+    check().exits(69).complains(&[&refusal]);
+    cluster.until_logged("key does not match tls.crt").await;
+}
+
 fn health(endpoints: &str, flags: &[&str]) -> Done {
     finish(raftlock(["health", "--endpoints", endpoints].iter().chain(flags)))
 }

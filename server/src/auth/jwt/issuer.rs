@@ -53,7 +53,7 @@ impl IssuerKey {
 
 pub(super) struct Issuer {
     pub name: String,
-    file: PathBuf,
+    pub file: PathBuf,
     state: Mutex<IssuerState>,
     read_wanted: Notify,
     reads_started: AtomicU64,

@@ -19,6 +19,7 @@ mod signature;
 pub(super) mod unknown_keys;
 mod verified;
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -78,6 +79,11 @@ impl JwtVerifier {
     /// Whether any JWKS file is invalid or has a malformed key. `None` without issuers.
     pub fn is_file_wrong(&self) -> Option<bool> {
         (!self.issuers.is_empty()).then(|| self.issuers.iter().any(Issuer::is_file_wrong))
+    }
+
+    /// The JWKS files that are unreadable, or have a malformed key.
+    pub(crate) fn invalid_files(&self) -> impl Iterator<Item = &Path> {
+        self.issuers.iter().filter(|issuer| issuer.is_file_wrong()).map(|issuer| issuer.file.as_path())
     }
 
     /// How many times a token's signature was checked.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::readiness::{in_words, is_healthy};
 use super::status::{self, ServerStatus};
-use super::{disks, latency, restart_check, tolerance};
+use super::{disks, latency, reloads, restart_check, tolerance};
 use crate::args::target::Target;
 use crate::commands::serve::warnings::long_election;
 use crate::output::failure::Failure;
@@ -30,7 +30,8 @@ Examples:
 /// Exits with 0 if every server in --endpoints is ready, can reach a leader and belongs to the same cluster, and with 69 otherwise.
 ///
 /// A disk that is stalled, corrupt or too slow causes only a warning, as long as its server can serve requests. So does a voter
-/// whose round trip to a quorum is much longer than that of another server in --endpoints.
+/// whose round trip to a quorum is much longer than that of another server in --endpoints, and an ACL, TLS or JWKS file that
+/// fails to load.
 ///
 /// For a readiness probe, set --endpoints to the server's own address only. Do not use this command as a liveness probe.
 #[derive(Debug, clap::Args)]
@@ -45,12 +46,14 @@ pub struct Args {
     /// Check that the servers can restart one at a time without losing the quorum.
     ///
     /// Exits with 69 unless the cluster has at least three voters, and every voter is listed in --endpoints, is ready, has a healthy disk and
-    /// can reach every other voter. Checks twice, 2s apart. Endpoints that are not voters may be down.
+    /// can reach every other voter. Also exits with 69 if a server would fail to start with its ACL or TLS files. Checks twice, 2s
+    /// apart. Endpoints that are not voters may be down.
     #[arg(long)]
     before_restart: bool,
     /// With --before-restart: the name of the server that restarts first, which may be down or have a disk problem.
     ///
-    /// Use this to roll back an upgrade that failed on its first server. Restart no other server until this one is ready.
+    /// Use this to roll back an upgrade that failed on its first server. Restart no other server until this one is ready. Invalid
+    /// ACL or TLS files then cause only a warning, because the rollback may repair them.
     #[arg(long, value_name = "NAME", requires = "before_restart")]
     restart_first: Option<String>,
     /// Print this text after the reasons if the check fails, such as a link to your runbook.
@@ -114,7 +117,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         ));
     }
     let mut problems = if args.before_restart {
-        restart_check::objections(&statuses, first)
+        let mut objections = restart_check::objections(&statuses, first);
+        // A rollback may be what repairs the files, so they must not block it.
+        if first.is_none() {
+            objections.extend(reloads::objections(&statuses));
+        }
+        objections
     } else {
         let unhealthy = statuses.iter().filter(|server| !is_healthy(server)).map(in_words);
         unhealthy.chain(status::split_brain(&statuses)).collect()
@@ -149,6 +157,7 @@ fn own_warnings(server @ (_, response): &ServerStatus) -> Vec<String> {
     let Ok(status) = response else { return Vec::new() };
     let mut warnings = Vec::from_iter(timing_warning(server).map(str::to_owned));
     warnings.extend(long_election(Duration::from_millis(status.election_max_ms)));
+    warnings.extend(status.reload_failures.iter().map(reloads::warning));
     warnings
 }
 

@@ -7,6 +7,7 @@ pub mod limits;
 pub mod log_level;
 pub mod members;
 mod readiness;
+mod reloads;
 mod restart_check;
 pub mod status;
 pub mod teams;

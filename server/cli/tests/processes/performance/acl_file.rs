@@ -61,7 +61,7 @@ async fn a_large_file_that_is_not_toml_is_rejected_without_parsing_it() {
     let (server, file) = server_with(1).await;
     let (before, csv) = (peak_memory(server.pid(0)), "1,ann,2026-01-01,12.50\n".repeat(1 << 20));
     std::fs::write(&file, &csv).expect("written");
-    server.until_logged("the rights file is wrong").await;
+    server.until_logged("the ACL file is invalid").await;
     let used = peak_memory(server.pid(0)) - before;
     assert!(used < 3 * csv.len(), "{} MiB", used >> 20);
 }

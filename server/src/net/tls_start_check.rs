@@ -1,0 +1,62 @@
+//! Checks whether a server could start with the TLS files that are on disk now.
+//!
+//! A failed reload does not answer that question. Reloads happen only when a connection opens, and
+//! they also fail if `crl.pem` was removed, which a restart accepts.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use raftlock::tls::TlsFiles;
+
+use crate::system::mutex::lock;
+use crate::system::reload_timer::ReloadTimer;
+
+/// Validates the files as a starting server does.
+type Validate = dyn Fn(&TlsFiles) -> io::Result<()> + Send + Sync;
+
+/// The check of one certificate directory, and its latest result.
+pub struct StartCheck {
+    pub directory: PathBuf,
+    pub timer: ReloadTimer,
+    validate: Box<Validate>,
+    /// The files that last passed. They are not parsed again, because large CRLs are slow.
+    valid: Mutex<Option<TlsFiles>>,
+    has_failed: AtomicBool,
+}
+
+impl StartCheck {
+    pub fn new(directory: PathBuf, validate: Box<Validate>) -> Arc<StartCheck> {
+        Arc::new(StartCheck {
+            directory,
+            timer: ReloadTimer::default(),
+            validate,
+            valid: Mutex::default(),
+            has_failed: AtomicBool::new(false),
+        })
+    }
+
+    /// Whether the latest check found that the server would refuse to start.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    /// Checks the files once, on a thread that may block.
+    pub async fn run(self: &Arc<Self>) {
+        let check = self.clone();
+        if let Ok(result) = tokio::task::spawn_blocking(move || check.check_files()).await {
+            self.has_failed.store(result.is_err(), Ordering::Relaxed);
+        }
+    }
+
+    fn check_files(&self) -> io::Result<()> {
+        let files = TlsFiles::read(&self.directory)?;
+        let mut valid = lock(&self.valid);
+        if valid.as_ref() != Some(&files) {
+            (self.validate)(&files)?;
+            *valid = Some(files);
+        }
+        Ok(())
+    }
+}
