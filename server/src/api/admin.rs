@@ -90,7 +90,7 @@ impl AdminService {
             ..Default::default()
         };
         let counters = status.counters.insert(self.proposer.counters());
-        status.no_new_locks = self.bootstrap.waits();
+        status.no_new_locks = self.bootstrap.why_no_cluster();
         let Some(raft) = self.raft.get() else { return status };
         raft.machine().count(counters);
         let leadership = raft.leadership().borrow().clone();

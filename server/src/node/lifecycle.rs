@@ -34,6 +34,8 @@ use crate::system::host;
 /// The state of the server's main task.
 pub struct NodeTask {
     pub boot: Boot,
+    /// The address that the peer port is bound to.
+    pub peer_port_address: String,
     pub store: Store,
     pub admin: AdminService,
     pub peers: PeerService,
@@ -252,7 +254,12 @@ impl NodeTask {
         let seeds = Vec::from_iter(self.config.seed_addresses());
         let alone = seeds.iter().all(|seed| *seed == self.admin.bootstrap.me().1.peer_address);
         let expect = self.config.bootstrap_expect.or(alone.then_some(1));
-        BootstrapPlan { seeds, expect, grant_after: self.config.grant_after }
+        BootstrapPlan {
+            seeds,
+            expect,
+            grant_after: self.config.grant_after,
+            listening_on: self.peer_port_address.clone(),
+        }
     }
 }
 

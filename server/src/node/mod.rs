@@ -281,7 +281,18 @@ impl Node {
         };
         let peers = PeerService::new(bootstrap, acl);
         let (connection_threads, stop) = (threads.runtimes(), CancellationToken::new());
-        let life = NodeTask { boot, store, admin, peers, config, environment, connection_threads, stop };
+        let peer_port_address = listeners.peer_port.address();
+        let life = NodeTask {
+            boot,
+            peer_port_address,
+            store,
+            admin,
+            peers,
+            config,
+            environment,
+            connection_threads,
+            stop,
+        };
         Ok(Self::spawn_tasks(life, listeners, threads))
     }
 

@@ -268,7 +268,7 @@ fn a_server_that_is_waiting_for_peers_exits_on_sigterm() {
     });
     finish(raftlock(["health", "--endpoints", &address]))
         .exits(69)
-        .complains(&["is not ready", "waiting for other servers"]);
+        .complains(&["is not ready", "waiting for", "--bootstrap-expect"]);
     finish(raftlock(["lock", "a", "--endpoints", &address])).exits(69).complains(&["nothing was done"]);
     server.signal(libc::SIGTERM);
     assert_eq!(server.wait().code(), Some(0));

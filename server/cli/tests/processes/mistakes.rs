@@ -2,8 +2,9 @@
 
 use raftlock_harness::cluster::eventually;
 
-use crate::cli_support::{Done, finish, raftlock};
-use crate::support::Processes;
+use crate::cli_support::{Done, dead_endpoint, finish, raftlock};
+use crate::readiness::until_readyz_passes;
+use crate::support::{PATIENT, Processes};
 
 const RUNBOOK: &str = "keep every data directory, and follow the quorum loss runbook";
 
@@ -106,6 +107,100 @@ async fn an_invalid_tls_key_blocks_the_restart_check_but_an_invalid_jwks_file_do
         format!("{} would fail to restart, because it cannot load the TLS files", cluster.servers[1].listen);
     check().exits(69).complains(&[&refusal]);
     cluster.until_logged("key does not match tls.crt").await;
+}
+
+/// The default peer port is on loopback, and so is one whose host name resolves to loopback.
+#[tokio::test]
+async fn a_peer_port_on_loopback_is_named_if_the_seeds_are_not() {
+    // This address is not a loopback address, but a connection to it stays on this host.
+    let remote_seed = dead_endpoint().replace("127.0.0.1", "0.0.0.0");
+    let mut cluster = Processes::of(2, &[]);
+    set_flag(&mut cluster, 0, "--seeds", &remote_seed);
+    set_flag(&mut cluster, 1, "--seeds", &remote_seed);
+    let by_name = cluster.servers[1].peer.replace("127.0.0.1", "localhost");
+    set_flag(&mut cluster, 1, "--peer-listen", &by_name);
+
+    for at in 0..2 {
+        cluster.spawn(at);
+        let named = until_health_says(&cluster.servers[at].listen, "listens on the loopback address").await;
+        named.exits(69).complains(&["set --peer-listen", "sidecar", "found 1 of 2"]);
+    }
+    cluster.until_logged("listens on the loopback address").await;
+}
+
+#[tokio::test]
+async fn client_ports_in_the_seeds_are_named() {
+    let mut cluster = Processes::of(3, &[]);
+    let client_ports = cluster.endpoints();
+    for at in 0..3 {
+        set_flag(&mut cluster, at, "--seeds", &client_ports);
+        cluster.spawn(at);
+    }
+
+    let cause = format!("{} is a client port", cluster.servers[1].listen);
+    let named = until_health_says(&cluster.servers[0].listen, &cause).await;
+    named.exits(69).complains(&["--seeds needs peer ports"]);
+}
+
+#[tokio::test]
+async fn a_missing_bootstrap_expect_is_named() {
+    let mut cluster = Processes::of(3, &[]);
+    for at in 0..3 {
+        let args = &mut cluster.servers[at].args;
+        let flag = args.iter().position(|arg| arg == "--bootstrap-expect").expect("it is set");
+        args.drain(flag..=flag + 1);
+        cluster.spawn(at);
+    }
+
+    let named = until_health_says(&cluster.servers[0].listen, "waiting for a cluster to join").await;
+    named.exits(69).complains(&["start the new servers with --bootstrap-expect"]);
+}
+
+/// A host name that resolves to loopback on every server leads each server to itself.
+#[tokio::test]
+async fn an_advertised_address_that_leads_to_another_server_is_named() {
+    let mut cluster = Processes::of(3, &[]);
+    let shared = cluster.servers[0].peer.replace("127.0.0.1", "localhost");
+    for at in 0..3 {
+        cluster.servers[at].args.push(format!("--peer-advertise={shared}"));
+        cluster.spawn(at);
+    }
+
+    let cause = format!("a different server responds at {shared}");
+    let named = until_health_says(&cluster.servers[0].listen, &cause).await;
+    named.exits(69).complains(&["check --peer-advertise on n2"]);
+}
+
+#[tokio::test]
+async fn correct_clusters_get_no_warning_even_during_a_rolling_restart() {
+    for count in [1, 3, 5] {
+        let mut cluster = Processes::start(count, &[PATIENT, &[&format!("--voters={count}")]].concat()).await;
+        cluster.until_voter(0, "n1", count).await;
+        let endpoints = cluster.endpoints();
+        let assert_no_advice = || {
+            let stderr = health(&endpoints, &[]).stderr;
+            let is_advice = |line: &&str| line.starts_with("warning:") || line.starts_with("note:");
+            let mut advice = stderr.lines().filter(is_advice);
+            assert!(advice.all(|line| line.ends_with("is down; restart or replace it")), "{stderr}");
+            assert!(!stderr.contains("runbook"), "{stderr}");
+        };
+
+        for at in 0..count {
+            assert_no_advice();
+            assert!(!cluster.log(at).contains("--voters"), "{}", cluster.log(at));
+            assert_eq!(cluster.terminate(at).await, Some(0));
+            assert_no_advice();
+            cluster.spawn(at);
+            assert_no_advice();
+            until_readyz_passes(&cluster, at).await;
+        }
+    }
+}
+
+fn set_flag(cluster: &mut Processes, at: usize, flag: &str, value: &str) {
+    let args = &mut cluster.servers[at].args;
+    let position = args.iter().position(|arg| arg == flag).expect("it is set");
+    args[position + 1] = value.to_owned();
 }
 
 fn health(endpoints: &str, flags: &[&str]) -> Done {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock_proto::peer::{self, HelloReply, HelloRequest, Proposal};
+use tonic::Code;
 
 use super::{Bootstrap, BootstrapPlan, proposer_of};
 use crate::peers::identity::ClusterId;
@@ -35,6 +36,8 @@ pub struct Seen {
     pub knowing: Vec<String>,
     /// The number of servers behind the seed addresses.
     pub seeds: usize,
+    /// The addresses that the seeds resolved to. A name that did not resolve is listed as it is.
+    pub seed_addresses: Vec<String>,
     /// One of the seeds is this server.
     pub among_seeds: bool,
     /// Addresses without a usable response, each with the reason.
@@ -86,6 +89,7 @@ impl Bootstrap {
             let is_seed = at < plan.seeds.len();
             if is_seed {
                 seen.seeds += count_servers(&responses);
+                seen.seed_addresses.extend(responses.iter().map(|(address, _)| address.clone()));
             }
             for (address, response) in responses {
                 self.note(&mut seen, is_seed, name, &address, response);
@@ -108,6 +112,11 @@ impl Bootstrap {
             Ok(hello) if hello.cluster_name == self.cluster_name => hello,
             Ok(HelloReply { cluster_name: theirs, .. }) => {
                 return seen.silent.push(format!("{seed} belongs to a different cluster, {theirs:?}"));
+            }
+            Err(error) if is_from_client_port(&error) => {
+                return seen.silent.push(format!(
+                    "{seed} is a client port, but --seeds needs peer ports (--peer-listen, 50052 by default)"
+                ));
             }
             Err(error) => return seen.silent.push(format!("{name}: {error}")),
         };
@@ -151,6 +160,12 @@ impl Bootstrap {
             _ => drop(seen.pristine.insert((server.name.clone(), id), server)),
         }
     }
+}
+
+/// A client port lacks the peer service. With an ACL file, it may first ask for credentials.
+fn is_from_client_port(error: &PeerCallError) -> bool {
+    let PeerCallError::Status { status, .. } = error else { return false };
+    matches!(status.code(), Code::Unimplemented | Code::Unauthenticated)
 }
 
 /// An address, and the result of calling it.

@@ -60,6 +60,7 @@ mod promise;
 mod search;
 mod sole_member;
 mod takeover;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -81,6 +82,8 @@ pub struct BootstrapPlan {
     /// How long after startup this server waits before it takes part in a bootstrap, because clients of a previous cluster may
     /// still hold locks. Also the wait before a takeover after a split brain, see `sole_member.rs`.
     pub grant_after: Duration,
+    /// The address that the peer port is bound to.
+    pub listening_on: String,
 }
 
 /// The outcome of finding or bootstrapping a cluster.

@@ -62,6 +62,8 @@ struct PromiseState {
     /// A member of a running cluster has responded since startup. That cluster may still be serving even if it becomes
     /// unreachable.
     knows_cluster: bool,
+    /// Why the latest round of the search ended without a cluster.
+    wait_reason: Option<String>,
     disclosure: Disclosure,
     /// During a split brain, the seed address and member name of the other cluster. Set only in a single-server cluster.
     other_cluster: Option<String>,
@@ -271,7 +273,7 @@ impl Bootstrap {
 
     /// Explains to the operator why this server is delaying its bootstrap. `None` if it belongs to a cluster, or the delay is
     /// over.
-    pub fn waits(&self) -> Option<String> {
+    pub(super) fn waits(&self) -> Option<String> {
         let state = lock(&self.state);
         let left = Duration::from_secs(state.waits_for.as_secs() + 1);
         let why = match &state.has_lost_data {
@@ -283,6 +285,19 @@ impl Bootstrap {
         };
         let waits = !state.waits_for.is_zero() && self.cluster().is_none();
         waits.then_some(why)
+    }
+
+    pub(super) fn note_wait_reason(&self, reason: String) {
+        lock(&self.state).wait_reason = Some(reason);
+    }
+
+    /// Explains to the operator why this server has no cluster. `None` if it has one, or has not
+    /// finished asking its seeds.
+    pub fn why_no_cluster(&self) -> Option<String> {
+        if self.cluster().is_some() {
+            return None;
+        }
+        self.waits().or_else(|| lock(&self.state).wait_reason.clone())
     }
 
     /// Whether a member of a running cluster has responded since startup.

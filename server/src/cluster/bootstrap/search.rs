@@ -15,7 +15,6 @@ use crate::peers::identity::ClusterId;
 use crate::peers::links::PeerLinks;
 use crate::raft::{RaftHandle, random_u64};
 use crate::store::StoreError;
-use crate::system::advice::FOLLOW_RUNBOOK;
 use crate::system::clock::Clock;
 
 /// How often the seeds are asked.
@@ -38,7 +37,8 @@ impl Bootstrap {
     ) -> Result<BootstrapOutcome, StoreError> {
         let mut log_timer = tokio::time::interval(LOG_EVERY);
         log_timer.reset();
-        let (mut began, mut proposal_deadline) = (clock.monotonic(), None);
+        let mut began = clock.monotonic();
+        let mut attempt = ProposalAttempt::default();
         self.waits_for(plan.grant_after, None);
         loop {
             if let Some(cluster) = self.cluster() {
@@ -54,13 +54,15 @@ impl Bootstrap {
             self.asked_around(!seen.members.is_empty());
             self.learn(&seen).await?;
             if self.cluster().is_none() {
-                self.propose(plan, links, &seen, &mut proposal_deadline).await?;
+                self.propose(plan, links, &seen, &mut attempt).await?;
             }
+            let reason = self.wait_reason(plan, &seen, attempt.failure.as_deref());
+            self.note_wait_reason(reason.to_string());
             tokio::select! {
                 biased;
                 () = self.changed.notified() => {}
                 () = tokio::time::sleep(ASK_EVERY) => {}
-                _ = log_timer.tick() => self.log_wait_reason(plan, &seen),
+                _ = log_timer.tick() => self.log_wait_reason(&reason),
             }
         }
     }
@@ -98,18 +100,21 @@ impl Bootstrap {
         plan: &BootstrapPlan,
         links: &PeerLinks,
         seen: &Seen,
-        deadline: &mut Option<Instant>,
+        attempt: &mut ProposalAttempt,
     ) -> Result<(), StoreError> {
         if self.active_promise().is_none()
             && let Some(proposal) = self.proposal(plan, seen)
         {
-            *deadline = None;
+            attempt.deadline = None;
             self.promise(proposal).await?;
         }
         let ours = self.active_promise().filter(|promise| promise.proposer == self.me().0);
-        let Some(proposal) = ours else { return Ok(()) };
+        let Some(proposal) = ours else {
+            attempt.failure = None;
+            return Ok(());
+        };
         // The timeout starts here, so that it excludes the fsync above and, after a restart, the first DNS lookups.
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + PROPOSAL_TIMEOUT);
+        let deadline = *attempt.deadline.get_or_insert_with(|| Instant::now() + PROPOSAL_TIMEOUT);
         let round = match seen.members.first() {
             Some(member) => Round::Hopeless(format!("{} already belongs to a cluster", member.name)),
             None => self.ask_for_promises(&proposal, links).await,
@@ -119,11 +124,15 @@ impl Bootstrap {
                 let cluster = ClusterId::from_slice(&proposal.cluster_id).expect("this server created it");
                 return self.belong_to(cluster).await;
             }
-            Round::NotYet(_) if Instant::now() < deadline => return Ok(()),
+            Round::NotYet(why) if Instant::now() < deadline => {
+                attempt.failure = Some(why);
+                return Ok(());
+            }
             Round::NotYet(why) | Round::Hopeless(why) => why,
         };
         self.abandon(&proposal).await?;
         tracing::info!(why, "abandoned this server's bootstrap proposal");
+        attempt.failure = Some(why);
         // Notify the others: `proposer: 0` marks the proposal as abandoned. They also poll this server, but that fails if its
         // address has changed since it proposed.
         self.ask_for_promises(&Proposal { proposer: 0, ..proposal }, links).await;
@@ -204,64 +213,14 @@ impl Bootstrap {
             );
         }
     }
+}
 
-    fn log_wait_reason(&self, plan: &BootstrapPlan, seen: &Seen) {
-        if let Some(promise) = self.promise_to_another() {
-            let proposer = proposer_of(&promise).name;
-            if seen.proposer_is_gone {
-                tracing::warn!(
-                    maker = proposer,
-                    "this server agreed to join the cluster that {proposer} was bootstrapping, but {proposer} \
-                     has lost its data directory. If this persists with all other servers running, stop this \
-                     server and empty its data directory"
-                );
-            } else {
-                tracing::info!(
-                    maker = proposer,
-                    "waiting for {proposer} to bootstrap the cluster that this server agreed to join. If \
-                     {proposer} is permanently gone and this persists with all other servers running, stop this \
-                     server and empty its data directory"
-                );
-            }
-        } else if let Some(member) = seen.members.first() {
-            tracing::info!(
-                member = member.name, cluster = %member.cluster,
-                "found a running cluster; waiting to join it"
-            );
-        } else if !seen.knowing.is_empty() || self.knows_cluster() {
-            tracing::info!(
-                known_to = ?seen.knowing,
-                "waiting for an existing cluster that is unreachable. If its quorum is permanently \
-                 lost, {FOLLOW_RUNBOOK}"
-            );
-        } else if plan.expect.is_some_and(|expect| !seen.is_majority(expect)) {
-            tracing::warn!(
-                "cannot bootstrap: --bootstrap-expect must be a majority of the seeds, counting this server"
-            );
-        } else {
-            if let Some(why) = self.waits() {
-                tracing::info!("not bootstrapping yet: {why}");
-            }
-            let (found, silent) = (seen.pristine.len() + seen.bound.len() + 1, &seen.silent);
-            match plan.expect {
-                None => tracing::info!(
-                    ?silent,
-                    "waiting for a cluster to join; to bootstrap one, start the new servers with --bootstrap-expect"
-                ),
-                Some(expect) if found < expect => tracing::info!(
-                    ?silent,
-                    "waiting for {} more {} (found {found} of {expect}); check --seeds",
-                    expect - found,
-                    if expect - found == 1 { "server" } else { "servers" }
-                ),
-                Some(expect) => tracing::info!(
-                    bound = ?seen.bound,
-                    "found {found} of {expect} servers; waiting for one of them to bootstrap the cluster. If this persists, check that \
-                     they can reach each other at their --peer-advertise addresses"
-                ),
-            }
-        }
-    }
+/// The state of this server's own proposal, between rounds.
+#[derive(Default)]
+struct ProposalAttempt {
+    deadline: Option<Instant>,
+    /// Why the latest round did not collect all promises.
+    failure: Option<String>,
 }
 
 /// The result of one round of promise requests.
@@ -403,6 +362,7 @@ mod tests {
             seeds: [&one, &other, &lost].map(TestServer::address).to_vec(),
             expect: Some(2),
             grant_after: LEASES,
+            ..Default::default()
         };
         let (links, clock) = (links(), SystemClock::shared());
         let bootstrapped = async {
