@@ -453,7 +453,7 @@ impl Node {
             self.admin.ranks.note_stopping();
             self.in_process.close().await;
             if let Some(raft) = self.admin.raft.get() {
-                self.admin.proposer.hand_over(raft, None, self.admin.election_max).await;
+                self.admin.proposer.hand_over_before_stop(raft, self.admin.election_max).await;
             }
             self.admin.edge.drain();
             self.streams_gone().await;

@@ -218,12 +218,34 @@ impl Proposer {
     ///
     /// Cancel safe: if the future is dropped, this server resumes proposing, provided that it is still the leader.
     pub async fn hand_over(&self, raft: &RaftHandle, to: Option<u64>, limit: Duration) {
+        self.while_paused(raft, limit, |limit| raft.hand_over(to, limit)).await;
+    }
+
+    /// Like [`Self::hand_over`] to any voter, for a shutdown. Gives up early if the other voters
+    /// have stopped, so that the shutdown does not wait for the election timeout.
+    pub async fn hand_over_before_stop(&self, raft: &RaftHandle, limit: Duration) {
+        tokio::select! {
+            biased;
+            () = self.while_paused(raft, limit, |limit| raft.hand_over_before_stop(limit)) => {}
+            () = raft.quorum_disconnected() => {
+                tracing::warn!("cannot transfer leadership: too few voters are connected for a quorum");
+            }
+        }
+    }
+
+    /// Stops proposing, waits for the batches in flight, and runs `transfer` with `limit` adjusted to the disk.
+    async fn while_paused<F: Future<Output = ()>>(
+        &self,
+        raft: &RaftHandle,
+        limit: Duration,
+        transfer: impl FnOnce(Duration) -> F,
+    ) {
         // Each of the two batches in flight needs an fsync, and may queue behind another write.
         let limit = limit + 3 * raft.ranks().disk().fsync;
         let pause = self.pause();
         // Without a quorum this times out, but then the serving term ends anyway.
         let _ = tokio::time::timeout(limit, pause.settled()).await;
-        raft.hand_over(to, limit).await;
+        transfer(limit).await;
     }
 
     /// Waits until this server is the leader and accepts commands. Cancel safe.

@@ -8,12 +8,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::async_runtime::{Instant as _, WatchReceiver};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::RaftHandle;
 use crate::peers::links::Lane;
 use crate::raft::leadership::rank::LeaderRank;
 use crate::raft::replication::addresses::newest;
+
+/// How long a stopping leader waits for a voter whose connection is closed. The voter may be gone,
+/// or may have just restarted.
+const RECONNECT_LIMIT: Duration = Duration::from_secs(1);
+
+/// How often a stopping leader checks its connections.
+const CHECK_CONNECTIONS_EVERY: Duration = Duration::from_millis(50);
 
 /// A voter that could take over as the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,13 +54,53 @@ impl RaftHandle {
     /// then up to `limit` for the new leader. The caller must have stopped proposing. Does nothing if this server is not the
     /// leader or is the only voter.
     pub async fn hand_over(&self, to: Option<u64>, limit: Duration) {
+        let search = self.target(|| self.eligible_voters(to), to.is_some(), Instant::now() + limit / 2);
+        self.transfer(search, limit).await;
+    }
+
+    /// Like [`Self::hand_over`] to any voter, but soon stops waiting for voters whose connection is
+    /// closed. When several servers stop in turn, those voters do not return.
+    pub async fn hand_over_before_stop(&self, limit: Duration) {
+        let best_until = Instant::now() + limit / 2;
+        let reconnect_until = best_until.min(Instant::now() + RECONNECT_LIMIT);
+        let connected_voters = || {
+            let mut voters = self.eligible_voters(None);
+            voters.retain(|id| self.is_connected_to(*id));
+            voters
+        };
+
+        let search = async {
+            let among_all = self.target(|| self.eligible_voters(None), false, best_until);
+            match timeout_at(reconnect_until, among_all).await {
+                Ok(target) => target,
+                Err(_) => self.target(connected_voters, false, best_until).await,
+            }
+        };
+        self.transfer(search, limit).await;
+    }
+
+    /// Resolves once too few voters for a quorum have been connected for [`RECONNECT_LIMIT`].
+    pub async fn quorum_disconnected(&self) {
+        let mut deadline = Instant::now() + RECONNECT_LIMIT;
+        while Instant::now() < deadline {
+            let voters = self.membership().voters;
+            let connected = voters.iter().filter(|id| **id == self.me() || self.is_connected_to(**id));
+            if connected.count() > voters.len() / 2 {
+                deadline = Instant::now() + RECONNECT_LIMIT;
+            }
+            sleep(CHECK_CONNECTIONS_EVERY).await;
+        }
+    }
+
+    /// Transfers leadership to the voter that `search` returns.
+    async fn transfer(&self, search: impl Future<Output = Option<u64>>, limit: Duration) {
         let me = self.me();
         let mut leadership = self.leadership();
         let is_alone = self.membership().voters.iter().all(|voter| *voter == me);
         if is_alone || leadership.borrow().serving.is_none() {
             return;
         }
-        let Ok(Some(target)) = timeout(limit, self.target(to, Instant::now() + limit / 2)).await else {
+        let Ok(Some(target)) = timeout(limit, search).await else {
             tracing::warn!(
                 "cannot transfer leadership: every other voter is unreachable, lagging, stalled or low on disk space"
             );
@@ -68,13 +115,18 @@ impl RaftHandle {
         let _ = timeout(limit, moved).await;
     }
 
-    /// Waits until another live voter (`to`, if given) has the whole log. Until `best_until`, keeps waiting if a voter with a
-    /// better [`LeaderRank`] may still catch up. Returns `None` if no voter is eligible or, without `to`, none is alive.
-    async fn target(&self, to: Option<u64>, best_until: Instant) -> Option<u64> {
+    /// Waits until a live voter among `eligible` has the whole log. Until `best_until`, keeps waiting if a voter with a
+    /// better [`LeaderRank`] may still catch up. Returns `None` if no voter is eligible or, unless one was named, none is alive.
+    async fn target(
+        &self,
+        eligible: impl Fn() -> BTreeSet<u64>,
+        is_named: bool,
+        best_until: Instant,
+    ) -> Option<u64> {
         let mut metrics = self.raft.metrics();
         loop {
             let last_log = metrics.borrow_watched().last_log_index.unwrap_or(0);
-            let candidates = self.eligible_voters(to);
+            let candidates = self.without_stopping(eligible());
             let mut targets = self.transfer_targets();
             targets.retain(|target| candidates.contains(&target.id));
             match transfer_readiness(&targets, candidates.len(), last_log) {
@@ -87,7 +139,7 @@ impl RaftHandle {
                 }
                 TransferReadiness::Behind => metrics.changed().await.ok()?,
                 // The named voter may have just restarted, and this leader may not have redialed it yet.
-                TransferReadiness::Nobody if to.is_some() && !candidates.is_empty() => {
+                TransferReadiness::Nobody if is_named && !candidates.is_empty() => {
                     metrics.changed().await.ok()?
                 }
                 TransferReadiness::Nobody => return None,
@@ -99,13 +151,23 @@ impl RaftHandle {
     fn eligible_voters(&self, to: Option<u64>) -> BTreeSet<u64> {
         let mut voters = self.membership().voters;
         voters.retain(|id| *id != self.me() && to.is_none_or(|to| to == *id) && !self.ranks.is_unfit(*id));
+        voters
+    }
 
-        // A stopping voter may exit before the transfer request arrives. But if all of them are stopping, one should still take
-        // over, so that their clients can release their locks.
+    /// A stopping voter may exit before the transfer request arrives. But if all `voters` are stopping, one should still take
+    /// over, so that their clients can release their locks.
+    fn without_stopping(&self, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
         if voters.iter().any(|id| !self.ranks.is_stopping(*id)) {
             voters.retain(|id| !self.ranks.is_stopping(*id));
         }
         voters
+    }
+
+    /// Whether the control connection to a member is open.
+    fn is_connected_to(&self, id: u64) -> bool {
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        let Some(listed) = membership.membership().get_node(&id) else { return false };
+        self.links.is_connected(Lane::Control, &newest(&self.addresses.borrow(), id, listed).peer_address)
     }
 
     /// Opens a replication connection to `address` in the background. Returns whether the connection is already open.
@@ -121,9 +183,7 @@ impl RaftHandle {
         let targets = voters.filter_map(|id| {
             let silence = now.heartbeat.as_ref()?.get(&id)?.as_ref()?.elapsed();
             let matched = now.replication.as_ref()?.get(&id).and_then(Option::as_ref).map(|at| at.index);
-            let listed = now.membership_config.membership().get_node(&id)?;
-            let address = newest(&self.addresses.borrow(), id, listed).peer_address.clone();
-            let is_connected = self.links.is_connected(Lane::Control, &address);
+            let is_connected = self.is_connected_to(id);
             Some(TransferTarget { id, rank: self.ranks.of_peer(id), silence, matched, is_connected })
         });
         // The limit must be generous. `silence` counts from when the last acknowledged heartbeat was sent, so even for a healthy

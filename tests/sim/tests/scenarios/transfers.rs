@@ -247,6 +247,64 @@ fn a_stopping_leader_still_transfers_if_every_voter_is_stopping() {
     });
 }
 
+/// The first voter exits without having reported that it is stopping, so the leader would prefer it.
+#[test]
+fn a_stopping_leader_waits_only_a_second_for_a_voter_that_is_gone() {
+    scenario(async |cluster| {
+        let [leader, gone, draining] = with_long_elections(cluster).await;
+        cluster.kill(gone).await;
+        let stop_leader = async {
+            replicate(cluster, &[draining]).await;
+            let began = now();
+            cluster.stop(leader).await;
+            assert_elapsed(began, ..1_300);
+        };
+        while_stopping(cluster, draining, stop_leader).await;
+    });
+}
+
+/// The leader's last batch can never commit, and no voter can take over.
+#[test]
+fn a_stopping_leader_waits_only_a_second_for_a_quorum_that_is_gone() {
+    scenario(async |cluster| {
+        let [leader, one, other] = with_long_elections(cluster).await;
+        cluster.raw_client(leader).lock(lock("held", "holder")).await.expect("granted");
+        cluster.kill(one).await;
+        cluster.kill(other).await;
+        sleep(Duration::from_millis(500)).await;
+
+        let began = now();
+        cluster.stop(leader).await;
+        assert_elapsed(began, ..1_300);
+    });
+}
+
+#[test]
+fn a_stopping_leader_waits_for_a_voter_that_is_restarting() {
+    scenario(async |cluster| {
+        let [leader, restarting, draining] = with_long_elections(cluster).await;
+        let stop_leader = async {
+            replicate(cluster, &[restarting, draining]).await;
+            cluster.kill(restarting).await;
+            let start_late = async {
+                sleep(Duration::from_millis(300)).await;
+                cluster.start(restarting).await;
+            };
+            tokio::join!(cluster.stop(leader), start_late);
+            assert_eq!(cluster.status(restarting).leader_id, cluster.id(restarting));
+        };
+        while_stopping(cluster, draining, stop_leader).await;
+    });
+}
+
+async fn with_long_elections(cluster: &Cluster) -> [Server; 3] {
+    cluster.configure_all(|settings| {
+        settings.config.election_min = Duration::from_secs(6);
+        settings.config.election_max = Duration::from_secs(12);
+    });
+    cluster.bootstrap().await
+}
+
 /// Stops `server` gracefully, and runs `steps` while the server waits for its last client to disconnect.
 async fn while_stopping(cluster: &Cluster, server: Server, steps: impl Future<Output = ()>) {
     let mut stream = Stream::over(cluster.raw_client(server)).await;
