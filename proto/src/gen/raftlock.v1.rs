@@ -1677,7 +1677,8 @@ pub struct TeamUsage {
     /// How many of those requests the server rejected.
     #[prost(uint64, tag = "11")]
     pub refused: u64,
-    /// The earliest expiry among the principal's certificates that this server has seen in the last 24 hours, as Unix time in seconds. 0 if none.
+    /// The earliest expiry among the principal's certificates that this server has seen, as Unix time in seconds. 0 if none. An expired
+    /// certificate counts only if it was presented in the last 24 hours.
     #[prost(int64, tag = "12")]
     pub certificate_end: i64,
 }

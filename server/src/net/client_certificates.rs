@@ -61,7 +61,10 @@ pub fn expiry<T>(verify: impl Fn(UnixTime) -> Result<T, Error>) -> Option<u64> {
 
 /// Records the names in each certificate, and then delegates to the wrapped verifier.
 #[derive(Debug)]
-pub struct NameRecorder(pub Arc<dyn ClientCertVerifier>);
+pub struct NameRecorder {
+    pub verifier: Arc<dyn ClientCertVerifier>,
+    pub seen: Arc<SeenCertificates>,
+}
 
 impl ClientCertVerifier for NameRecorder {
     fn verify_client_cert(
@@ -71,19 +74,21 @@ impl ClientCertVerifier for NameRecorder {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let _ = PRESENTED.try_with(|presented| presented.set(names(certificate)));
-        self.0.verify_client_cert(certificate, intermediates, now)
+        let verified = self.verifier.verify_client_cert(certificate, intermediates, now);
+        // A client that keeps presenting its expired certificate still needs the alert.
+        verified.inspect_err(|_| _ = self.seen.refresh(certificate))
     }
 
     fn offer_client_auth(&self) -> bool {
-        self.0.offer_client_auth()
+        self.verifier.offer_client_auth()
     }
 
     fn client_auth_mandatory(&self) -> bool {
-        self.0.client_auth_mandatory()
+        self.verifier.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
+        self.verifier.root_hint_subjects()
     }
 
     fn verify_tls12_signature(
@@ -92,7 +97,7 @@ impl ClientCertVerifier for NameRecorder {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signed)
+        self.verifier.verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -101,11 +106,11 @@ impl ClientCertVerifier for NameRecorder {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signed)
+        self.verifier.verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.verifier.supported_verify_schemes()
     }
 }
 
@@ -121,29 +126,52 @@ struct SeenCertificate {
     at: Instant,
 }
 
+impl SeenCertificate {
+    fn is_in_use(&self) -> bool {
+        self.at.elapsed() < IN_USE
+    }
+}
+
 impl SeenCertificates {
     /// Records that a client presented this certificate. `expiry` is called only if the certificate is not already tracked.
     pub fn note(&self, certificate: &CertificateDer<'_>, expiry: impl FnOnce() -> Option<u64>) {
-        let (names, checksum, at) = (names(certificate), crc32c::crc32c(certificate), Instant::now());
-        if let Some(seen) = lock(&self.0).get_mut(&names).filter(|seen| seen.checksum == checksum) {
-            seen.at = at;
+        if self.refresh(certificate) {
             return;
         }
         let Some(expiry) = expiry() else { return };
+
+        let names = names(certificate);
         let mut all = lock(&self.0);
-        let is_in_use = |seen: &SeenCertificate| at.duration_since(seen.at) < IN_USE;
         if all.len() >= SEEN_MAX {
-            all.retain(|_, seen| is_in_use(seen));
+            all.retain(|_, seen| seen.is_in_use());
         }
-        let is_later = all.get(&names).is_some_and(|seen| seen.expiry < expiry && is_in_use(seen));
+        let is_later = all.get(&names).is_some_and(|seen| seen.expiry < expiry && seen.is_in_use());
         if !is_later && (all.len() < SEEN_MAX || all.contains_key(&names)) {
-            all.insert(names, SeenCertificate { checksum, expiry, at });
+            let checksum = crc32c::crc32c(certificate);
+            all.insert(names, SeenCertificate { checksum, expiry, at: Instant::now() });
         }
     }
 
-    /// The names in each certificate, and its expiry in Unix time.
+    /// Records that a tracked certificate is still in use. Returns false if it is not tracked.
+    fn refresh(&self, certificate: &CertificateDer<'_>) -> bool {
+        let names = names(certificate);
+        let checksum = crc32c::crc32c(certificate);
+        match lock(&self.0).get_mut(&names) {
+            Some(seen) if seen.checksum == checksum => {
+                seen.at = Instant::now();
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// The names in each certificate, and its expiry in Unix time. An unused certificate is listed
+    /// until it expires, because a monthly job or a long connection may still depend on it.
     pub fn ends(&self) -> Vec<(Vec<String>, u64)> {
-        lock(&self.0).iter().map(|(names, seen)| (names.clone(), seen.expiry)).collect()
+        let now = UnixTime::now().as_secs();
+        let all = lock(&self.0);
+        let relevant = all.iter().filter(|(_, seen)| seen.expiry >= now || seen.is_in_use());
+        relevant.map(|(names, seen)| (names.clone(), seen.expiry)).collect()
     }
 }
 
@@ -168,5 +196,31 @@ mod tests {
         tokio::time::advance(IN_USE / 2).await;
         seen.note(&new, || Some(900));
         assert_eq!(ends(), [900]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unused_certificate_is_reported_only_until_it_expires() {
+        let certificate = CertificateDer::from(b"any".to_vec());
+        let now = UnixTime::now().as_secs();
+        for (expiry, is_reported) in [(now + 3_600, true), (now - 3_600, false)] {
+            let seen = SeenCertificates::default();
+            seen.note(&certificate, || Some(expiry));
+            assert_eq!(seen.ends().len(), 1);
+
+            tokio::time::advance(IN_USE).await;
+            assert_eq!(seen.ends().len(), usize::from(is_reported));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_expired_certificate_is_reported_while_a_client_keeps_presenting_it() {
+        let certificate = CertificateDer::from(b"any".to_vec());
+        let seen = SeenCertificates::default();
+        seen.note(&certificate, || Some(100));
+
+        tokio::time::advance(IN_USE / 2).await;
+        assert!(seen.refresh(&certificate));
+        tokio::time::advance(IN_USE / 2).await;
+        assert_eq!(seen.ends().len(), 1);
     }
 }

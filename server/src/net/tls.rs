@@ -53,7 +53,7 @@ pub struct NodeTls {
     /// restarted.
     for_probes: DedicatedRuntime,
     /// The certificates that clients have presented.
-    pub seen: SeenCertificates,
+    pub seen: Arc<SeenCertificates>,
     rejection_log: LogThrottle,
     /// Handshake counts, indexed by [`Callers`] and then by [`RESULTS`].
     handshakes: [[AtomicU64; RESULTS.len()]; 3],
@@ -99,7 +99,10 @@ impl NodeTls {
                 .to_owned(),
         })?;
         let (path, expected, has_tokens) = (directory.clone(), peer_name.clone(), config.auth.is_some());
-        let load = move |files: &TlsFiles| NodeTlsConfigs::new(&path, files, &expected, has_tokens);
+        let seen = Arc::<SeenCertificates>::default();
+        let recorded = seen.clone();
+        let load =
+            move |files: &TlsFiles| NodeTlsConfigs::new(&path, files, &expected, has_tokens, &recorded);
         let validate = load.clone();
         let start_check =
             StartCheck::new(directory.clone(), Box::new(move |files| validate(files).map(drop)));
@@ -120,7 +123,7 @@ impl NodeTls {
             is_optional: config.tls_optional,
             for_clients: threads(client_threads)?,
             for_probes: threads(1)?,
-            seen: SeenCertificates::default(),
+            seen,
             rejection_log: LogThrottle::default(),
             handshakes: Default::default(),
         })))
@@ -298,6 +301,7 @@ impl NodeTlsConfigs {
         files: &TlsFiles,
         peer_name: &ServerName<'_>,
         has_tokens: bool,
+        seen: &Arc<SeenCertificates>,
     ) -> io::Result<Arc<NodeTlsConfigs>> {
         let missing =
             || io::Error::new(io::ErrorKind::NotFound, "a server requires both tls.crt and tls.key");
@@ -318,7 +322,8 @@ impl NodeTlsConfigs {
         let accept = |callers: Arc<dyn ClientCertVerifier>, protocols: &[&[u8]]| {
             let accept = ServerConfig::builder_with_provider(tls::provider());
             let accept = accept.with_protocol_versions(&[&TLS13]).expect("the provider has TLS 1.3");
-            let accept = accept.with_client_cert_verifier(Arc::new(NameRecorder(callers)));
+            let accept = accept
+                .with_client_cert_verifier(Arc::new(NameRecorder { verifier: callers, seen: seen.clone() }));
             let mut accept =
                 accept.with_single_cert(chain.clone(), key.clone_key()).map_err(tls::wrong_key)?;
             accept.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
