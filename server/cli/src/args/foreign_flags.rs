@@ -28,6 +28,13 @@ fn equivalent(command: &str, argument: &str) -> Option<&'static str> {
     Some(match (command, flag) {
         ("", None) if argument == "acquire" => "use `raftlock lock NAME`, or `raftlock run NAME -- CMD`",
         ("", None) if argument == "release" => "use `raftlock unlock NAME`",
+        ("", None) if argument == "version" => {
+            "use `raftlock --version`, or `raftlock status` for the servers' versions"
+        }
+        ("", None) if argument == "snapshot" => {
+            "`raftlock backup FILE` saves the done marks and limits; held locks are never backed up"
+        }
+        ("members", None) if argument == "list" => "use `raftlock members` without a subcommand",
         ("members", None) if argument == "add" => {
             "a new server joins by itself: start it with `raftlock serve --seeds HOST:PORT`"
         }

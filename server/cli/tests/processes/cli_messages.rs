@@ -52,6 +52,9 @@ fn the_commands_of_other_tools_get_a_hint() {
         ("acquire x", "raftlock lock NAME"),
         ("release x", "raftlock unlock NAME"),
         ("members add n4", "serve --seeds"),
+        ("members list", "`raftlock members` without"),
+        ("version", "raftlock --version"),
+        ("snapshot save etcd.db", "raftlock backup FILE"),
         ("unlock x --force", "raftlock revoke NAME"),
         ("serve --join n1", "use `--seeds"),
     ] {
