@@ -197,6 +197,23 @@ async fn correct_clusters_get_no_warning_even_during_a_rolling_restart() {
     }
 }
 
+#[test]
+fn a_certificate_for_another_cluster_than_its_neighbors_causes_a_warning() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let cert = |flags: &[&str]| {
+        let mut cert = raftlock(["cert"].iter().chain(flags));
+        cert.arg(dir.path());
+        finish(cert).exits(0)
+    };
+    for flags in [["--cluster-name=prod", "--node=n1"], ["--cluster-name=prod", "--client=billing"]] {
+        assert!(!cert(&flags).stderr.contains("warning"));
+    }
+
+    cert(&["--client=search"]).complains(&["warning", "cluster raftlock", "billing", "--cluster-name"]);
+    let repaired = cert(&["--cluster-name=prod", "--client=search"]);
+    assert!(!repaired.stderr.contains("warning"), "{repaired:?}");
+}
+
 fn set_flag(cluster: &mut Processes, at: usize, flag: &str, value: &str) {
     let args = &mut cluster.servers[at].args;
     let position = args.iter().position(|arg| arg == flag).expect("it is set");

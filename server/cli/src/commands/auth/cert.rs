@@ -1,5 +1,6 @@
 //! `raftlock cert`: creates a CA, and certificates for servers and clients.
 
+use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -80,6 +81,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     if env::source("cluster-name").is_none() {
         args.node.iter().chain(&args.client).try_for_each(|name| check_replaceable(&args, name))?;
     }
+    warn_about_other_clusters(&args);
     // Show the CA and the cluster name: a mistyped directory or a forgotten --cluster-name yields certificates that the cluster
     // rejects.
     let which = if args.dir.join("ca.key").exists() { "the existing CA" } else { "a new CA" };
@@ -107,18 +109,43 @@ pub fn execute(args: Args) -> Result<(), Failure> {
 
 /// Fails if `name` already has a certificate, but not for this cluster. Servers would reload its replacement, and reject it.
 fn check_replaceable(args: &Args, name: &str) -> Result<(), Failure> {
-    let (path, cluster) = (args.dir.join(name).join("tls.crt"), &args.cluster_name);
-    let pem = raftlock::small_file::read(&path).unwrap_or_default();
-    let Ok(der) = CertificateDer::from_pem_slice(&pem) else { return Ok(()) };
-    // DER stores these names as plain ASCII.
-    let contains = |text: String| der.windows(text.len()).any(|bytes| bytes == text.as_bytes());
-    if contains(peer_certificate_name(cluster)) || contains(client_certificate_name(cluster, name)) {
+    let path = args.dir.join(name).join("tls.crt");
+    let cluster = &args.cluster_name;
+    if !is_for_another_cluster(&path, cluster) {
         return Ok(());
     }
     Err(Failure::Usage(format!(
         "{} does not belong to the default cluster, {cluster}; to replace it, pass your cluster's name with --cluster-name",
         path.display()
     )))
+}
+
+/// Warns if a certificate that this command keeps is for another cluster. Most likely,
+/// `--cluster-name` was forgotten or mistyped, and the servers will reject the new certificates.
+fn warn_about_other_clusters(args: &Args) {
+    let entries = std::fs::read_dir(&args.dir).into_iter().flatten().flatten();
+    let is_replaced = |name: &OsStr| args.node.iter().chain(&args.client).any(|new| **new == *name);
+    let kept = entries.filter(|entry| !is_replaced(&entry.file_name()));
+    let certificates = kept.map(|entry| entry.path().join("tls.crt"));
+
+    let cluster = &args.cluster_name;
+    if let Some(path) = certificates.filter(|path| is_for_another_cluster(path, cluster)).min() {
+        print::aside(format_args!(
+            "warning: the new certificates are for the cluster {cluster}, but {} is not; if they are meant \
+             for the same cluster, repeat the command with its name in --cluster-name",
+            path.display()
+        ));
+    }
+}
+
+/// Whether there is a certificate at `path` that is not for a server or client of `cluster`.
+fn is_for_another_cluster(path: &Path, cluster: &str) -> bool {
+    let pem = raftlock::small_file::read(path).unwrap_or_default();
+    let Ok(der) = CertificateDer::from_pem_slice(&pem) else { return false };
+
+    // DER stores these names as plain ASCII.
+    let contains = |text: String| der.windows(text.len()).any(|bytes| bytes == text.as_bytes());
+    !contains(peer_certificate_name(cluster)) && !contains(client_certificate_name(cluster, ""))
 }
 
 /// Checks that `name` is safe to use in a host name and in a path.
