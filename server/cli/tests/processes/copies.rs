@@ -3,6 +3,7 @@
 use raftlock_harness::cluster::{copy_dir, eventually};
 
 use crate::cli_support::{Done, finish, raftlock};
+use crate::readiness::until_readyz_passes;
 use crate::support::Processes;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -41,6 +42,25 @@ async fn copies_of_all_servers_exit_with_74_and_the_originals_keep_their_locks()
     let listed =
         finish(raftlock(["list".as_ref(), "--stopped".as_ref(), copies.servers[0].data.as_os_str()]));
     listed.exits(0).complains(&["--token-floor"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_directories_can_be_moved_one_at_a_time() {
+    let mut cluster = Processes::start(3, &[]).await;
+    let endpoints = format!("--endpoints={}", cluster.endpoints());
+    finish(raftlock(["lock", "held", "--ttl=10m", &endpoints])).exits(0);
+
+    for at in 0..3 {
+        assert_eq!(cluster.terminate(at).await, Some(0));
+        let server = &mut cluster.servers[at];
+        let moved = server.data.with_extension("moved");
+        std::fs::rename(&server.data, &moved).expect("moved");
+        let flag = server.args.iter().position(|arg| arg == "--data-dir").expect("it is set");
+        server.args[flag + 1] = moved.display().to_string();
+        cluster.spawn(at);
+        until_readyz_passes(&cluster, at).await;
+    }
+    finish(raftlock(["lock", "held", "--wait=0", &endpoints])).exits(75);
 }
 
 /// Released servers do not store their address, so the copy must find it in the membership.
