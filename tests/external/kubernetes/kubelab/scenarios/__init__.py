@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 
 from ..lab import Lab
-from . import adoption, authority, availability, lost_nodes, monitoring, platforms, recovery, scaling, tokens, upgrade
+from . import adoption, authority, availability, edited_acl, lost_nodes, monitoring, platforms, recovery, scaling, tokens, upgrade
 
 #: These have a bound in real time, so the other scenarios start only after them.
 TIMED: dict[str, Callable[[Lab], None]] = {
@@ -31,6 +31,7 @@ SCENARIOS: dict[str, Callable[[Lab], None]] = {
     "automatic-rollback": upgrade.automatic_rollback,
     "refused-rollback-helm3": partial(upgrade.after_refused_rollbacks, helm="3"),
     "refused-rollback-helm4": partial(upgrade.after_refused_rollbacks, helm="4"),
+    "edited-acl": edited_acl.blocks_upgrades_until_it_is_fixed,
     "one-node": platforms.one_node,
     "umbrella": platforms.umbrella_chart,
     "openshift": platforms.arbitrary_user_id,
