@@ -1601,7 +1601,7 @@ pub struct StatusResponse {
     #[prost(message, repeated, tag = "52")]
     pub reload_failures: ::prost::alloc::vec::Vec<ReloadFailure>,
 }
-/// A file that a server has failed to load. The server keeps using the last valid version, and logs the cause.
+/// A file that a server has failed to load. The server keeps using the last valid version, if any, and logs the cause.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReloadFailure {
     /// The flag that names the file: `auth`, `tls` or `jwks`.
@@ -1788,7 +1788,7 @@ pub struct MemberStatus {
     /// file is gone), or `slow` (fsyncs take too long for the election timeout). Empty if there is none.
     #[prost(string, tag = "13")]
     pub disk_problem: ::prost::alloc::string::String,
-    /// Whether a server with another member ID responds at this member's peer address, as after a rebuild with an empty disk.
+    /// Whether a server with a different member ID responds at this member's peer address, for example after a rebuild with an empty disk.
     #[prost(bool, tag = "14")]
     pub address_taken: bool,
 }

@@ -189,7 +189,7 @@ impl Admin for AdminService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let admitted = requester(&request)?.admit(&mut request.into_inner());
         admitted.map_err(|denial| status::access_denied(&denial))?;
-        reload_failures::refresh(self.acl.as_deref(), self.tls.as_deref());
+        reload_failures::request_reload(self.acl.as_deref(), self.tls.as_deref());
         Ok(Response::new(self.status_now()))
     }
 

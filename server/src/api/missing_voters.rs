@@ -10,7 +10,8 @@ use crate::system::advice::FOLLOW_RUNBOOK;
 /// How often a server without a quorum logs that voters were rebuilt.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// If too few voters are alive to elect a leader, returns a message that names the dead voters and says what to do.
+/// If too few voters are alive to elect a leader, returns a message that names the dead voters and
+/// says what to do.
 pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
     let voters: Vec<&MemberStatus> = status.members.iter().filter(|member| member.role == "voter").collect();
     if voters.is_empty() {
@@ -32,9 +33,9 @@ pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
 
     // The advice is conditional, because a stale DNS record or a swapped address looks the same.
     Some(format!(
-        "{problem}. A server with another ID responds in place of {}, as after a rebuild with an empty \
+        "{problem}. A server with a different ID responds in place of {}, probably after a rebuild with an empty \
          disk, and cannot vote until a quorum admits it. If you can, start {needed} of the dead voters \
-         on the original disk. Otherwise, {FOLLOW_RUNBOOK}",
+         from their original disks. Otherwise, {FOLLOW_RUNBOOK}",
         names(&rebuilt)
     ))
 }

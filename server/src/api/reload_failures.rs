@@ -26,9 +26,9 @@ pub fn all(acl: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<ReloadFailure> {
     failures
 }
 
-/// Soon rereads the files that can prevent a start. `health --before-restart` requests the status
-/// twice, and the second response must reflect an edit that preceded the first request.
-pub fn refresh(acl: Option<&Acl>, tls: Option<&NodeTls>) {
+/// Schedules an early reload of the files that can prevent a start. `health --before-restart`
+/// requests the status twice, and the second response must reflect any edit before the first.
+pub fn request_reload(acl: Option<&Acl>, tls: Option<&NodeTls>) {
     if let Some(acl) = acl {
         acl.request_reload();
     }

@@ -75,8 +75,11 @@ impl ClientCertVerifier for NameRecorder {
     ) -> Result<ClientCertVerified, Error> {
         let _ = PRESENTED.try_with(|presented| presented.set(names(certificate)));
         let verified = self.verifier.verify_client_cert(certificate, intermediates, now);
-        // A client that keeps presenting its expired certificate still needs the alert.
-        verified.inspect_err(|_| _ = self.seen.refresh(certificate))
+        if verified.is_err() {
+            // A client that keeps presenting its expired certificate still needs the alert.
+            self.seen.refresh(certificate);
+        }
+        verified
     }
 
     fn offer_client_auth(&self) -> bool {

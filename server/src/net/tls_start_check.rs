@@ -1,7 +1,7 @@
 //! Checks whether a server could start with the TLS files that are on disk now.
 //!
-//! A failed reload does not answer that question. Reloads happen only when a connection opens, and
-//! they also fail if `crl.pem` was removed, which a restart accepts.
+//! A failed reload does not answer that question: a reload also fails if `crl.pem` was removed,
+//! which a restart accepts.
 
 use std::io;
 use std::path::PathBuf;

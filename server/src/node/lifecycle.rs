@@ -258,7 +258,7 @@ impl NodeTask {
             seeds,
             expect,
             grant_after: self.config.grant_after,
-            listening_on: self.peer_port_address.clone(),
+            peer_port_address: self.peer_port_address.clone(),
         }
     }
 }

@@ -145,8 +145,9 @@ pub enum NodeError {
     /// Raft stopped because of an invariant violation or a disk failure.
     #[error("Raft stopped: {0}")]
     Raft(String),
-    /// The data directory is stale: a member has seen a newer state of it, or another server is running on a copy of it.
-    /// Restarting does not help. Empty the directory only if the other servers have a quorum.
+    /// The data directory is stale: a member has seen a newer state of it, or another server is
+    /// running on a copy of it. Restarting does not help, unless the message says so. Empty the
+    /// directory only if the other servers have a quorum.
     #[error("{0}")]
     StaleStorage(String),
     /// This server's lock table has diverged from the leader's.

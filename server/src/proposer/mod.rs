@@ -233,7 +233,8 @@ impl Proposer {
         }
     }
 
-    /// Stops proposing, waits for the batches in flight, and runs `transfer` with `limit` adjusted to the disk.
+    /// Stops proposing, waits for the batches in flight, and runs `transfer` with `limit` adjusted
+    /// to the disk.
     async fn while_paused<F: Future<Output = ()>>(
         &self,
         raft: &RaftHandle,

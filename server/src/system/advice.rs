@@ -15,7 +15,8 @@ macro_rules! follow_runbook {
 /// What to do after the loss of a quorum. Completes a sentence that begins with a condition.
 pub const FOLLOW_RUNBOOK: &str = follow_runbook!();
 
-/// Must follow any advice to replace a member, or to empty its data directory.
+/// Must follow any advice to replace a member or empty its data directory, unless that advice
+/// states its own condition.
 pub const CHECK_QUORUM_FIRST: &str = concat!(
     "Before you replace a server or empty its data directory, check that the other servers have a \
      quorum without it: run `raftlock health` with their endpoints. If they have none, start any \
@@ -23,7 +24,7 @@ pub const CHECK_QUORUM_FIRST: &str = concat!(
     follow_runbook!()
 );
 
-/// The error of a server whose data directory is a copy. `cause` must be a single sentence.
+/// The error of a server whose data directory is stale or a copy. `cause` must be one sentence.
 pub fn for_stale_storage(cause: &str) -> String {
     format!(
         "{cause}. If this server is a clone or a restore test, leave it stopped. Otherwise, it can \

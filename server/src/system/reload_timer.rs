@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 pub const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The minimum interval between two reads, which bounds the work that status requests can cause.
-const READ_PAUSE: Duration = Duration::from_millis(250);
+const READ_INTERVAL_MIN: Duration = Duration::from_millis(250);
 
 /// Fires periodically, and early on request.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ impl ReloadTimer {
 
     /// Waits until the next read is due.
     pub async fn due(&self) {
-        sleep(READ_PAUSE).await;
-        let _ = timeout(READ_INTERVAL - READ_PAUSE, self.0.notified()).await;
+        sleep(READ_INTERVAL_MIN).await;
+        let _ = timeout(READ_INTERVAL - READ_INTERVAL_MIN, self.0.notified()).await;
     }
 }

@@ -198,7 +198,7 @@ async fn correct_clusters_get_no_warning_even_during_a_rolling_restart() {
 }
 
 #[test]
-fn a_certificate_for_another_cluster_than_its_neighbors_causes_a_warning() {
+fn a_certificate_for_a_different_cluster_causes_a_warning() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let cert = |flags: &[&str]| {
         let mut cert = raftlock(["cert"].iter().chain(flags));

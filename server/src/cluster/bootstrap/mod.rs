@@ -83,7 +83,7 @@ pub struct BootstrapPlan {
     /// still hold locks. Also the wait before a takeover after a split brain, see `sole_member.rs`.
     pub grant_after: Duration,
     /// The address that the peer port is bound to.
-    pub listening_on: String,
+    pub peer_port_address: String,
 }
 
 /// The outcome of finding or bootstrapping a cluster.

@@ -47,7 +47,7 @@ impl Bootstrap {
         if !seen.knowing.is_empty() || self.knows_cluster() {
             let witness = seen.knowing.first().map_or("this server", String::as_str);
             return WaitReason::Pending(format!(
-                "waiting for an existing cluster that {witness} knows of, but that is unreachable. If its \
+                "waiting for an existing cluster that is unreachable (known to {witness}). If its \
                  quorum is permanently lost, {FOLLOW_RUNBOOK}"
             ));
         }
@@ -62,12 +62,12 @@ impl Bootstrap {
         }
 
         let waiting = waiting_for_servers(plan, seen);
-        if is_loopback(&plan.listening_on) && !seen.seed_addresses.iter().all(|seed| is_loopback(seed)) {
+        if is_loopback(&plan.peer_port_address) && !seen.seed_addresses.iter().all(|seed| is_loopback(seed)) {
             return WaitReason::Blocked(format!(
                 "other hosts cannot reach this server, because its peer port listens on the loopback \
                  address {}. Unless a sidecar proxy forwards to that port, set --peer-listen to an \
-                 address that the seeds can reach, such as 0.0.0.0:50052. The server is {waiting}",
-                plan.listening_on
+                 address that the seeds can reach, such as 0.0.0.0:50052. Current state: {waiting}",
+                plan.peer_port_address
             ));
         }
         WaitReason::Pending(waiting)
@@ -87,18 +87,17 @@ impl Bootstrap {
 /// Emptying the directory is safe if all other servers are running: none of them belongs to the
 /// proposed cluster, or this server would have joined it.
 fn waiting_for_proposer(proposer: &str, seen: &Seen) -> WaitReason {
-    let remedy =
-        "this persists with all other servers running, stop this server and empty its data directory";
+    let remedy = "stop this server and empty its data directory";
     if seen.proposer_is_gone {
         return WaitReason::Blocked(format!(
             "this server agreed to join the cluster that {proposer} was bootstrapping, but {proposer} has \
-             lost its data directory. If {remedy}"
+             lost its data directory. If this persists with all other servers running, {remedy}"
         ));
     }
     WaitReason::Pending(format!(
         "waiting for {proposer} to bootstrap the cluster that this server agreed to join. If {proposer} \
          is running, see its log, and check --peer-advertise on every server. If {proposer} is \
-         permanently gone and {remedy}"
+         permanently gone and this persists with all other servers running, {remedy}"
     ))
 }
 
@@ -127,7 +126,7 @@ fn waiting_for_servers(plan: &BootstrapPlan, seen: &Seen) -> String {
     }
 }
 
-/// False for a host name, which here means that it could not be resolved.
+/// Whether `address` is a loopback IP address. False for a seed name that did not resolve.
 fn is_loopback(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }

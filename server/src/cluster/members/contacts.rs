@@ -63,9 +63,9 @@ pub struct Contacted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PingFailure {
     /// A server of this cluster rejected the ping, because it has another ID.
-    OtherServer,
+    WrongServer,
     /// Any other failure, such as a timeout.
-    NoResponse,
+    Other,
 }
 
 impl Contacts {
@@ -88,9 +88,9 @@ impl Contacts {
     }
 
     /// Records a failed ping to a member's listed address.
-    pub fn failed(&mut self, id: u64, failure: PingFailure) {
+    pub fn ping_failed(&mut self, id: u64, failure: PingFailure) {
         if let Some(contact) = self.members.get_mut(&id) {
-            contact.is_address_taken = failure == PingFailure::OtherServer;
+            contact.is_address_taken = failure == PingFailure::WrongServer;
         }
     }
 

@@ -147,7 +147,7 @@ impl Roster {
     fn note_failure(&self, (id, address): &(u64, String), failure: PingFailure) {
         let is_listed = |view: &MemberView| view.id == *id && view.peer_address == *address;
         if self.0.views.borrow().iter().any(is_listed) {
-            lock(&self.0.contacts).failed(*id, failure);
+            lock(&self.0.contacts).ping_failed(*id, failure);
         }
     }
 
@@ -249,12 +249,12 @@ async fn ping(
     let response = match links.links.call(Lane::Control, &address, RESPONSE_LIMIT_MIN, timed_ping).await {
         Ok((reply, round_trip)) => match links.check(&address, id, reply.envelope.as_ref()).await {
             Ok(()) => Ok((reply, round_trip)),
-            Err(_) => Err(PingFailure::NoResponse),
+            Err(_) => Err(PingFailure::Other),
         },
-        Err(error) if error.has_reason(reason::WRONG_NODE) => Err(PingFailure::OtherServer),
+        Err(error) if error.has_reason(reason::WRONG_NODE) => Err(PingFailure::WrongServer),
         Err(error) => {
             links.stop_if_storage_is_stale(id, &error).await;
-            Err(PingFailure::NoResponse)
+            Err(PingFailure::Other)
         }
     };
     ((id, address), response)

@@ -58,8 +58,8 @@ impl RaftHandle {
         self.transfer(search, limit).await;
     }
 
-    /// Like [`Self::hand_over`] to any voter, but soon stops waiting for voters whose connection is
-    /// closed. When several servers stop in turn, those voters do not return.
+    /// Like [`Self::hand_over`] to any voter, but waits at most [`RECONNECT_LIMIT`] for voters
+    /// whose connection is closed. When several servers stop in turn, those voters do not return.
     pub async fn hand_over_before_stop(&self, limit: Duration) {
         let best_until = Instant::now() + limit / 2;
         let reconnect_until = best_until.min(Instant::now() + RECONNECT_LIMIT);
@@ -79,7 +79,7 @@ impl RaftHandle {
         self.transfer(search, limit).await;
     }
 
-    /// Resolves once too few voters for a quorum have been connected for [`RECONNECT_LIMIT`].
+    /// Resolves once this server has been disconnected from a quorum for [`RECONNECT_LIMIT`].
     pub async fn quorum_disconnected(&self) {
         let mut deadline = Instant::now() + RECONNECT_LIMIT;
         while Instant::now() < deadline {
@@ -115,8 +115,9 @@ impl RaftHandle {
         let _ = timeout(limit, moved).await;
     }
 
-    /// Waits until a live voter among `eligible` has the whole log. Until `best_until`, keeps waiting if a voter with a
-    /// better [`LeaderRank`] may still catch up. Returns `None` if no voter is eligible or, unless one was named, none is alive.
+    /// Waits until a live voter among `eligible` has the whole log. Until `best_until`, keeps
+    /// waiting if a voter with a better [`LeaderRank`] may still catch up. Returns `None` if no
+    /// voter is eligible or, unless one was named, none is alive.
     async fn target(
         &self,
         eligible: impl Fn() -> BTreeSet<u64>,
@@ -154,8 +155,8 @@ impl RaftHandle {
         voters
     }
 
-    /// A stopping voter may exit before the transfer request arrives. But if all `voters` are stopping, one should still take
-    /// over, so that their clients can release their locks.
+    /// Removes the stopping voters, which may exit before the transfer request arrives. But if all
+    /// are stopping, one should still take over, so that their clients can release their locks.
     fn without_stopping(&self, mut voters: BTreeSet<u64>) -> BTreeSet<u64> {
         if voters.iter().any(|id| !self.ranks.is_stopping(*id)) {
             voters.retain(|id| !self.ranks.is_stopping(*id));

@@ -123,16 +123,16 @@ fn check_replaceable(args: &Args, name: &str) -> Result<(), Failure> {
 /// Warns if a certificate that this command keeps is for another cluster. Most likely,
 /// `--cluster-name` was forgotten or mistyped, and the servers will reject the new certificates.
 fn warn_about_other_clusters(args: &Args) {
-    let entries = std::fs::read_dir(&args.dir).into_iter().flatten().flatten();
+    let Ok(entries) = std::fs::read_dir(&args.dir) else { return };
     let is_replaced = |name: &OsStr| args.node.iter().chain(&args.client).any(|new| **new == *name);
-    let kept = entries.filter(|entry| !is_replaced(&entry.file_name()));
+    let kept = entries.flatten().filter(|entry| !is_replaced(&entry.file_name()));
     let certificates = kept.map(|entry| entry.path().join("tls.crt"));
 
     let cluster = &args.cluster_name;
     if let Some(path) = certificates.filter(|path| is_for_another_cluster(path, cluster)).min() {
         print::aside(format_args!(
             "warning: the new certificates are for the cluster {cluster}, but {} is not; if they are meant \
-             for the same cluster, repeat the command with its name in --cluster-name",
+             for the same cluster, rerun the command with --cluster-name set to that cluster's name",
             path.display()
         ));
     }
@@ -145,7 +145,8 @@ fn is_for_another_cluster(path: &Path, cluster: &str) -> bool {
 
     // DER stores these names as plain ASCII.
     let contains = |text: String| der.windows(text.len()).any(|bytes| bytes == text.as_bytes());
-    !contains(peer_certificate_name(cluster)) && !contains(client_certificate_name(cluster, ""))
+    let client_prefix = client_certificate_name(cluster, "");
+    !contains(peer_certificate_name(cluster)) && !contains(client_prefix)
 }
 
 /// Checks that `name` is safe to use in a host name and in a path.

@@ -30,8 +30,8 @@ Examples:
 /// Exits with 0 if every server in --endpoints is ready, can reach a leader and belongs to the same cluster, and with 69 otherwise.
 ///
 /// A disk that is stalled, corrupt or too slow causes only a warning, as long as its server can serve requests. So does a voter
-/// whose round trip to a quorum is much longer than that of another server in --endpoints, and an ACL, TLS or JWKS file that
-/// fails to load.
+/// whose round trip to a quorum is much longer than that of another server in --endpoints. An ACL, TLS or JWKS file that
+/// fails to load also causes only a warning.
 ///
 /// For a readiness probe, set --endpoints to the server's own address only. Do not use this command as a liveness probe.
 #[derive(Debug, clap::Args)]

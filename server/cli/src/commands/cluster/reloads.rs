@@ -8,7 +8,7 @@ use super::status::ServerStatus;
 pub fn warning(failure: &ReloadFailure) -> String {
     let restart = if failure.prevents_start { ", and would fail to restart" } else { "" };
     format!(
-        "cannot load {}. The server keeps using the last valid version{restart}. See its log for the \
+        "cannot load {}. The server keeps using the last valid version, if any{restart}. See its log for the \
          cause, and fix the file in place, which needs no restart",
         described(failure)
     )

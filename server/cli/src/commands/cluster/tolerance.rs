@@ -5,7 +5,7 @@ use raftlock_proto::v1::{MemberStatus, StatusResponse};
 /// The voter counts that the manual recommends, largest first.
 const RECOMMENDED_VOTERS: [usize; 2] = [5, 3];
 
-/// Returns a note if the cluster has spare learners, which its operator may take for voters.
+/// Returns a note if the cluster has spare learners, which its operator may mistake for voters.
 pub fn note(view: &StatusResponse) -> Option<String> {
     let voters: Vec<&MemberStatus> = view.members.iter().filter(|member| member.role == "voter").collect();
 

@@ -13,7 +13,8 @@ const ELECTION_MAX_PLAUSIBLE: Duration = Duration::from_secs(60);
 /// With this many servers, operators expect a cluster to tolerate two failures.
 const SERVERS_FOR_TWO_FAILURES: usize = 5;
 
-/// For a server without data whose `--voters` is unset. In etcd and Consul, all servers would vote.
+/// Warns that only three of five or more servers will vote, unlike in etcd and Consul. Call it only
+/// for a new server without `--voters`.
 pub fn default_voters(config: &Config) -> Option<String> {
     let servers = config.bootstrap_expect.filter(|servers| *servers >= SERVERS_FOR_TWO_FAILURES)?;
     Some(format!(
@@ -23,7 +24,8 @@ pub fn default_voters(config: &Config) -> Option<String> {
     ))
 }
 
-/// A `kill -9` drill does not reveal this mistake, because followers notice a closed port early.
+/// Warns if `election_max` was probably meant in milliseconds. A `kill -9` drill does not reveal
+/// this mistake, because followers notice a closed port immediately.
 pub fn long_election(election_max: Duration) -> Option<String> {
     if election_max <= ELECTION_MAX_PLAUSIBLE {
         return None;
