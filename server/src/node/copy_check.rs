@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::{Buf, BufMut, Bytes};
 use raftlock_proto::peer::HelloRequest;
 use tokio::time::timeout;
 
@@ -17,15 +18,14 @@ use super::NodeError;
 use super::disk::{STALE, boot_count, storage_id};
 use crate::cluster::members::roster::Roster;
 use crate::net::Net;
+use crate::peers::identity::Boot;
 use crate::peers::links::dial_once;
-use crate::raft::Member;
 use crate::raft::storage::membership::stored_members;
 use crate::store::{Store, StoreError};
 use crate::system::advice;
 
-/// The store key of the address to check at the next start. Empty for a sole member, whose copy has
-/// no peers that could stop the original.
-const PEER_ADDRESS: &str = "peer_address";
+/// The store key of the [`BootRecord`].
+const LAST_BOOT: &str = "last_boot";
 
 /// The timeout of the check, including DNS. A restart takes this much longer if the previous
 /// address is silent. It covers the four round trips of a call over TLS at an RTT of 200 ms.
@@ -35,11 +35,19 @@ const CHECK_LIMIT: Duration = Duration::from_secs(1);
 /// counted, and before the peer port is bound.
 pub async fn check_not_a_copy(store: &Store, net: Arc<dyn Net>) -> Result<(), NodeError> {
     let Some(id) = storage_id(store)? else { return Ok(()) };
-    let Some(address) = previous_address(store, id).await else { return Ok(()) };
+    let count = boot_count(store)?;
+    let record = BootRecord::load(store).filter(|record| record.boot.count == count);
+    let address = match &record {
+        Some(record) => record.peer_address.clone(),
+        None => listed_address(store, id).await,
+    };
+    let Some(address) = address else { return Ok(()) };
     let Ok(Some(twin)) = timeout(CHECK_LIMIT, find_twin(net, &address, id)).await else { return Ok(()) };
 
-    // Either directory may be the original, because a copy that starts offline also counts boots.
-    if twin.boot < boot_count(store)? {
+    // This directory has a boot that the twin lacks. Either may be the original, because a copy
+    // that starts offline also counts boots.
+    let has_diverged = twin.count == count && record.is_some_and(|record| record.boot != twin);
+    if twin.count < count || has_diverged {
         return Err(NodeError::StaleStorage(format!(
             "the server at {address} is running on an older copy of this data directory, and only \
              one of the two may run. If that server is a healthy member of the cluster, leave this \
@@ -56,38 +64,67 @@ pub async fn check_not_a_copy(store: &Store, net: Arc<dyn Net>) -> Result<(), No
     Err(NodeError::StaleStorage(reason))
 }
 
-/// Keeps the stored address current, for the check at the next start. Runs until the disk fails.
-pub async fn record_address(store: &Store, roster: &Roster, peer_address: &str) -> Result<(), StoreError> {
+/// Keeps the [`BootRecord`] current, for the check at the next start. Runs until the disk fails.
+pub async fn record_boot(
+    store: &Store,
+    roster: &Roster,
+    boot: Boot,
+    address: &str,
+) -> Result<(), StoreError> {
     let mut views = roster.views();
     while views.changed().await.is_ok() {
-        let current = match &views.borrow()[..] {
-            [_sole_member] => "",
-            members if members.iter().any(|member| member.last_contact.is_some()) => peer_address,
-            // A copy that has started offline must remember its original for the next start.
+        let peer_address = match &views.borrow()[..] {
+            [_sole_member] => None,
+            members if members.iter().any(|member| member.last_contact.is_some()) => Some(address.to_owned()),
+            // A copy that has started offline must still look for its original at the next start.
             _ => continue,
         };
-        if store.value(PEER_ADDRESS).as_deref() != Some(current.as_bytes()) {
-            store.put_value(PEER_ADDRESS, current.to_owned().into()).await?;
+
+        let record = BootRecord { boot, peer_address }.encode();
+        if store.value(LAST_BOOT).as_ref() != Some(&record) {
+            store.put_value(LAST_BOOT, record).await?;
         }
     }
     Ok(())
 }
 
-/// The peer address that this data directory last had in a cluster of several servers.
-async fn previous_address(store: &Store, id: u64) -> Option<String> {
-    if let Some(stored) = store.value(PEER_ADDRESS) {
-        return (!stored.is_empty()).then(|| String::from_utf8_lossy(&stored).into_owned());
+/// The last boot in which this data directory took part in its cluster.
+struct BootRecord {
+    boot: Boot,
+    /// `None` for a sole member, whose copy has no peers that could stop the original.
+    peer_address: Option<String>,
+}
+
+impl BootRecord {
+    fn load(store: &Store) -> Option<BootRecord> {
+        let mut bytes = store.value(LAST_BOOT)?;
+        let boot = Boot { count: bytes.try_get_u64().ok()?, nonce: bytes.try_get_u64().ok()? };
+        let peer_address = (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned());
+        Some(BootRecord { boot, peer_address })
     }
 
-    // Older releases did not store the address. If the log is unreadable, Raft reports that later.
+    fn encode(&self) -> Bytes {
+        let mut bytes = Vec::new();
+        bytes.put_u64(self.boot.count);
+        bytes.put_u64(self.boot.nonce);
+        bytes.put_slice(self.peer_address.as_deref().unwrap_or_default().as_bytes());
+        bytes.into()
+    }
+}
+
+/// This server's address in the membership, unless it is the sole member. The check needs it if the
+/// last boot left no record, because it reached no peer or ran an older release.
+async fn listed_address(store: &Store, id: u64) -> Option<String> {
+    // If the log is unreadable, Raft reports that later.
     let mut members = stored_members(store).await.ok()?;
     let me = members.remove(&id)?;
     (!members.is_empty()).then_some(me.peer_address)
 }
 
-/// Returns the server at `address`, if it responds and has this ID.
-async fn find_twin(net: Arc<dyn Net>, address: &str, id: u64) -> Option<Member> {
+/// Returns the boot of the server at `address`, if that server responds and has this ID.
+async fn find_twin(net: Arc<dyn Net>, address: &str, id: u64) -> Option<Boot> {
     let mut peer = dial_once(net, address).await.ok()?;
-    let hello = peer.hello(HelloRequest::default()).await.ok()?;
-    hello.into_inner().me.filter(|server| server.id == id)?.node
+    let hello = peer.hello(HelloRequest::default()).await.ok()?.into_inner();
+    let twin = hello.me.filter(|server| server.id == id)?.node?;
+    Some(Boot { count: twin.boot, nonce: hello.nonce })
 }

@@ -175,9 +175,9 @@ impl NodeTask {
                 tracing::error!(%error, "failed to persist the timer for the state machine version upgrade");
             }
         };
-        let record_address = async {
+        let record_boot = async {
             let address = &admin.bootstrap.me().1.peer_address;
-            if let Err(error) = copy_check::record_address(store, &admin.roster, address).await {
+            if let Err(error) = copy_check::record_boot(store, &admin.roster, self.boot, address).await {
                 tracing::error!(%error, "failed to persist this server's peer address");
             }
         };
@@ -199,7 +199,7 @@ impl NodeTask {
                 admin.bootstrap.look_for_other_clusters(seeds, &links.links, raft),
                 local.members.run(),
                 upgrade_countdown,
-                record_address,
+                record_boot,
                 join_cluster,
                 elect_first_leader
             )

@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use raftlock_server::node::NodeError;
 use raftlock_sim::world::scenario::{Cluster, Load, Server, assert_elapsed, now, scenario};
+use tokio::time::sleep;
+
+/// A server records its boot after the first rounds of pings.
+const RECORDING_TIME: Duration = Duration::from_secs(1);
 
 const SPARES: [Server; 3] = ["n4", "n5", "n6"];
 
@@ -50,8 +54,7 @@ fn a_copy_finds_an_original_that_has_moved() {
         cluster.restore_disk("n4", cluster.copy_disk(moving));
         cluster.start("n4").await;
         cluster.until_ready().await;
-        // The address is stored after the next round of pings.
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(RECORDING_TIME).await;
 
         cluster.restore_disk("n5", cluster.copy_disk("n4"));
         assert_refuses(cluster, "n5", "the original server is running at n4").await;
@@ -76,6 +79,30 @@ fn a_copy_that_has_started_offline_refuses_to_start_once_it_is_online() {
         cluster.restart(original).await;
         cluster.until_ready().await;
         load.finish().await;
+    });
+}
+
+/// After one start, a copy from the previous boot has the same boot count as the real directory.
+#[test]
+fn a_running_older_copy_does_not_mark_the_real_directory_as_stale() {
+    scenario(async |cluster| {
+        let [leader, real, other] = cluster.bootstrap().await;
+        cluster.stop(real).await;
+        let older = cluster.copy_disk(real);
+        cluster.start(real).await;
+        sleep(RECORDING_TIME).await;
+        for server in [real, other, leader] {
+            cluster.stop(server).await;
+        }
+        cluster.restore_disk("n4", cluster.copy_disk(real));
+        cluster.restore_disk(real, older);
+        cluster.start(real).await;
+
+        assert_refuses(cluster, "n4", "Keep both directories").await;
+        cluster.stop(real).await;
+        cluster.start("n4").await;
+        cluster.start(other).await;
+        cluster.until_ready().await;
     });
 }
 
@@ -149,7 +176,7 @@ fn slow_dns_delays_a_start_by_a_second() {
 fn a_sole_member_skips_the_check() {
     scenario(async |cluster| {
         let [sole] = cluster.bootstrap().await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(RECORDING_TIME).await;
         cluster.stop(sole).await;
         cluster.slow_down_dns();
 
