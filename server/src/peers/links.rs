@@ -115,6 +115,13 @@ impl PeerCallError {
         let PeerCallError::Status { status, .. } = self else { return false };
         status.get_details_error_info().is_some_and(|info| info.reason == reason)
     }
+
+    /// Whether a client port responded. That port lacks the peer service, and with an ACL file it
+    /// may first ask for credentials.
+    pub fn is_from_client_port(&self) -> bool {
+        let PeerCallError::Status { status, .. } = self else { return false };
+        matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::Unauthenticated)
+    }
 }
 
 /// The connections of this server to the others.

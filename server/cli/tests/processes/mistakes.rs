@@ -143,6 +143,20 @@ async fn client_ports_in_the_seeds_are_named() {
 }
 
 #[tokio::test]
+async fn client_ports_in_the_seeds_are_named_with_tls() {
+    let mut cluster = Processes::of(2, &[]);
+    cluster.certify("");
+    let client_ports = cluster.endpoints();
+    set_flag(&mut cluster, 0, "--seeds", &client_ports);
+    cluster.use_tls(0, &[]);
+    cluster.spawn(0);
+
+    let tls = format!("--tls={}", cluster.tls("client").display());
+    let says = async || health(&cluster.servers[0].listen, &[&tls]).stderr.find("--seeds needs peer ports");
+    eventually("health names the client port", says).await;
+}
+
+#[tokio::test]
 async fn a_missing_bootstrap_expect_is_named() {
     let mut cluster = Processes::of(3, &[]);
     for at in 0..3 {

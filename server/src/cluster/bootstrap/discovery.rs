@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftlock_proto::peer::{self, HelloReply, HelloRequest, Proposal};
-use tonic::Code;
 
 use super::{Bootstrap, BootstrapPlan, proposer_of};
 use crate::peers::identity::ClusterId;
@@ -98,6 +97,24 @@ impl Bootstrap {
         seen
     }
 
+    /// Says why a seed gave no response.
+    fn describe_failure(&self, name: &str, address: &str, error: &PeerCallError) -> String {
+        let remedy = "--seeds needs peer ports (--peer-listen, 50052 by default)";
+        if error.is_from_client_port() {
+            return format!("{name} is a client port, but {remedy}");
+        }
+
+        // The error already names the address.
+        let failure = if name == address { error.to_string() } else { format!("{name}: {error}") };
+
+        // With TLS, a client port just stays silent, because it waits for the caller to speak first.
+        let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
+        if port(address) == port(&self.me().1.client_address) {
+            return format!("{failure} (this is probably a client port, but {remedy})");
+        }
+        failure
+    }
+
     /// Adds one response to `seen`. `name` is the configured name, and `address` is the resolved address that was called.
     fn note(
         &self,
@@ -113,12 +130,7 @@ impl Bootstrap {
             Ok(HelloReply { cluster_name: theirs, .. }) => {
                 return seen.silent.push(format!("{seed} belongs to a different cluster, {theirs:?}"));
             }
-            Err(error) if is_from_client_port(&error) => {
-                return seen.silent.push(format!(
-                    "{seed} is a client port, but --seeds needs peer ports (--peer-listen, 50052 by default)"
-                ));
-            }
-            Err(error) => return seen.silent.push(format!("{name}: {error}")),
+            Err(error) => return seen.silent.push(self.describe_failure(name, address, &error)),
         };
         let Some(peer::Member { id, node: Some(server) }) = hello.me else {
             return seen.silent.push(format!("{seed} did not identify itself"));
@@ -160,12 +172,6 @@ impl Bootstrap {
             _ => drop(seen.pristine.insert((server.name.clone(), id), server)),
         }
     }
-}
-
-/// A client port lacks the peer service. With an ACL file, it may first ask for credentials.
-fn is_from_client_port(error: &PeerCallError) -> bool {
-    let PeerCallError::Status { status, .. } = error else { return false };
-    matches!(status.code(), Code::Unimplemented | Code::Unauthenticated)
 }
 
 /// An address, and the result of calling it.
