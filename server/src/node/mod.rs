@@ -175,8 +175,9 @@ pub enum NodeError {
     NotRemoved,
     /// The server was removed from the cluster or has left it.
     #[error(
-        "this server is no longer a member of its cluster: it was removed or has left. To rejoin, empty \
-         its data directory and start it with --seeds set to a current member"
+        "this server is no longer a member of its cluster: it was removed or has left. To rejoin, check \
+         with `raftlock health` that the cluster is serving. Then empty this server's data directory, and \
+         start it with --seeds set to a current member"
     )]
     Removed,
     /// The operating system could not provide a thread or another resource that an embedded server needs.

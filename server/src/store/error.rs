@@ -78,7 +78,9 @@ pub enum StoreError {
     Newer { file: &'static str, found: i64, known: i64 },
 
     /// The file is a SQLite database that RaftLock did not create.
-    #[error("{file} is not a RaftLock database: use a different data directory")]
+    #[error(
+        "{file} is not a RaftLock database: check --data-dir. If the path is right, the file is corrupt. {CHECK_QUORUM_FIRST}"
+    )]
     Foreign { file: &'static str },
 
     /// Another process has the data directory open.

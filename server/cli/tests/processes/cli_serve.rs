@@ -266,9 +266,11 @@ fn a_server_that_is_waiting_for_peers_exits_on_sigterm() {
         let line: serde_json::Value = serde_json::from_str(line).ok()?;
         Some(line.get("listen")?.as_str()?.to_owned())
     });
-    finish(raftlock(["health", "--endpoints", &address]))
-        .exits(69)
-        .complains(&["is not ready", "waiting for", "--bootstrap-expect"]);
+    finish(raftlock(["health", "--endpoints", &address])).exits(69).complains(&[
+        "is not ready",
+        "waiting for",
+        "--bootstrap-expect",
+    ]);
     finish(raftlock(["lock", "a", "--endpoints", &address])).exits(69).complains(&["nothing was done"]);
     server.signal(libc::SIGTERM);
     assert_eq!(server.wait().code(), Some(0));

@@ -279,7 +279,7 @@ impl Bootstrap {
         let why = match &state.has_lost_data {
             Some(server) => format!(
                 "{server} belongs to a cluster that is not serving. This server waits until {server} \
-                 is gone (--grant-after). If that cluster's quorum is permanently lost, {FOLLOW_RUNBOOK}"
+                 has stopped (--grant-after). If that cluster's quorum is permanently lost, {FOLLOW_RUNBOOK}"
             ),
             None => format!("waiting at least {left:?} before bootstrapping a new cluster (--grant-after)"),
         };

@@ -50,7 +50,10 @@ fn a_cluster_grows_and_shrinks_under_load() {
             let error = cluster.try_start(server).await.expect_err("it refuses to start");
             assert!(matches!(error, NodeError::Removed), "{error}");
             let text = error.to_string();
-            assert!(text.contains("empty its data directory") && text.contains("--seeds"), "{text}");
+            assert!(
+                text.contains("empty this server's data directory") && text.contains("--seeds"),
+                "{text}"
+            );
         }
     });
 }
