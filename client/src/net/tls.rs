@@ -92,7 +92,10 @@ impl TlsFiles {
             ("crl.pem", &self.revoked, &before.revoked),
         ];
         match files.into_iter().find(|(_, now, before)| now.is_none() && before.is_some()) {
-            Some((name, ..)) => Err(wrong(name, "file was removed; restart to run without it")),
+            Some((name @ "crl.pem", ..)) => Err(wrong(name, "file was removed; restart to run without it")),
+            Some((name, ..)) => {
+                Err(wrong(name, "file was removed; restore it. Only a client can restart without it"))
+            }
             None => Ok(()),
         }
     }

@@ -6,12 +6,16 @@ use super::status::ServerStatus;
 
 /// What a failed reload means while the server keeps running.
 pub fn warning(failure: &ReloadFailure) -> String {
-    let restart = if failure.prevents_start { ", and would fail to restart" } else { "" };
-    format!(
-        "cannot load {}. The server keeps using the last valid version, if any{restart}. See its log for the \
-         cause, and fix the file in place, which needs no restart",
-        described(failure)
-    )
+    let problem =
+        format!("cannot load {}, and keeps using the last valid version, if any", described(failure));
+    if failure.prevents_start {
+        format!(
+            "{problem}. The server would fail to restart: see its log for the cause, and fix the file in \
+             place, which needs no restart"
+        )
+    } else {
+        format!("{problem}. See the server's log for the cause")
+    }
 }
 
 /// The reasons against a rolling restart: one for each file that would keep a server down.
