@@ -44,6 +44,31 @@ async fn copies_of_all_servers_exit_with_74_and_the_originals_keep_their_locks()
     listed.exits(0).complains(&["--token-floor"]);
 }
 
+/// The copy starts while the original is down, so the check cannot detect it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_manuals_steps_restore_a_voter_that_a_copy_has_displaced() {
+    let mut originals = Processes::start(3, &[]).await;
+    let endpoints = format!("--endpoints={}", originals.endpoints());
+    finish(raftlock(["lock", "held", "--ttl=10m", &endpoints])).exits(0);
+    let mut copies = Processes::of(1, &[]);
+    assert_eq!(originals.terminate(0).await, Some(0));
+    copy_dir(&originals.servers[0].data, &copies.servers[0].data);
+    copies.spawn(0);
+    until_readyz_passes(&copies, 0).await;
+    originals.spawn(0);
+    assert_eq!(eventually("the original exits", async || originals.ended(0)).await, Some(74));
+    originals.kill(0);
+
+    assert_eq!(copies.terminate(0).await, Some(0));
+    std::fs::remove_dir_all(&originals.servers[0].data).expect("wiped");
+    originals.spawn(0);
+    originals.ready().await;
+    finish(raftlock(["members", "replace", "n1", "n1", &endpoints])).exits(0);
+
+    originals.until_voter(1, "n1", 3).await;
+    finish(raftlock(["lock", "held", "--wait=0", &endpoints])).exits(75);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_directories_can_be_moved_one_at_a_time() {
     let mut cluster = Processes::start(3, &[]).await;
