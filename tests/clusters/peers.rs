@@ -253,10 +253,10 @@ async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continue
     let copied = dir.with_file_name("copy");
     copy_dir(&dir, &copied);
     let held = cluster.client(leader).await.lock(lock("k")).await.expect("granted").into_inner();
-    let (newest, id) = (
-        cluster.status(leader).applied_index,
-        cluster.status(at).node.expect("a status describes its server").id,
-    );
+    // The response can arrive before its entry counts as applied, so wait for one entry more. The
+    // leader keeps appending entries while the lease runs.
+    let newest = cluster.status(leader).applied_index + 1;
+    let id = id(&cluster, at);
     eventually("the follower has acknowledged the entry", async || {
         let members = cluster.status(leader).members;
         members.iter().any(|member| member.id == id && member.matched_index >= Some(newest)).then_some(())
