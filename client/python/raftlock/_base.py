@@ -13,6 +13,7 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from . import _raftlock
+from ._child_exit import register_exit_handlers
 from ._events import Reader, check_hook, start_client
 from ._releases import Releases
 from ._types import ClientClosed, InvalidArgument, LockEvent, LockLost, RaftLockError, Revocation, Unavailable
@@ -107,10 +108,7 @@ class ClientBase(Generic[LockT]):
         """For calls. The first one in a process starts the client there."""
         if not self._calls.is_started():
             self._readers = start_client(self._calls, self._settings["on_event"]) or self._readers
-            if util := sys.modules.get("multiprocessing.util"):
-                # Children of `multiprocessing` end without the handlers of `atexit`.
-                for handler in exit_handlers:
-                    util.Finalize(None, handler, exitpriority=0)
+            register_exit_handlers()
         else:
             for reader in self._readers:
                 reader.start()
@@ -478,9 +476,6 @@ _open_blocks: weakref.WeakKeyDictionary[GuardBase, threading.Thread] = weakref.W
 
 #: The threads and tasks whose last `acquire` failed, and the lock object of that call.
 _failed: weakref.WeakKeyDictionary[object, weakref.ref[LockBase[Any]]] = weakref.WeakKeyDictionary()
-
-#: The `atexit` handlers that children of `multiprocessing` need too.
-exit_handlers: list[Callable[[], None]] = []
 
 #: Clients to close when Python ends.
 clients: weakref.WeakSet[ClientBase[Any]] = weakref.WeakSet()

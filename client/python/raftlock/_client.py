@@ -12,7 +12,8 @@ import time
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, acquired, clients, ends_block, exit_handlers, rest_of_wait
+from ._base import ClientBase, GuardBase, LockBase, acquired, clients, ends_block, rest_of_wait
+from ._child_exit import exit_handlers
 from ._doorbell import current_pool
 from ._events import wait_for_readers
 from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, may_run_again
@@ -433,7 +434,7 @@ def close_clients() -> None:
     global _ends
     _ends = True
     until = time.monotonic() + EXIT_LIMIT
-    others = set(threading.enumerate()) - {threading.current_thread()}
+    others = set(threading.enumerate()) - {threading.current_thread(), threading.main_thread()}
     for client in list(clients):
         for guard, thread in client._open_blocks().items():
             guard._is_closed = True
