@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 from . import _raftlock
 from ._base import ClientBase, GuardBase, LockBase, ends_block, rest_of_wait
 from ._client import end_block
-from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, Revocation, may_run_again
+from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, Revocation, as_loss, may_run_again
 from ._warnings import deferred_work, lost_term, skipped_run, warn
 
 if TYPE_CHECKING:
@@ -406,11 +406,12 @@ class AsyncLock(LockBase["AsyncGuard"]):
                     guard._complete_term()
                     await guard._end_quietly()
                 return output
-            except LockLost as error:
+            except (LockLost, ExceptionGroup) as error:
+                loss = as_loss(error)
                 # It may also be another lock that was lost.
-                if guard is not None and guard.state != "lost":
+                if loss is None or (guard is not None and guard.state != "lost"):
                     raise
-                await _warn(lost_term(self, error))
+                await _warn(lost_term(self, loss))
 
 
 class AsyncGuard(GuardBase):

@@ -16,7 +16,7 @@ from ._base import ClientBase, GuardBase, LockBase, acquired, clients, ends_bloc
 from ._child_exit import exit_handlers
 from ._doorbell import current_pool
 from ._events import wait_for_readers
-from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, may_run_again
+from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, as_loss, may_run_again
 from ._warnings import deferred_work, lost_term, skipped_run, warn
 
 if TYPE_CHECKING:
@@ -344,11 +344,12 @@ class Lock(LockBase["Guard"]):
                     guard._complete_term()
                     guard._end_quietly()
                 return output
-            except LockLost as error:
+            except (LockLost, ExceptionGroup) as error:
+                loss = as_loss(error)
                 # It may also be another lock that was lost.
-                if guard is not None and guard.state != "lost":
+                if loss is None or (guard is not None and guard.state != "lost"):
                     raise
-                warn(lost_term(self, error))
+                warn(lost_term(self, loss))
 
 
 class Guard(GuardBase):

@@ -63,6 +63,14 @@ class LockLost(RaftLockError):
         self.cause = cause
 
 
+def as_loss(error: BaseException) -> LockLost | None:
+    """`error` if it is a `LockLost`, or the first one in an exception group that contains nothing else, as a `TaskGroup` raises."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error if isinstance(error, LockLost) else None
+    losses = [as_loss(inner) for inner in error.exceptions]
+    return None if None in losses else losses[0]
+
+
 class Unavailable(RaftLockError, ConnectionError):
     """No server responded in time."""
 

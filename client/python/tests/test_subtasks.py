@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
+
 import pytest
 import raftlock
 from conftest import Program
+from raftlock.testing import AsyncStubClient, StubClient
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
@@ -37,3 +41,70 @@ print(child.exitcode)
     assert [program.line(), program.line()] == ["held True", "0"], program.end()
     assert program.end() == ""
     assert not client.lock(name, name + "/unreleased").locked()
+
+
+async def check_in_a_subtask(guard: raftlock.Guard | raftlock.AsyncGuard, lose: Callable[[str], None], also_fails: bool = False) -> None:
+    """Loses the lock, and raises that as an exception group."""
+
+    async def check() -> None:
+        lose(guard.name)
+        guard.check()
+
+    async def fail() -> None:
+        raise KeyError
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(check())
+        if also_fails:
+            group.create_task(fail())
+
+
+def test_lead_begins_a_new_term_if_a_subtask_notices_the_loss() -> None:
+    async def main() -> None:
+        terms: list[int] = []
+
+        async def work(guard: raftlock.AsyncGuard) -> int:
+            terms.append(guard.token)
+            if len(terms) == 1:
+                await check_in_a_subtask(guard, stub.lose)
+            return len(terms)
+
+        async with AsyncStubClient() as stub:
+            assert await stub.lock("leader").lead(work) == 2
+
+    asyncio.run(main())
+
+
+def test_blocking_lead_begins_a_new_term_if_a_subtask_notices_the_loss() -> None:
+    terms: list[int] = []
+
+    def work(guard: raftlock.Guard) -> int:
+        terms.append(guard.token)
+        if len(terms) == 1:
+            asyncio.run(check_in_a_subtask(guard, stub.lose))
+        return len(terms)
+
+    with StubClient() as stub:
+        assert stub.lock("leader").lead(work) == 2
+
+
+def test_lead_raises_a_group_that_has_another_error_too() -> None:
+    async def main() -> None:
+        async with AsyncStubClient() as stub:
+            with pytest.raises(ExceptionGroup) as raised:
+                await stub.lock("leader").lead(lambda guard: check_in_a_subtask(guard, stub.lose, also_fails=True))
+        assert {type(error) for error in raised.value.exceptions} == {raftlock.LockLost, KeyError}
+
+    asyncio.run(main())
+
+
+def test_lead_raises_a_group_with_the_loss_of_another_lock() -> None:
+    async def main() -> None:
+        async def work(_: raftlock.AsyncGuard) -> None:
+            await check_in_a_subtask(await stub.lock("other"), stub.lose)
+
+        async with AsyncStubClient() as stub:
+            with pytest.raises(ExceptionGroup):
+                await stub.lock("leader").lead(work)
+
+    asyncio.run(main())
