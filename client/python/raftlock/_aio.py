@@ -16,7 +16,7 @@ from . import _raftlock
 from ._base import ClientBase, GuardBase, LockBase, ends_block, rest_of_wait
 from ._client import end_block
 from ._types import AlreadyDone, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, Revocation, as_loss, may_run_again
-from ._warnings import deferred_work, lost_term, skipped_run, warn
+from ._warnings import deferred_work, lost_term, skipped_run, uncanceled_block, warn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Mapping
@@ -124,9 +124,17 @@ _log_threads = threading.Semaphore(16)
 
 
 async def _warn(text: str | None) -> None:
-    """Logs on another thread, because a handler that blocks the event loop would also keep other tasks from learning of a loss."""
-    if text is None or not _log_threads.acquire(blocking=False):
-        return
+    if text is not None and (logged := _log_in_background(text)):
+        await asyncio.wait([logged], timeout=LOG_LIMIT)
+
+
+def _log_in_background(text: str) -> asyncio.Future[None] | None:
+    """
+    Logs on another thread, because a handler that blocks the event loop would also keep other tasks from learning of a loss. Returns a
+    future that is done once the warning is logged, or `None` if it was dropped.
+    """
+    if not _log_threads.acquire(blocking=False):
+        return None
     loop = asyncio.get_running_loop()
     logged: asyncio.Future[None] = loop.create_future()
 
@@ -142,8 +150,8 @@ async def _warn(text: str | None) -> None:
         threading.Thread(target=log, name="raftlock-log", daemon=True).start()
     except RuntimeError:  # The process is at its thread limit.
         _log_threads.release()
-        return
-    await asyncio.wait([logged], timeout=LOG_LIMIT)
+        return None
+    return logged
 
 
 async def _finished(name: str, output: object) -> Any:
@@ -323,7 +331,8 @@ class AsyncLock(LockBase["AsyncGuard"]):
 
     def __aenter__(self) -> Coroutine[Any, Any, AsyncGuard]:
         """
-        Acquire the lock, or raise `NotAcquired` after its `wait`. If the lock is lost, the block is canceled and `LockLost` is raised.
+        Acquire the lock, or raise `NotAcquired` after its `wait`. If the lock is lost, the task that entered the block is canceled, and
+        `LockLost` is raised.
         """
         # Not in the coroutine, which does not see who has called this.
         frame = sys._getframe(1)
@@ -521,7 +530,8 @@ class _Loss:
             answer.add_done_callback(self._poll)
         elif (guard := self._guard()) is not None and guard.state == "lost":
             self._is_lost = True
-            self._task.cancel()
+            if not self._task.cancel():
+                _log_in_background(uncanceled_block(guard.name))
 
     def is_loop_closed(self) -> bool:
         """If so, the block can never end."""

@@ -38,6 +38,13 @@ def lost_term(lock: object, error: LockLost) -> str | None:
     return None if error.cause == "closed" else f"{lock}: lost leadership, waiting to reacquire the lock: {error}"
 
 
+def uncanceled_block(name: str) -> str:
+    return (
+        f"{name}: the lock is lost, but its block cannot be canceled, because the task that entered the block has ended. "
+        "Enter the block in the task that does the work, or call guard.check() before each step"
+    )
+
+
 def deferred_work(name: str, output: object) -> str | None:
     """Describes a result that continues its work after the lock is released. Raising an error would break released programs."""
     futures = tuple(module.Future for module in map(sys.modules.get, ("asyncio.futures", "concurrent.futures")) if module)

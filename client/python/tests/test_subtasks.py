@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 
 import pytest
 import raftlock
 from conftest import Program
 from raftlock.testing import AsyncStubClient, StubClient
+from raftlock_harness import until_async
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
@@ -108,3 +110,27 @@ def test_lead_raises_a_group_with_the_loss_of_another_lock() -> None:
                 await stub.lock("leader").lead(work)
 
     asyncio.run(main())
+
+
+def test_a_loss_that_can_cancel_no_task_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    def warnings() -> list[str | None]:
+        """The names of the threads that have logged the warning."""
+        return [record.threadName for record in caplog.records if "cannot be canceled" in record.getMessage()]
+
+    async def is_logged() -> bool:
+        return bool(warnings())
+
+    async def main() -> None:
+        async with AsyncStubClient() as stub:
+            async with AsyncExitStack() as stack:
+                await asyncio.gather(stack.enter_async_context(stub.lock("released")))
+
+            with pytest.raises(raftlock.LockLost):
+                async with AsyncExitStack() as stack:
+                    await asyncio.gather(stack.enter_async_context(stub.lock("lost")))
+                    assert not warnings()
+                    stub.lose("lost")
+                    await until_async("the loss is logged", is_logged)
+
+    asyncio.run(main())
+    assert warnings() == ["raftlock-log"]
