@@ -17,6 +17,7 @@ from ._child_exit import register_exit_handlers
 from ._events import Reader, check_hook, start_client
 from ._releases import Releases
 from ._types import ClientClosed, InvalidArgument, LockEvent, LockLost, RaftLockError, Revocation, Unavailable
+from ._unreleased import Acquisitions, acquired, keep
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -206,6 +207,10 @@ def _with_settings(made: type[ClientBase[Any]], settings: dict[str, Any]) -> Cli
     return made(**settings)
 
 
+def _nowhere() -> None:
+    return None
+
+
 class GuardBase:
     """A held lock, which is renewed in the background until it is released."""
 
@@ -214,8 +219,11 @@ class GuardBase:
         self._client = client
         self._native = native
         self._background_release = background_release
-        # Where its lock has noted it, if it was acquired without a block.
-        self._noted_in: dict[Any, object] = {}
+        # Where its lock has noted it, if it was acquired without a block. Weak, so that a swept guard is freed immediately.
+        self._noted_in: Callable[[], Acquisitions[Any] | None] = _nowhere
+        self._is_swept = False
+        # How many older lost guards of its lock object this one stands for.
+        self._older_losses = 0
         # The thread or task that has called `__enter__` itself.
         self._entered_by: object = None
         self._is_marked = False
@@ -263,7 +271,11 @@ class GuardBase:
 
     def _forget(self) -> None:
         acquired.discard(self)
-        self._noted_in.pop(self, None)
+        if (acquisitions := self._noted_in()) is not None:
+            acquisitions.pop(self, None)
+
+    def _is_in_block(self) -> bool:
+        return self in _open_blocks
 
     def _end_block(self) -> None:
         _open_blocks.pop(self, None)
@@ -289,7 +301,7 @@ class GuardBase:
 
     def __repr__(self) -> str:
         # Reading `state` would count as noticing the close, which forfeits a job's done mark.
-        state = "lost" if self._is_closed and self in _open_blocks else self.state
+        state = "lost" if self._is_closed and self._is_in_block() else self.state
         return f"<{type(self).__name__} {self.name!r} token={self.token} {state}>"
 
 
@@ -355,7 +367,7 @@ class LockBase(Generic[GuardT]):
         # The guards of blocks, with the frames that have entered them.
         self._blocks: dict[GuardT, object] = {}
         # The guards of `acquire` with the threads or tasks that have called it, and those of who calls `__enter__` himself, with his frame.
-        self._acquired: dict[GuardT, object] = {}
+        self._acquired: Acquisitions[GuardT] = Acquisitions()
 
     def _ask(self, wait: Seconds | None, is_block: bool) -> _raftlock.Call[_raftlock.Guard]:
         return self._client._native.acquire(self._names, wait=wait, is_block=is_block, **self._options)
@@ -415,9 +427,9 @@ class LockBase(Generic[GuardT]):
     def _keep_acquired(self, caller: object, guard: GuardT) -> None:
         if _failed:
             _failed.pop(caller, None)
-        guard._noted_in = self._acquired
+        guard._noted_in = weakref.ref(self._acquired)
         self._acquired[guard] = caller
-        acquired.add(guard)
+        keep(guard)
 
     def _note_failure(self, caller: object) -> None:
         if caller is not None:
@@ -448,6 +460,9 @@ class LockBase(Generic[GuardT]):
             raise RuntimeError(f"{self} is not acquired")
         if are_alike and all(guard.held for guard in guards):
             guards = guards[:1]
+        if len(guards) == 1 and guards[0]._older_losses:
+            guards[0]._older_losses -= 1
+            guards[0].check()
         taken = [self._acquired.pop(guard, _GONE) for guard in guards]
         if taken == [_GONE]:
             # Another thread has just taken the same one.
@@ -467,9 +482,6 @@ class LockBase(Generic[GuardT]):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {', '.join(map(repr, self._names))}>"
 
-
-#: What `acquire` has acquired stays held until it is released, also if nobody has a reference to it.
-acquired: set[GuardBase] = set()
 
 #: The guards of the blocks that have not ended, and the threads that entered them.
 _open_blocks: weakref.WeakKeyDictionary[GuardBase, threading.Thread] = weakref.WeakKeyDictionary()

@@ -9,14 +9,16 @@ import math
 import sys
 import threading
 import time
+import weakref
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from . import _raftlock
-from ._base import ClientBase, GuardBase, LockBase, acquired, clients, ends_block, rest_of_wait
+from ._base import ClientBase, GuardBase, LockBase, clients, ends_block, rest_of_wait
 from ._child_exit import exit_handlers
 from ._doorbell import current_pool
 from ._events import wait_for_readers
 from ._types import AlreadyDone, ClientClosed, LockInfo, LockLost, LockSummary, NotAcquired, RaftLockError, as_loss, may_run_again
+from ._unreleased import acquired
 from ._warnings import deferred_work, lost_term, skipped_run, warn
 
 if TYPE_CHECKING:
@@ -32,6 +34,19 @@ _local = threading.local()
 
 
 class _Caller:
+    """A thread or greenlet. Must be created on that thread."""
+
+    def __init__(self) -> None:
+        # Python frees a thread's local values when the thread ends.
+        _local.lifetime = _Lifetime()
+        self._lifetime = weakref.ref(_local.lifetime)
+
+    def done(self) -> bool:
+        """Whether the thread has ended, like `Task.done`."""
+        return self._lifetime() is None
+
+
+class _Lifetime:
     """Unlike a plain `object`, it can be weakly referenced."""
 
 
