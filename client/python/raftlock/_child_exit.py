@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import threading
 from typing import TYPE_CHECKING
@@ -21,32 +20,17 @@ def register_exit_handlers() -> None:
 
 
 def _finalize() -> None:
-    """Before Python 3.13, a child runs its finalizers before it joins its threads, which may still be working under a lock."""
-    others = _other_threads()
-    if not others:
-        _run_handlers()
-    elif not any(isinstance(thread, _ExitThread) for thread in others):
-        # Joining here would hang on an idle `ThreadPoolExecutor`, which Python stops only later.
-        # If no thread can be started, the locks expire.
-        with contextlib.suppress(RuntimeError):
-            _ExitThread(name="raftlock-exit", daemon=False).start()
+    try:
+        if sys.version_info < (3, 13):
+            _join_threads()
+    finally:
+        for handler in exit_handlers:
+            handler()
 
 
-class _ExitThread(threading.Thread):
-    """Runs the handlers once all other threads have ended. There must be only one, or they would join each other."""
-
-    def run(self) -> None:
-        while others := _other_threads():
-            others[0].join()
-        _run_handlers()
-
-
-def _other_threads() -> list[threading.Thread]:
-    """The threads that Python waits for before it exits."""
+def _join_threads() -> None:
+    """Older Pythons join a child's threads only after its finalizers, but those threads may still be working under a lock."""
     current = threading.current_thread()
-    return [thread for thread in threading.enumerate() if thread is not current and not thread.daemon and thread.is_alive()]
-
-
-def _run_handlers() -> None:
-    for handler in exit_handlers:
-        handler()
+    if any(thread is not current and not thread.daemon for thread in threading.enumerate()):
+        # The child would call this next. Unlike `Thread.join`, it first stops an idle `ThreadPoolExecutor`.
+        threading._shutdown()  # type: ignore[attr-defined]

@@ -450,7 +450,7 @@ def close_clients() -> None:
     global _ends
     _ends = True
     until = time.monotonic() + EXIT_LIMIT
-    others = set(threading.enumerate()) - {threading.current_thread(), threading.main_thread()}
+    others = set(threading.enumerate()) - {threading.current_thread()}
     for client in list(clients):
         for guard, thread in client._open_blocks().items():
             guard._is_closed = True

@@ -17,14 +17,16 @@ from raftlock_harness import until_async
 def test_a_child_of_multiprocessing_keeps_the_lock_of_a_thread_that_outlives_the_target(
     client: raftlock.Client, name: str, method: str
 ) -> None:
-    """The child has two clients, so two finalizers. Its idle thread pool must not block the exit."""
+    """The child has two clients, so two finalizers. Neither its idle thread pool nor a thread that joins all others may block the exit."""
     target = """
 import concurrent.futures, raftlock, threading
 def work():
     with raftlock.Client().lock(name) as guard:
         raftlock.Client().lock(name + '/unreleased').acquire()
         is_holding.set()
-        threading.main_thread().join()
+        for thread in threading.enumerate():
+            if thread is not threading.current_thread() and not thread.daemon:
+                thread.join()
         print(guard.state, raftlock.Client().holds(name, guard.token), flush=True)
 is_holding = threading.Event()
 pool = concurrent.futures.ThreadPoolExecutor()
