@@ -17,7 +17,7 @@ from ._child_exit import register_exit_handlers
 from ._events import Reader, check_hook, start_client
 from ._releases import Releases
 from ._types import ClientClosed, InvalidArgument, LockEvent, LockLost, RaftLockError, Revocation, Unavailable
-from ._unreleased import Acquisitions, acquired, keep
+from ._unreleased import Acquisitions, PrunedLosses, acquired, keep
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -214,16 +214,19 @@ def _nowhere() -> None:
 class GuardBase:
     """A held lock, which is renewed in the background until it is released."""
 
+    # For `_unreleased.py`.
+    _ttl: Seconds = 0
+    _overdue_at: float | None = None
+    _swept_cause: str | None = None
+    _counted_in: PrunedLosses | None = None
+
     def __init__(self, client: ClientBase[Any], native: _raftlock.Guard, background_release: bool) -> None:
         # So that the client still exists when Python ends, and frees the lock.
         self._client = client
         self._native = native
         self._background_release = background_release
-        # Where its lock has noted it, if it was acquired without a block. Weak, so that a swept guard is freed immediately.
+        # Where its lock has noted it, if it was acquired without a block. Weak, to avoid a reference cycle.
         self._noted_in: Callable[[], Acquisitions[Any] | None] = _nowhere
-        self._is_swept = False
-        # How many older lost guards of its lock object this one stands for.
-        self._older_losses = 0
         # The thread or task that has called `__enter__` itself.
         self._entered_by: object = None
         self._is_marked = False
@@ -273,6 +276,9 @@ class GuardBase:
         acquired.discard(self)
         if (acquisitions := self._noted_in()) is not None:
             acquisitions.pop(self, None)
+        if (losses := self._counted_in) is not None:
+            self._counted_in = None
+            losses.count = max(0, losses.count - 1)
 
     def _is_in_block(self) -> bool:
         return self in _open_blocks
@@ -427,6 +433,7 @@ class LockBase(Generic[GuardT]):
     def _keep_acquired(self, caller: object, guard: GuardT) -> None:
         if _failed:
             _failed.pop(caller, None)
+        guard._ttl = self._options["ttl"] or self._client._settings["default_ttl"]
         guard._noted_in = weakref.ref(self._acquired)
         self._acquired[guard] = caller
         keep(guard)
@@ -451,6 +458,8 @@ class LockBase(Generic[GuardT]):
         """
         noted = self._acquired.copy()
         guards = [guard for guard, holder in noted.items() if holder is caller][-1:]
+        if not guards:
+            self._acquired.release_pruned(caller)
         if not guards and not are_alike:
             # A class around the lock enters and leaves in two functions, but mostly in one thread or task.
             entered_here = [guard for guard in noted if guard._entered_by is self._caller()]
@@ -460,9 +469,6 @@ class LockBase(Generic[GuardT]):
             raise RuntimeError(f"{self} is not acquired")
         if are_alike and all(guard.held for guard in guards):
             guards = guards[:1]
-        if len(guards) == 1 and guards[0]._older_losses:
-            guards[0]._older_losses -= 1
-            guards[0].check()
         taken = [self._acquired.pop(guard, _GONE) for guard in guards]
         if taken == [_GONE]:
             # Another thread has just taken the same one.

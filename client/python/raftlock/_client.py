@@ -42,7 +42,7 @@ class _Caller:
         self._lifetime = weakref.ref(_local.lifetime)
 
     def done(self) -> bool:
-        """Whether the thread has ended, like `Task.done`."""
+        """Whether the thread has exited, like `Task.done`."""
         return self._lifetime() is None
 
 

@@ -1,5 +1,5 @@
 """
-Keeps the guards that `acquire` has returned until they are released or lost.
+Keeps the guards that `acquire` has returned, until they are released or swept.
 
 A lock stays held even if the application has no reference to its guard. But a lock that is left to expire is never released, so lost guards
 are swept. Nothing here takes a mutex, because signal handlers and forked children acquire locks too.
@@ -7,8 +7,11 @@ are swept. Nothing here takes a mutex, because signal handlers and forked childr
 
 from __future__ import annotations
 
+import time
 import weakref
 from typing import TYPE_CHECKING, TypeVar
+
+from ._types import LockLost
 
 if TYPE_CHECKING:
     from ._base import GuardBase
@@ -24,31 +27,64 @@ acquired: set[GuardBase] = set()
 #: Doubles with the number of held locks, so that sweeps take constant time per acquire.
 _sweep_size = SWEEP_SIZE_MIN
 
+_GONE = object()
+
+
+class PrunedLosses:
+    """Counts one caller's lost guards that a lock object has dropped. Releasing them must still fail, and not free another holder's lock."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.cause = "expired"
+
 
 class Acquisitions(dict[GuardT, object]):
     """The guards that a lock object's `release` chooses from, oldest first, each with the thread, task or frame that acquired it."""
 
-    def merge_swept(self) -> None:
-        """
-        Replaces each run of one caller's swept guards with the newest of them, which counts the others. Each of the caller's releases must
-        still fail, instead of releasing a permit that is held. The threads and tasks that have ended count as one caller.
-        """
+    #: By caller. Created on demand, because most lock objects never need it.
+    _pruned: weakref.WeakKeyDictionary[object, PrunedLosses] | None = None
+
+    def prune(self) -> None:
+        """Of the swept guards with which a caller's acquisitions begin, keeps only the newest. Callers that have exited count as one."""
         newest: dict[object, GuardT] = {}
+        holding: set[object] = set()
         for guard, caller in self.copy().items():
-            key = _ENDED if _has_ended(caller) else caller
-            older = newest.get(key)
-            newest[key] = guard
-            if older is not None and older._is_swept and guard._is_swept and self.pop(older, _GONE) is not _GONE:
-                guard._older_losses += older._older_losses + 1
+            key = None if _has_exited(caller) else caller
+            if guard._swept_cause is None:
+                holding.add(key)
+            elif key is None or key not in holding:
+                if (older := newest.get(key)) is not None:
+                    self._drop(older, key)
+                newest[key] = guard
+
+    def _drop(self, guard: GuardT, caller: object) -> None:
+        if caller is None:
+            self.pop(guard, None)
+            return
+        if self._pruned is None:
+            self._pruned = weakref.WeakKeyDictionary()
+        losses = self._pruned.setdefault(caller, PrunedLosses())
+
+        # Count first, so that a concurrent release finds either the guard or the count.
+        losses.count += 1
+        if self.pop(guard, _GONE) is _GONE:
+            losses.count -= 1
+        else:
+            losses.cause = guard._swept_cause or losses.cause
+            guard._counted_in = losses
+
+    def release_pruned(self, caller: object) -> None:
+        """Raises `LockLost` if the caller has not released all of its pruned guards yet."""
+        losses = self._pruned.get(caller) if self._pruned and not _has_exited(caller) else None
+        if losses is not None and losses.count > 0:
+            losses.count -= 1
+            raise LockLost(f"lock lost ({losses.cause})", cause=losses.cause)
 
 
-_ENDED = object()
-_GONE = object()
-
-
-def _has_ended(caller: object) -> bool:
+def _has_exited(caller: object) -> bool:
+    """Also true for anything but a thread or a task."""
     done = getattr(caller, "done", None)
-    return done is not None and bool(done())
+    return done is None or bool(done())
 
 
 def keep(guard: GuardBase) -> None:
@@ -62,15 +98,37 @@ def keep(guard: GuardBase) -> None:
 def _sweep() -> None:
     locks: dict[int, Acquisitions[GuardBase]] = {}
     for guard in acquired.copy():
-        # Reading a block's state would count as its work having noticed that the client is closed.
-        if guard._is_in_block() or guard.state not in ("lost", "released"):
+        cause = _final_loss(guard)
+        if cause is None:
             continue
+        if cause == "max_hold":
+            # An `extend` may have prolonged the lease, so dropping the guard must still not release the lock.
+            weakref.finalize(guard, guard._native.abandon_if_overdue).atexit = False
+        guard._swept_cause = cause
         acquired.discard(guard)
-        guard._is_swept = True
-        # Past its maximum hold time, a lock is lost while its lease still runs. Dropping the guard must not release it.
-        weakref.finalize(guard, guard._native.abandon_if_overdue).atexit = False
         if (acquisitions := guard._noted_in()) is not None:
             locks[id(acquisitions)] = acquisitions
 
     for acquisitions in locks.values():
-        acquisitions.merge_swept()
+        acquisitions.prune()
+
+
+def _final_loss(guard: GuardBase) -> str | None:
+    """The cause of the guard's loss, once there is nothing left to release."""
+    # If the client is closed, checking a block's guard would forfeit its job's done mark.
+    if guard._is_in_block() or guard.held:
+        return None
+    try:
+        guard.check()
+    except LockLost as loss:
+        return None if loss.cause == "max_hold" and _may_have_lease(guard) else loss.cause
+    return None
+
+
+def _may_have_lease(guard: GuardBase) -> bool:
+    """Past its maximum hold time, a lock is lost, but its lease runs for up to a TTL more. Until then, a release or a close frees it."""
+    now = time.monotonic()
+    if guard._overdue_at is None:
+        guard._overdue_at = now
+    ttl = guard._ttl
+    return now - guard._overdue_at < (ttl if isinstance(ttl, (int, float)) else ttl.total_seconds())

@@ -1,4 +1,4 @@
-"""The client forgets the locks that `acquire` left to expire, without changing what a later `release` does."""
+"""The client forgets the locks that `acquire` left to expire. Releasing such a lock still fails, and frees no other holder's."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 import raftlock
 from conftest import LONG_TTL, Program
 from raftlock.testing import AsyncStubClient, StubClient
-from raftlock_harness import WAIT_SECONDS
+from raftlock_harness import WAIT_SECONDS, until
 
 #: After a sweep, a lock object has only its newest lost guard, and perhaps that of a thread whose locals are not freed yet.
 KEPT_MAX = 2
@@ -149,27 +149,43 @@ def test_nested_acquisitions_are_still_released_in_reverse_order(client: raftloc
     assert outer.held
 
 
-@pytest.mark.parametrize("has_own_client", [False, True])
-def test_forgetting_a_lock_past_its_maximum_hold_time_does_not_release_it(client: raftlock.Client, name: str, has_own_client: bool) -> None:
-    holder = raftlock.Client(connect_timeout=WAIT_SECONDS) if has_own_client else client
-    guard = acquire(holder.lock(name, ttl=LONG_TTL, max_hold=0.1))
-    assert guard.wait_until_lost(WAIT_SECONDS)
+@pytest.mark.parametrize("released", [0, 1])
+def test_releasing_a_lost_guard_directly_counts_as_one_release(released: int) -> None:
+    with StubClient() as stub, ThreadPoolExecutor(1) as other_thread:
+        slots = stub.lock("slots", permits=(1, 4))
+        lost = [acquire_and_lose(stub, slots) for _ in range(2)]
+        other = other_thread.submit(acquire, slots).result()
+
+        sweep()
+        with pytest.raises(raftlock.LockLost):
+            lost[released].release()
+        with pytest.raises(raftlock.LockLost):
+            slots.release()
+        assert other.held
+        slots.release()
+        assert other.state == "released"
+
+
+def test_closing_still_frees_a_lock_past_its_maximum_hold_time(client: raftlock.Client, name: str) -> None:
+    with raftlock.Client(connect_timeout=WAIT_SECONDS) as holder:
+        assert acquire(holder.lock(name, ttl=LONG_TTL, max_hold=0.1)).wait_until_lost(WAIT_SECONDS)
+        sweep()
+        assert client.lock(name).locked()
+    assert not client.lock(name).locked()
+
+
+def test_forgetting_an_extended_lock_past_its_maximum_hold_time_does_not_release_it(client: raftlock.Client, name: str) -> None:
+    guard = acquire(client.lock(name, ttl=2, max_hold=2))
+    guard.extend(LONG_TTL)
     reference = weakref.ref(guard)
-    del guard, holder
+    del guard
 
-    sweep()
-    assert reference() is None
+    def is_forgotten() -> bool:
+        sweep()
+        return reference() is None
+
+    until("the guard is forgotten", is_forgotten)
     assert client.lock(name).acquire(timeout=1) is None
-
-
-def test_a_swept_lock_past_its_maximum_hold_time_can_still_be_released(client: raftlock.Client, name: str) -> None:
-    lock = client.lock(name, max_hold=0.1)
-    assert acquire(lock).wait_until_lost(WAIT_SECONDS)
-
-    sweep()
-    with pytest.raises(raftlock.LockLost):
-        lock.release()
-    assert client.lock(name).acquire(timeout=WAIT_SECONDS)
 
 
 @pytest.mark.shared_lock_object
