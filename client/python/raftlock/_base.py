@@ -17,7 +17,7 @@ from ._child_exit import register_exit_handlers
 from ._events import Reader, check_hook, start_client
 from ._releases import Releases
 from ._types import ClientClosed, InvalidArgument, LockEvent, LockLost, RaftLockError, Revocation, Unavailable
-from ._unreleased import Acquisitions, PrunedLosses, acquired, keep
+from ._unreleased import Acquisitions, KeptGuard, acquired, keep
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -207,26 +207,14 @@ def _with_settings(made: type[ClientBase[Any]], settings: dict[str, Any]) -> Cli
     return made(**settings)
 
 
-def _nowhere() -> None:
-    return None
-
-
-class GuardBase:
+class GuardBase(KeptGuard):
     """A held lock, which is renewed in the background until it is released."""
-
-    # For `_unreleased.py`.
-    _ttl: Seconds = 0
-    _overdue_at: float | None = None
-    _swept_cause: str | None = None
-    _counted_in: PrunedLosses | None = None
 
     def __init__(self, client: ClientBase[Any], native: _raftlock.Guard, background_release: bool) -> None:
         # So that the client still exists when Python ends, and frees the lock.
         self._client = client
         self._native = native
         self._background_release = background_release
-        # Where its lock has noted it, if it was acquired without a block. Weak, to avoid a reference cycle.
-        self._noted_in: Callable[[], Acquisitions[Any] | None] = _nowhere
         # The thread or task that has called `__enter__` itself.
         self._entered_by: object = None
         self._is_marked = False
@@ -271,14 +259,6 @@ class GuardBase:
     def check(self) -> None:
         """Raise `LockLost` if the lock is not held. Makes no network request, so it is cheap to call often."""
         self._native.check()
-
-    def _forget(self) -> None:
-        acquired.discard(self)
-        if (acquisitions := self._noted_in()) is not None:
-            acquisitions.pop(self, None)
-        if (losses := self._counted_in) is not None:
-            self._counted_in = None
-            losses.count = max(0, losses.count - 1)
 
     def _is_in_block(self) -> bool:
         return self in _open_blocks

@@ -9,25 +9,57 @@ from __future__ import annotations
 
 import time
 import weakref
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ._types import LockLost
 
 if TYPE_CHECKING:
-    from ._base import GuardBase
+    from collections.abc import Callable
+    from datetime import timedelta
 
-GuardT = TypeVar("GuardT", bound="GuardBase")
+    from . import _raftlock
+
+GuardT = TypeVar("GuardT", bound="KeptGuard")
 
 #: The size of `acquired` that triggers the first sweep. It is small, because each guard can keep a client and its threads alive.
 SWEEP_SIZE_MIN = 16
 
 #: The guards that are neither released nor swept.
-acquired: set[GuardBase] = set()
+acquired: set[KeptGuard] = set()
 
 #: Doubles with the number of held locks, so that sweeps take constant time per acquire.
 _sweep_size = SWEEP_SIZE_MIN
 
 _GONE = object()
+
+
+class KeptGuard:
+    """The part of a guard that a sweep needs."""
+
+    _client: Any
+    _native: _raftlock.Guard
+    _ttl: float | timedelta = 0
+    #: Where its lock has noted it, if it was acquired without a block. Weak, to avoid a reference cycle.
+    _noted_in: Callable[[], Acquisitions[Any] | None] | None = None
+    #: When a sweep first found the lock past its maximum hold time.
+    _overdue_at: float | None = None
+    #: The cause of the loss, once the guard is swept.
+    _swept_cause: str | None = None
+    _counted_in: PrunedLosses | None = None
+
+    def _is_in_block(self) -> bool:
+        raise NotImplementedError
+
+    def _acquisitions(self) -> Acquisitions[Any] | None:
+        return self._noted_in() if self._noted_in is not None else None
+
+    def _forget(self) -> None:
+        acquired.discard(self)
+        if (acquisitions := self._acquisitions()) is not None:
+            acquisitions.pop(self, None)
+        if (losses := self._counted_in) is not None:
+            self._counted_in = None
+            losses.count = max(0, losses.count - 1)
 
 
 class PrunedLosses:
@@ -87,7 +119,7 @@ def _has_exited(caller: object) -> bool:
     return done is None or bool(done())
 
 
-def keep(guard: GuardBase) -> None:
+def keep(guard: KeptGuard) -> None:
     global _sweep_size
     acquired.add(guard)
     if len(acquired) >= _sweep_size:
@@ -96,7 +128,7 @@ def keep(guard: GuardBase) -> None:
 
 
 def _sweep() -> None:
-    locks: dict[int, Acquisitions[GuardBase]] = {}
+    locks: dict[int, Acquisitions[KeptGuard]] = {}
     for guard in acquired.copy():
         cause = _final_loss(guard)
         if cause is None:
@@ -106,26 +138,26 @@ def _sweep() -> None:
             weakref.finalize(guard, guard._native.abandon_if_overdue).atexit = False
         guard._swept_cause = cause
         acquired.discard(guard)
-        if (acquisitions := guard._noted_in()) is not None:
+        if (acquisitions := guard._acquisitions()) is not None:
             locks[id(acquisitions)] = acquisitions
 
     for acquisitions in locks.values():
         acquisitions.prune()
 
 
-def _final_loss(guard: GuardBase) -> str | None:
+def _final_loss(guard: KeptGuard) -> str | None:
     """The cause of the guard's loss, once there is nothing left to release."""
     # If the client is closed, checking a block's guard would forfeit its job's done mark.
-    if guard._is_in_block() or guard.held:
+    if guard._is_in_block() or guard._native.remaining() > 0:
         return None
     try:
-        guard.check()
+        guard._native.check()
     except LockLost as loss:
         return None if loss.cause == "max_hold" and _may_have_lease(guard) else loss.cause
     return None
 
 
-def _may_have_lease(guard: GuardBase) -> bool:
+def _may_have_lease(guard: KeptGuard) -> bool:
     """Past its maximum hold time, a lock is lost, but its lease runs for up to a TTL more. Until then, a release or a close frees it."""
     now = time.monotonic()
     if guard._overdue_at is None:
