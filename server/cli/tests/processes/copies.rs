@@ -8,6 +8,8 @@ use crate::support::Processes;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_of_all_servers_exit_with_74_and_the_originals_keep_their_locks() {
+    // The check gives up after a second, and unoptimized TLS handshakes need CPU time.
+    raftlock_harness::cpu::reserve_core();
     let mut originals = Processes::start_with_tls(3, &[]).await;
     let client = originals.tls("client").display().to_string();
     let endpoints = originals.endpoints();
