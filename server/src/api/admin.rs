@@ -95,6 +95,10 @@ impl AdminService {
         raft.machine().count(counters);
         let leadership = raft.leadership().borrow().clone();
         let positions = raft.positions();
+        // Right after startup, Raft reports the state of a new learner instead of the stored one.
+        if positions.members.is_empty() && self.bootstrap.started_with_log() {
+            return status;
+        }
         let leader_id = leadership.leader.as_ref().map_or(0, |(id, _)| *id);
         if let Some(node) = &mut status.node {
             node.role = leadership.role.to_owned();

@@ -64,6 +64,9 @@ fn without_membership(status: &StatusResponse) -> String {
                 --bootstrap-expect requires, and check --seeds and --peer-advertise"
             .to_owned();
     }
+    if status.node.as_ref().is_none_or(|node| node.role != "learner") {
+        return "this server is still starting".to_owned();
+    }
     format!(
         "this server has a new data directory, and is waiting for its cluster's leader to contact it. \
          Check that the other servers have a quorum, and can reach this server's --peer-advertise \
@@ -74,4 +77,22 @@ fn without_membership(status: &StatusResponse) -> String {
 fn names(members: &[&MemberStatus]) -> String {
     let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     names.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use raftlock_proto::v1::NodeStatus;
+
+    use super::*;
+
+    #[test]
+    fn a_member_that_is_loading_its_data_is_not_taken_for_a_rebuilt_one() {
+        let advice = |role: &str| {
+            let node = Some(NodeStatus { role: role.to_owned(), ..Default::default() });
+            let status = StatusResponse { cluster_id: "5f".to_owned(), node, ..Default::default() };
+            lacks_voters(&status).expect("it knows no voters")
+        };
+        assert_eq!(advice("starting"), "this server is still starting");
+        assert!(advice("learner").contains("new data directory"));
+    }
 }

@@ -111,6 +111,11 @@ impl Bootstrap {
         self.store.value(CLUSTER).and_then(|bytes| ClusterId::from_slice(&bytes))
     }
 
+    /// Whether the data directory had log entries at startup.
+    pub fn started_with_log(&self) -> bool {
+        self.last_log > 0
+    }
+
     /// This server's ID, name and addresses.
     pub fn me(&self) -> &(u64, Member) {
         &self.me
