@@ -68,7 +68,8 @@ fn lock_table(c: &mut Criterion) {
     }
     group.throughput(Throughput::Elements(2 * FLOOR_NAMES));
     group.bench_function(BenchmarkId::new("floor_hash_map", FLOOR_NAMES), |bencher| {
-        let names = || (0..FLOOR_NAMES).map(|number| format!("bench:1:{number}")).collect::<Vec<_>>();
+        let names =
+            || (0..FLOOR_NAMES).map(|number| format!("bench:1:{number}")).collect::<Vec<_>>();
         let mut held: HashMap<String, u64> = HashMap::new();
         bencher.iter_batched(
             || [names(), names()],
@@ -140,7 +141,8 @@ fn table_with_sessions(count: u64) -> (LockTable, Vec<SessionId>) {
 fn held_batches() -> Vec<Vec<u8>> {
     let command = |number: u64| {
         let name = format!("held{:04}{number:08}", number / 100_000);
-        let (session, ticket) = (SessionId::new(number % HOLDERS + 1), Ticket::new(number / HOLDERS + 1));
+        let (session, ticket) =
+            (SessionId::new(number % HOLDERS + 1), Ticket::new(number / HOLDERS + 1));
         acquire(session, ticket, &name, Ticket::new(1))
     };
     let batch = |first: u64| (first..first + HELD_PER_BATCH).map(command).collect();
@@ -179,7 +181,8 @@ fn acquires_and_releases(session: SessionId, next: &mut Next, count: u64) -> [Ba
         acked,
     };
     let batch = |commands| Batch { commands, ..Batch::new(0) };
-    let batches = [batch(numbers.clone().map(acquire).collect()), batch(numbers.map(release).collect())];
+    let batches =
+        [batch(numbers.clone().map(acquire).collect()), batch(numbers.map(release).collect())];
     next.ticket += count;
     next.token += count;
     batches

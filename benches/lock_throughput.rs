@@ -3,7 +3,9 @@
 //! Each pair takes two round trips and two commits, and every commit waits for an fsync. The more pairs run concurrently, the
 //! more operations share an fsync.
 
-use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main};
+use criterion::{
+    BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main,
+};
 use futures_util::future::join_all;
 use raftlock::Client;
 use raftlock_benches::tempdir_on_disk;
@@ -38,9 +40,9 @@ fn lock_throughput(c: &mut Criterion) {
             group.throughput(Throughput::Elements(in_flight as u64));
             group.bench_function(BenchmarkId::from_parameter(in_flight), |bencher| {
                 LazyCell::force(&warm);
-                bencher
-                    .to_async(&runtime)
-                    .iter(|| join_all((0..in_flight).map(|number| acquire_and_release(&client, number))));
+                bencher.to_async(&runtime).iter(|| {
+                    join_all((0..in_flight).map(|number| acquire_and_release(&client, number)))
+                });
             });
         }
         group.finish();

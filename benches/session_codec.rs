@@ -7,8 +7,8 @@ use std::time::Duration;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use prost::Message;
 use raftlock_proto::v1::{
-    Acquire, Granted, SessionEvent, SessionOp, SessionRequest, SessionResponse, TicketOutcome, acquire,
-    session_event, session_op, ticket_outcome,
+    Acquire, Granted, SessionEvent, SessionOp, SessionRequest, SessionResponse, TicketOutcome,
+    acquire, session_event, session_op, ticket_outcome,
 };
 
 /// Operations per message: the minimum, and the number that a busy client sends.
@@ -27,14 +27,17 @@ fn session_codec(c: &mut Criterion) {
             bencher.iter(|| black_box(&request).encode_to_vec());
         });
         group.bench_function(BenchmarkId::new("request_decode", operations), |bencher| {
-            bencher.iter(|| SessionRequest::decode(black_box(&request_bytes[..])).expect("encoded just now"));
+            bencher.iter(|| {
+                SessionRequest::decode(black_box(&request_bytes[..])).expect("encoded just now")
+            });
         });
         group.bench_function(BenchmarkId::new("response_encode", operations), |bencher| {
             bencher.iter(|| black_box(&response).encode_to_vec());
         });
         group.bench_function(BenchmarkId::new("response_decode", operations), |bencher| {
-            bencher
-                .iter(|| SessionResponse::decode(black_box(&response_bytes[..])).expect("encoded just now"));
+            bencher.iter(|| {
+                SessionResponse::decode(black_box(&response_bytes[..])).expect("encoded just now")
+            });
         });
         group.bench_function(BenchmarkId::new("floor_copy", operations), |bencher| {
             bencher.iter(|| black_box(&request_bytes).clone());

@@ -37,9 +37,12 @@ fn store_append(c: &mut Criterion) {
     group.sample_size(20).warm_up_time(Duration::from_millis(500));
     group.measurement_time(Duration::from_secs(4));
 
-    let others: Vec<BackgroundWriter> = (0..2).map(|_| BackgroundWriter::start(dir.path())).collect();
+    let others: Vec<BackgroundWriter> =
+        (0..2).map(|_| BackgroundWriter::start(dir.path())).collect();
     let mut pages = Pages::new(dir.path());
-    group.bench_function("floor_4k_beside_two_others", |bencher| bencher.iter(|| pages.write_and_sync(1)));
+    group.bench_function("floor_4k_beside_two_others", |bencher| {
+        bencher.iter(|| pages.write_and_sync(1))
+    });
     drop(others);
 
     let runtime = Runtime::new().expect("a runtime");
@@ -81,7 +84,9 @@ impl Pages {
 
     fn write_and_sync(&mut self, pages: usize) {
         let first = if self.next + pages > PAGES { 0 } else { self.next };
-        self.file.write_all_at(&vec![2; pages * PAGE_BYTES], (first * PAGE_BYTES) as u64).expect("written");
+        self.file
+            .write_all_at(&vec![2; pages * PAGE_BYTES], (first * PAGE_BYTES) as u64)
+            .expect("written");
         self.file.sync_data().expect("synced");
         self.next = first + pages;
     }

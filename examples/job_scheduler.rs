@@ -45,7 +45,8 @@ async fn schedule(client: &Client) -> Result<()> {
         let due = cron.find_next_occurrence(&Utc::now(), false)?;
         tokio::time::sleep((due - Utc::now()).to_std().unwrap_or_default()).await;
         // All runs use the same lock name, which keeps them from overlapping.
-        let run = client.lock("report").ttl(TTL).every(PERIOD, async move |guard| job(guard, due).await);
+        let run =
+            client.lock("report").ttl(TTL).every(PERIOD, async move |guard| job(guard, due).await);
         if let Err(error) = run.await {
             eprintln!("the report of {due}: {error:#}");
         }
@@ -56,7 +57,10 @@ async fn schedule(client: &Client) -> Result<()> {
 /// A run can be repeated, so make the job idempotent, and send the fencing token with its writes.
 async fn job(guard: &LockGuard, due: DateTime<Utc>) -> Result<()> {
     let scheduler = std::process::id();
-    println!("scheduler {scheduler} is running the report of {due}, with fencing token {}", guard.token());
+    println!(
+        "scheduler {scheduler} is running the report of {due}, with fencing token {}",
+        guard.token()
+    );
     scheduler_demo::crash_or_stall().await?;
     println!("scheduler {scheduler} finished the report of {due}");
     Ok(())

@@ -53,8 +53,12 @@ async fn main() -> Result<()> {
     let servers = raftlock_examples::Servers::find().await;
     let campaign = |address| campaign(&servers.endpoints, address);
     let candidates = async {
-        tokio::try_join!(campaign("10.0.0.1:8080"), campaign("10.0.0.2:8080"), campaign("10.0.0.3:8080"))
-            .map(drop)
+        tokio::try_join!(
+            campaign("10.0.0.1:8080"),
+            campaign("10.0.0.2:8080"),
+            campaign("10.0.0.3:8080")
+        )
+        .map(drop)
     };
     tokio::select! {
         ended = candidates => ended?,

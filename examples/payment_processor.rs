@@ -30,7 +30,11 @@ const MAX_HOLD: Duration = Duration::from_secs(30);
 
 pub trait Provider {
     /// Returns whether the charge was approved. Anything but a definite approval or decline must be an error.
-    fn charge(&self, idempotency_key: &str, cents: i64) -> impl Future<Output = Result<bool>> + Send;
+    fn charge(
+        &self,
+        idempotency_key: &str,
+        cents: i64,
+    ) -> impl Future<Output = Result<bool>> + Send;
 }
 
 /// The final state of a payment.
@@ -70,7 +74,8 @@ pub async fn pay(
     if let Some(cents) = claimed {
         // Each of these errors leaves the payment `charging`: the outcome is unknown.
         let charge = guard.run(timeout(Duration::from_secs(10), provider.charge(&key, cents)));
-        let response = charge.await.context("the lock was lost")?.context("the provider timed out")?;
+        let response =
+            charge.await.context("the lock was lost")?.context("the provider timed out")?;
         let is_approved = response.context("the provider failed")?;
         record(&mut *db.lock().await, id, token, is_approved)?;
     }
@@ -79,7 +84,8 @@ pub async fn pay(
 
 /// Commits a claim, and returns the amount, unless the payment is finished or too old, or the token is stale.
 pub fn claim(db: &Connection, id: i64, token: i64) -> Result<Option<i64>> {
-    let claim = "UPDATE payments SET state = 'charging', token = ?2, began = coalesce(began, unixepoch())
+    let claim =
+        "UPDATE payments SET state = 'charging', token = ?2, began = coalesce(began, unixepoch())
                  WHERE id = ?1 AND token <= ?2
                    AND (state = 'open' OR state = 'charging' AND began > unixepoch() - ?3)
                  RETURNING cents";
@@ -89,11 +95,16 @@ pub fn claim(db: &Connection, id: i64, token: i64) -> Result<Option<i64>> {
 /// Records the provider's decision and the ledger entry atomically, if the claim is still this holder's.
 pub fn record(db: &mut Connection, id: i64, token: i64, is_approved: bool) -> Result<()> {
     let state = if is_approved { "charged" } else { "declined" };
-    let update = "UPDATE payments SET state = ?3 WHERE id = ?1 AND token = ?2 AND state = 'charging'";
+    let update =
+        "UPDATE payments SET state = ?3 WHERE id = ?1 AND token = ?2 AND state = 'charging'";
     let transaction = db.transaction()?; // rolls back on an error
-    ensure!(transaction.execute(update, (id, token, state))? == 1, "the claim on payment {id} is stale");
+    ensure!(
+        transaction.execute(update, (id, token, state))? == 1,
+        "the claim on payment {id} is stale"
+    );
     if is_approved {
-        transaction.execute("INSERT INTO ledger SELECT id, cents FROM payments WHERE id = ?1", [id])?;
+        transaction
+            .execute("INSERT INTO ledger SELECT id, cents FROM payments WHERE id = ?1", [id])?;
     }
     Ok(transaction.commit()?)
 }
@@ -139,8 +150,11 @@ pub async fn transfer(
                   RETURNING balance, token";
     let token = i64::from(guard.token());
     for (account, change) in [(from, -cents), (to, cents)] {
-        let row = transaction.query_one(update, (change, token, account), |row| row.try_into()).optional()?;
-        let (balance, highest_token): (i64, i64) = row.ok_or(Rejected::Transfer("no such account"))?;
+        let row = transaction
+            .query_one(update, (change, token, account), |row| row.try_into())
+            .optional()?;
+        let (balance, highest_token): (i64, i64) =
+            row.ok_or(Rejected::Transfer("no such account"))?;
         ensure!(highest_token == token, "a newer holder has written account {account}");
         ensure!(account == to || balance >= 0, Rejected::Transfer("insufficient funds"));
     }

@@ -32,7 +32,8 @@ async fn supervise() -> Result<()> {
     let (servers, staged) = (raftlock_examples::Servers::find().await, tempfile::tempdir()?);
     let (output, stdout) = io::pipe()?;
     let runs = tokio::task::spawn_blocking(|| {
-        let lines = BufReader::new(output).lines().map_while(Result::ok).inspect(|line| println!("{line}"));
+        let lines =
+            BufReader::new(output).lines().map_while(Result::ok).inspect(|line| println!("{line}"));
         let mut finished = lines.filter(|line| line.contains(" finished "));
         finished.nth(RUNS - 1);
         finished // keeps the pipe open until the schedulers have been killed

@@ -79,8 +79,10 @@ async fn watch(me: &Me, coordinator: &Coordinator) -> Result<()> {
                     ),
                     None => "free".to_owned(),
                 };
-                let waiters: Vec<&str> = info.waiters.iter().map(|waiter| waiter.owner.as_str()).collect();
-                let waiters = if waiters.is_empty() { "nobody".to_owned() } else { waiters.join(", ") };
+                let waiters: Vec<&str> =
+                    info.waiters.iter().map(|waiter| waiter.owner.as_str()).collect();
+                let waiters =
+                    if waiters.is_empty() { "nobody".to_owned() } else { waiters.join(", ") };
                 me.says(format_args!("sees {KEY}: {holder}; waiting: {waiters}"));
             }
             Err(error) => me.says(format_args!("failed to read {KEY}: {error}")),
@@ -97,7 +99,8 @@ async fn take_part(me: &Me, coordinator: &Coordinator) -> Result<()> {
     me.says(format_args!("joined the cluster; starting in {} s, at {}", wait.as_secs(), me.start));
     tokio::time::sleep(wait).await;
     // Read the members only after the wait: a new server takes a moment to learn about all of them.
-    let members: Vec<String> = coordinator.members().into_iter().map(|member| member.name).collect();
+    let members: Vec<String> =
+        coordinator.members().into_iter().map(|member| member.name).collect();
     me.says(format_args!("is starting; cluster members: {}", members.join(", ")));
     tokio::select! {
         ended = contend(me, coordinator) => ended,
@@ -109,7 +112,8 @@ async fn take_part(me: &Me, coordinator: &Coordinator) -> Result<()> {
 /// The time until the local clock shows `start`. Leases do not depend on this clock.
 fn until(start: NaiveTime) -> Duration {
     let now = Local::now();
-    let on_day = |days| (now.date_naive() + TimeDelta::days(days)).and_time(start).and_local_timezone(Local);
+    let on_day =
+        |days| (now.date_naive() + TimeDelta::days(days)).and_time(start).and_local_timezone(Local);
     // Shortly after midnight, `start` may refer to late yesterday. On the day when daylight saving time
     // begins, `start` may not exist.
     let mut ahead = (-1..=2).filter_map(|days| Some(on_day(days).latest()? - now));
@@ -164,7 +168,8 @@ async fn main() -> Result<()> {
     let args = Args::parse();
     let temporary = tempfile::tempdir().context("failed to create a temporary directory")?;
     let data = args.data_dir.clone().unwrap_or_else(|| temporary.path().to_owned());
-    let mut node = Node::builder().name(&args.bind).data_dir(data).allow_volatile_data(true).ballast_bytes(0);
+    let mut node =
+        Node::builder().name(&args.bind).data_dir(data).allow_volatile_data(true).ballast_bytes(0);
     if let Some(servers) = args.bootstrap_expect {
         node = node.bootstrap_expect(servers);
     }
@@ -183,7 +188,8 @@ async fn main() -> Result<()> {
         pressed = tokio::signal::ctrl_c() => pressed.context("failed to listen for Ctrl+C"),
     };
     if let Err(error) = &ended
-        && let Some(CoordinatorError::Node(raftlock_server::NodeError::Config(wrong))) = error.downcast_ref()
+        && let Some(CoordinatorError::Node(raftlock_server::NodeError::Config(wrong))) =
+            error.downcast_ref()
     {
         drop(temporary);
         Args::command().error(ErrorKind::ValueValidation, wrong).exit();

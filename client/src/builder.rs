@@ -120,8 +120,10 @@ impl ClientBuilder {
     ///
     /// [`Error::InvalidArgument`] if `RAFTLOCK_ENDPOINTS` is not set.
     pub fn from_env() -> Result<ClientBuilder, Error> {
-        let missing = |error| Error::InvalidArgument(format!("cannot read RAFTLOCK_ENDPOINTS: {error}"));
-        let mut builder = Client::builder().endpoints(std::env::var("RAFTLOCK_ENDPOINTS").map_err(missing)?);
+        let missing =
+            |error| Error::InvalidArgument(format!("cannot read RAFTLOCK_ENDPOINTS: {error}"));
+        let mut builder =
+            Client::builder().endpoints(std::env::var("RAFTLOCK_ENDPOINTS").map_err(missing)?);
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         builder.tls.from_environment = variable("RAFTLOCK_TLS").map(PathBuf::from);
         if let Some(token) = variable("RAFTLOCK_AUTH_TOKEN") {
@@ -186,7 +188,11 @@ impl ClientBuilder {
 
     /// Sets the client's PEM-encoded certificate chain and private key, for mTLS. Requires
     /// [`tls_ca_pem`](ClientBuilder::tls_ca_pem) or [`tls_system_roots`](ClientBuilder::tls_system_roots).
-    pub fn tls_identity_pem(mut self, chain: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> ClientBuilder {
+    pub fn tls_identity_pem(
+        mut self,
+        chain: impl Into<Vec<u8>>,
+        key: impl Into<Vec<u8>>,
+    ) -> ClientBuilder {
         self.tls.identity = Some((chain.into(), key.into()));
         self
     }
@@ -324,7 +330,8 @@ impl ClientBuilder {
         limits::max_hold(self.default_max_hold)?;
         let connect_timeout = self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT);
         if connect_timeout.is_zero() || connect_timeout > CONNECT_TIMEOUT_MAX {
-            let message = format!("connect timeout must be above 0 and at most 1h, got {connect_timeout:?}");
+            let message =
+                format!("connect timeout must be above 0 and at most 1h, got {connect_timeout:?}");
             return Err(Error::InvalidArgument(message));
         }
         let has_tls = self.tls.is_enabled();

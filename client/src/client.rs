@@ -50,23 +50,37 @@ pub struct Client {
 
 impl Client {
     pub(crate) fn start(config: ClientConfig) -> Result<Client, Error> {
-        Client::start_with(config, |config, reporter, inbox| Ok(Keeper::new(config, reporter, inbox)?.run()))
+        Client::start_with(config, |config, reporter, inbox| {
+            Ok(Keeper::new(config, reporter, inbox)?.run())
+        })
     }
 
     /// Starts a client whose commands are executed by the future that `keeper` returns.
     pub(crate) fn start_with<F: Future<Output = ()> + Send + 'static>(
         mut config: ClientConfig,
-        keeper: impl FnOnce(ClientConfig, Reporter, mpsc::UnboundedReceiver<KeeperCommand>) -> io::Result<F>,
+        keeper: impl FnOnce(
+            ClientConfig,
+            Reporter,
+            mpsc::UnboundedReceiver<KeeperCommand>,
+        ) -> io::Result<F>,
     ) -> Result<Client, Error> {
         let system = |error| Error::System(Arc::new(error));
-        let (queue, hook) = config.hook.take().map(EventHook::start).transpose().map_err(system)?.unzip();
+        let (queue, hook) =
+            config.hook.take().map(EventHook::start).transpose().map_err(system)?.unzip();
         let executor = config.environment.executor.clone();
         let log = Log::start(&executor).map_err(system)?;
-        let watchdog =
-            matches!(executor, Executor::OwnThread).then(LeaseWatchdog::start).transpose().map_err(system)?;
+        let watchdog = matches!(executor, Executor::OwnThread)
+            .then(LeaseWatchdog::start)
+            .transpose()
+            .map_err(system)?;
         let queues = config.event_queues.drain(..).chain(queue).collect();
         let (commands, inbox) = mpsc::unbounded_channel();
-        let handle = KeeperHandle::new(commands, &config, hook, watchdog.as_ref().map(LeaseWatchdog::handle));
+        let handle = KeeperHandle::new(
+            commands,
+            &config,
+            hook,
+            watchdog.as_ref().map(LeaseWatchdog::handle),
+        );
         let keeper = keeper(config, Reporter { queues, log }, inbox).map_err(system)?;
         let keeper = async move {
             let _watchdog = watchdog;
@@ -328,7 +342,11 @@ impl Client {
         self.lock_info(name.into(), None).await
     }
 
-    async fn lock_info(&self, name: String, token: Option<FencingToken>) -> Result<LockInfo, Error> {
+    async fn lock_info(
+        &self,
+        name: String,
+        token: Option<FencingToken>,
+    ) -> Result<LockInfo, Error> {
         limits::names(std::slice::from_ref(&name))?;
         match self.read(Query::Lock { name, token }).await? {
             QueryResponse::Lock(info) => Ok(info),

@@ -158,8 +158,10 @@ impl Error {
             Error::Refused { reason: why, .. } => why == reason::DISK_LOW,
             // A server rejects the stream of a client that has exhausted its `streams` quota. The caller then gets `Unavailable`.
             Error::Unavailable(outage) => outage.endpoints.iter().any(|failure| {
-                let status =
-                    failure.source.as_deref().and_then(|source| source.downcast_ref::<tonic::Status>());
+                let status = failure
+                    .source
+                    .as_deref()
+                    .and_then(|source| source.downcast_ref::<tonic::Status>());
                 status.is_some_and(|status| status.code() == tonic::Code::ResourceExhausted)
             }),
             _ => false,
@@ -204,7 +206,12 @@ pub struct WaitTimeout {
 
 impl WaitTimeout {
     /// `position` is the last queue position that the cluster reported before the wait timed out.
-    pub(crate) fn new(name: &str, waited: Duration, position: Option<u32>, why: LockContention) -> Self {
+    pub(crate) fn new(
+        name: &str,
+        waited: Duration,
+        position: Option<u32>,
+        why: LockContention,
+    ) -> Self {
         WaitTimeout {
             name: if why.name.is_empty() { name.to_owned() } else { why.name },
             waited,
@@ -439,7 +446,8 @@ impl ServerFailure {
         };
         let retry_after = status.get_details_retry_info().and_then(|info| info.retry_delay);
         let is_rejection = status.code() == tonic::Code::Unauthenticated;
-        ServerFailure { leader, is_rejection, retry_after, ..ServerFailure::new(reason) }.with_source(status)
+        ServerFailure { leader, is_rejection, retry_after, ..ServerFailure::new(reason) }
+            .with_source(status)
     }
 
     fn with_source(mut self, source: impl StdError + Send + Sync + 'static) -> ServerFailure {
@@ -477,7 +485,9 @@ impl CallFailure {
         use tonic::Code;
         let reason = status.get_details_error_info().map(|info| info.reason);
         match status.code() {
-            Code::InvalidArgument => CallFailure::Final(Error::InvalidArgument(status.message().to_owned())),
+            Code::InvalidArgument => {
+                CallFailure::Final(Error::InvalidArgument(status.message().to_owned()))
+            }
             Code::ResourceExhausted | Code::OutOfRange => {
                 CallFailure::Final(Error::LimitReached(status.message().to_owned()))
             }
@@ -497,7 +507,9 @@ impl CallFailure {
     /// Classifies the status that ends a watch after it has opened.
     pub(crate) fn from_open_watch(status: tonic::Status) -> CallFailure {
         match CallFailure::from_status(status) {
-            CallFailure::Again(failure) if failure.is_server_behind() => CallFailure::AgainElsewhere(failure),
+            CallFailure::Again(failure) if failure.is_server_behind() => {
+                CallFailure::AgainElsewhere(failure)
+            }
             other => other,
         }
     }
@@ -594,7 +606,10 @@ mod tests {
         assert_eq!(unavailable.to_string(), "no server responded within 1s");
         let timeout = WaitTimeout::new("k", waited, None, LockContention::default());
         assert_eq!(timeout.to_string(), "lock \"k\" was not granted within 1s");
-        assert_eq!(ServerFailure::silence(Duration::from_secs(5) / 3).reason, "no answer within 1.7s");
+        assert_eq!(
+            ServerFailure::silence(Duration::from_secs(5) / 3).reason,
+            "no answer within 1.7s"
+        );
     }
 
     #[test]
@@ -602,7 +617,8 @@ mod tests {
         use tonic_types::ErrorDetails;
         let metadata = [("leader_endpoint".to_owned(), "n2:50051".to_owned())];
         let details = ErrorDetails::with_error_info("NOT_LEADER", "raftlock", metadata);
-        let status = tonic::Status::with_error_details(tonic::Code::Unavailable, "follower", details);
+        let status =
+            tonic::Status::with_error_details(tonic::Code::Unavailable, "follower", details);
         let failure = ServerFailure::from_status(status);
         assert_eq!(failure.reason, "follower (NOT_LEADER)");
         assert_eq!(failure.leader.as_deref(), Some("n2:50051"));

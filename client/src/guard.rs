@@ -302,7 +302,10 @@ impl LockGuard {
     }
 
     /// Like [`run`](LockGuard::run), but `work` is called only if the lock is still held.
-    pub(crate) async fn run_callback<T>(&self, work: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T, Error> {
+    pub(crate) async fn run_callback<T>(
+        &self,
+        work: impl AsyncFnOnce(&LockGuard) -> T,
+    ) -> Result<T, Error> {
         let canceled = CancelOnDrop(&self.cell);
         let output = self.run(async { work(self).await }).await;
         std::mem::forget(canceled);
@@ -349,9 +352,13 @@ impl LockGuard {
     /// # Cancel safety
     ///
     /// The renewal is sent when you call this method, not when the future is polled. Dropping the future does not cancel it.
-    pub fn extend(&self, ttl: Duration) -> impl Future<Output = Result<(), Error>> + Send + 'static + use<> {
-        let allowed =
-            limits::ttl(ttl).and_then(|()| self.check_held()).and_then(|()| check_renewed(&self.cell));
+    pub fn extend(
+        &self,
+        ttl: Duration,
+    ) -> impl Future<Output = Result<(), Error>> + Send + 'static + use<> {
+        let allowed = limits::ttl(ttl)
+            .and_then(|()| self.check_held())
+            .and_then(|()| check_renewed(&self.cell));
         let extended = self.update(allowed.map(|()| HoldUpdate::Extend(limits::whole_millis(ttl))));
         let cell = self.cell.clone();
         async move { extended.await.and_then(|()| check_renewed(&cell)) }
@@ -382,13 +389,17 @@ impl LockGuard {
         &self,
         metadata: M,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<K, V, M> {
-        let metadata = metadata.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
+        let metadata =
+            metadata.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
         let allowed = limits::metadata(&metadata).and_then(|()| self.check_held());
         self.update(allowed.map(|()| HoldUpdate::Annotate(metadata)))
     }
 
     /// Posts a valid update immediately. The future waits for the response, but fails as soon as the lock is lost.
-    fn update(&self, update: Result<HoldUpdate, Error>) -> impl Future<Output = Result<(), Error>> + use<> {
+    fn update(
+        &self,
+        update: Result<HoldUpdate, Error>,
+    ) -> impl Future<Output = Result<(), Error>> + use<> {
         let asked = update.map(|update| {
             let (request, guard) = (self.handle.next_request(), self.request);
             self.handle.ask(|reply| KeeperCommand::Update { request, guard, update, reply })
@@ -465,7 +476,10 @@ impl LockGuard {
     /// # Cancel safety
     ///
     /// See [`release`](LockGuard::release).
-    pub fn finish_within_lease(self, keep: Duration) -> impl Future<Output = Result<(), Error>> + Send {
+    pub fn finish_within_lease(
+        self,
+        keep: Duration,
+    ) -> impl Future<Output = Result<(), Error>> + Send {
         // Wait for the rest of the lease, ignoring the maximum hold time, which limits only the work itself.
         let left = self.cell.leased().unwrap_or_default();
         let finished = self.finish_within(keep, Some(left));
@@ -479,9 +493,11 @@ impl LockGuard {
         limit: Option<Duration>,
     ) -> impl Future<Output = Result<(), Error>> + Send {
         let allowed = limits::keep(keep).and_then(|()| self.check_leased());
-        let (handle, name, token) = (self.handle.clone(), self.name().to_owned(), Some(self.token()));
+        let (handle, name, token) =
+            (self.handle.clone(), self.name().to_owned(), Some(self.token()));
         // If validation failed, the guard is dropped here, which releases the lock.
-        let finished = allowed.map(|()| self.end(HoldEvent::Finish, limits::whole_millis(keep), limit));
+        let finished =
+            allowed.map(|()| self.end(HoldEvent::Finish, limits::whole_millis(keep), limit));
         async move {
             let finished = finished?.await;
             if !matches!(finished, Err(Error::Lost(reason)) if reason != LostReason::MaxHold) {
@@ -491,7 +507,9 @@ impl LockGuard {
             // the response went missing, and the client only learned that it no longer holds the lock. Look for the done mark.
             let (request, query) = (handle.next_request(), Query::Lock { name, token });
             match handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await {
-                Ok(QueryResponse::Lock(info)) if info.holders.iter().any(|holder| holder.done) => Ok(()),
+                Ok(QueryResponse::Lock(info)) if info.holders.iter().any(|holder| holder.done) => {
+                    Ok(())
+                }
                 _ => finished,
             }
         }
@@ -530,13 +548,18 @@ impl LockGuard {
         keep: Duration,
         limit: Option<Duration>,
     ) -> impl Future<Output = Result<(), Error>> + Send {
-        let span = tracing::info_span!("lock.release", name = self.name(), token = self.token().get());
+        let span =
+            tracing::info_span!("lock.release", name = self.name(), token = self.token().get());
         let asked = self.check_leased().map(|()| {
             let ((hold, effects), request) = (self.cell.apply(event), self.request);
             let lost = hold.end.filter(|&reason| reason != LostReason::Released);
             let limit = limit.filter(|_| lost.is_none());
-            let command = |action, reply| KeeperCommand::End { request, action, keep, limit, reply };
-            (lost, effects.action.map(|action| self.handle.ask(|reply| command(action, Some(reply)))))
+            let command =
+                |action, reply| KeeperCommand::End { request, action, keep, limit, reply };
+            (
+                lost,
+                effects.action.map(|action| self.handle.ask(|reply| command(action, Some(reply)))),
+            )
         });
         drop(self);
         let released = async move {

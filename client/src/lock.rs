@@ -292,9 +292,13 @@ impl LockBuilder {
     ///
     /// Dropping the future drops `work` and releases the lock.
     #[doc(alias("elect", "election", "campaign", "leader"))]
-    pub async fn lead<T>(self, work: impl AsyncFnOnce(&LockGuard) -> T + Clone) -> Result<T, Error> {
+    pub async fn lead<T>(
+        self,
+        work: impl AsyncFnOnce(&LockGuard) -> T + Clone,
+    ) -> Result<T, Error> {
         let name = self.wanted.lock.names.first().map(String::as_str);
-        let report = |error: &Error| tracing::warn!(name, %error, "cannot join the election yet; retrying");
+        let report =
+            |error: &Error| tracing::warn!(name, %error, "cannot join the election yet; retrying");
         loop {
             let led = match self.clone().campaign(report).await {
                 Ok(guard) => {
@@ -334,7 +338,9 @@ impl LockBuilder {
         let had_notice = guard.state() == GuardState::Revoked;
         match guard.release_after_callback().await {
             // The lock may have been revoked with `--now` while the work was running.
-            Err(lost @ Error::Lost(LostReason::NotHolder | LostReason::Revoked)) if !had_notice => Err(lost),
+            Err(lost @ Error::Lost(LostReason::NotHolder | LostReason::Revoked)) if !had_notice => {
+                Err(lost)
+            }
             // Any other failure came after the work had completed within its lease.
             _ => Ok(output),
         }
@@ -368,7 +374,9 @@ impl LockBuilder {
     ) -> Result<Option<T>, E> {
         limits::keep(keep)?;
         if self.wanted.lock.names.len() > 1 || self.wanted.lock.mode != Mode::Exclusive {
-            return Err(Error::InvalidArgument("once requires a single exclusive lock".to_owned()).into());
+            return Err(
+                Error::InvalidArgument("once requires a single exclusive lock".to_owned()).into()
+            );
         }
         let Ok(guard) = self.marks_done().acquire_job().await? else { return Ok(None) };
         let output = guard.run_callback(work).await??;
@@ -397,14 +405,20 @@ impl LockBuilder {
         schedule: impl Into<Schedule>,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
-        let run = Arc::new(RunStart::new(schedule.into(), Duration::ZERO, self.handle.shared.clock.clone()));
+        let run = Arc::new(RunStart::new(
+            schedule.into(),
+            Duration::ZERO,
+            self.handle.shared.clock.clone(),
+        ));
         let guard = match self.for_run(run.clone()).acquire_job().await? {
             Ok(guard) => guard,
             Err(done) => {
                 // Skipping is routine when another host has just run the job. But a run that is over half a period old probably
                 // belongs to the previous period. The current period may then get no run at all, so warn.
-                if let Some(last_run) = done.last_run.filter(|&ago| ago > run.schedule.period() / 2) {
-                    let (name, owner, last_run) = (&done.name, &done.owner, HumanDuration(last_run));
+                if let Some(last_run) = done.last_run.filter(|&ago| ago > run.schedule.period() / 2)
+                {
+                    let (name, owner, last_run) =
+                        (&done.name, &done.owner, HumanDuration(last_run));
                     tracing::warn!(
                         name, owner, %last_run,
                         "job skipped, although its last run is over half a period old; \
@@ -424,7 +438,10 @@ impl LockBuilder {
         let handle = self.handle.clone();
         match self.await {
             Err(Error::Done(done)) => {
-                handle.send(KeeperCommand::Skipped { name: done.name.clone(), last_run: done.last_run });
+                handle.send(KeeperCommand::Skipped {
+                    name: done.name.clone(),
+                    last_run: done.last_run,
+                });
                 Ok(Err(done))
             }
             acquired => Ok(Ok(acquired?.for_aborted_work())),
@@ -450,11 +467,17 @@ impl LockBuilder {
             self.handle.warn_of_short_ttl(terms.ttl);
         }
         // A lock with a maximum hold time needs its own session, so that its renewals can stop without affecting other locks.
-        let kind = if kind == LeaseUse::Shared && lock.max_hold.is_some() { LeaseUse::Private } else { kind };
+        let kind = if kind == LeaseUse::Shared && lock.max_hold.is_some() {
+            LeaseUse::Private
+        } else {
+            kind
+        };
         let wait = wait.and_then(limits::finite);
         let LeaseTerms { ttl, lock_delay } = terms;
-        let terms =
-            LeaseTerms { ttl: limits::whole_millis(ttl), lock_delay: limits::whole_millis(lock_delay) };
+        let terms = LeaseTerms {
+            ttl: limits::whole_millis(ttl),
+            lock_delay: limits::whole_millis(lock_delay),
+        };
         Ok(AcquireRequest { lock, terms, kind, wait })
     }
 
@@ -482,8 +505,13 @@ impl LockBuilder {
     /// future would reserve space for it twice.
     fn acquire_now(self) -> impl Future<Output = Result<LockGuard, Error>> + Send {
         let name = self.wanted.lock.names.first().map(String::as_str);
-        let span =
-            tracing::info_span!("lock.acquire", name, token = Empty, attempt = Empty, endpoint = Empty);
+        let span = tracing::info_span!(
+            "lock.acquire",
+            name,
+            token = Empty,
+            attempt = Empty,
+            endpoint = Empty
+        );
         let (handle, has_span) = (self.handle.clone(), !span.is_disabled());
         let mut wanted = self.checked();
         let acquiring = async move {
@@ -493,8 +521,9 @@ impl LockBuilder {
             loop {
                 let (request, asked) = (handle.next_request(), wanted.clone());
                 let mut pending = PendingAcquire { request, handle: &handle, is_pending: true };
-                let acquired =
-                    handle.ask(|reply| KeeperCommand::Acquire { request, wanted: asked, reply }).await;
+                let acquired = handle
+                    .ask(|reply| KeeperCommand::Acquire { request, wanted: asked, reply })
+                    .await;
                 // There is no await between here and creating the guard, so cancellation cannot leak a granted lock.
                 pending.is_pending = false;
                 let Acquired { cell, attempts, endpoint } = acquired?;

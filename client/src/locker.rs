@@ -74,13 +74,25 @@ impl Locker for Client {
 impl Error {
     /// Creates an [`Error::WaitTimeout`].
     pub fn wait_timeout(name: &str, waited: Duration) -> Error {
-        Error::WaitTimeout(Box::new(WaitTimeout::new(name, waited, None, LockContention::default())))
+        Error::WaitTimeout(Box::new(WaitTimeout::new(
+            name,
+            waited,
+            None,
+            LockContention::default(),
+        )))
     }
 
     /// Creates an [`Error::Done`] for a done mark that `owner` set and that expires after `remaining`.
     pub fn done(name: &str, owner: &str, remaining: Duration) -> Error {
         let (name, owner, metadata) = (name.to_owned(), owner.to_owned(), BTreeMap::new());
-        Error::Done(Box::new(Done { name, owner, token: None, remaining, metadata, last_run: None }))
+        Error::Done(Box::new(Done {
+            name,
+            owner,
+            token: None,
+            remaining,
+            metadata,
+            last_run: None,
+        }))
     }
 
     /// Creates an [`Error::Unavailable`].

@@ -121,8 +121,11 @@ impl Stub {
     /// Makes the current holders of this lock lose it, with [`LostReason::Expired`].
     pub fn lose(&self, name: &str) {
         let mut state = locked(&self.state);
-        let (lost, why) = (HoldEvent::Settled(LostReason::Expired), "the test told the stub to lose it");
-        state.holders(name).for_each(|hold| _ = state.reporter.apply(state.now(), &hold.cell, lost, why));
+        let (lost, why) =
+            (HoldEvent::Settled(LostReason::Expired), "the test told the stub to lose it");
+        state
+            .holders(name)
+            .for_each(|hold| _ = state.reporter.apply(state.now(), &hold.cell, lost, why));
         state.renew();
     }
 
@@ -213,7 +216,8 @@ impl StubState {
                 let updated = self.hold(guard).map(|hold| match update {
                     HoldUpdate::Annotate(metadata) => hold.metadata = metadata,
                     HoldUpdate::Extend(ttl) => {
-                        hold.ttl = if hold.kind == LeaseUse::Manual { ttl } else { ttl.max(hold.ttl) };
+                        hold.ttl =
+                            if hold.kind == LeaseUse::Manual { ttl } else { ttl.max(hold.ttl) };
                         hold.cell.lease.set(now.plus(hold.ttl));
                     }
                 });
@@ -227,7 +231,8 @@ impl StubState {
                 drop(reply.send(Ok(QueryResponse::Lock(self.info(name, token)))));
             }
             KeeperCommand::Read { reply, .. } => {
-                let why = "the stub cannot list, revoke or watch locks; test this against a real server";
+                let why =
+                    "the stub cannot list, revoke or watch locks; test this against a real server";
                 drop(reply.send(Err(Error::refused("Unimplemented", why))));
             }
             KeeperCommand::Skipped { name, last_run } => self.reporter.skipped(&name, last_run),
@@ -250,7 +255,14 @@ impl StubState {
         self.last_token += 1;
         let (now, metadata) = (self.now(), lock.metadata.clone());
         let lease = Arc::new(LeaseCell::new(self.clock.clone(), now.plus(terms.ttl)));
-        let cell = Arc::new(GuardCell::new(lock, self.last_token.into(), lease, now, None, Duration::ZERO));
+        let cell = Arc::new(GuardCell::new(
+            lock,
+            self.last_token.into(),
+            lease,
+            now,
+            None,
+            Duration::ZERO,
+        ));
         self.reporter.acquired(&cell, Duration::ZERO);
         self.holds.insert(request, StubHold { cell: cell.clone(), ttl: terms.ttl, kind, metadata });
         Ok(Acquired { cell, attempts: 1, endpoint: "stub".into() })
@@ -267,7 +279,8 @@ impl StubState {
             done: false,
             revocation: hold.cell.revocation().cloned(),
         };
-        let holds = self.holders(&name).filter(|hold| token.is_none_or(|token| token == hold.cell.token));
+        let holds =
+            self.holders(&name).filter(|hold| token.is_none_or(|token| token == hold.cell.token));
         let holders: Vec<Holder> = holds.map(holder).collect();
         LockInfo { name, holder_count: holders.len() as u32, holders, ..LockInfo::default() }
     }
@@ -278,7 +291,10 @@ impl StubState {
             hold.cell.lease.set(now.plus(hold.ttl));
         }
         self.end_holds(|cell| {
-            !matches!(cell.remaining(), Ok(_) | Err(LostReason::Released | LostReason::ClientClosed))
+            !matches!(
+                cell.remaining(),
+                Ok(_) | Err(LostReason::Released | LostReason::ClientClosed)
+            )
         });
     }
 

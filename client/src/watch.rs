@@ -76,12 +76,22 @@ impl Watch {
         };
         let request = handle.next_request();
         let query = Query::Watch { what, states: sender };
-        let asked = checked.map(|()| handle.ask(|reply| KeeperCommand::Read { request, query, reply }));
+        let asked =
+            checked.map(|()| handle.ask(|reply| KeeperCommand::Read { request, query, reply }));
         let (end, error) = match asked {
             Ok(end) => (Some(end), Error::Closed),
             Err(error) => (None, error),
         };
-        Watch { handle, request, states, end, error, has_failed: false, known, changes: VecDeque::new() }
+        Watch {
+            handle,
+            request,
+            states,
+            end,
+            error,
+            has_failed: false,
+            known,
+            changes: VecDeque::new(),
+        }
     }
 
     /// Waits for the next state. [`waiters`](LockInfo::waiters) is always empty, but the holder and waiter counts are accurate.
@@ -211,7 +221,12 @@ mod tests {
             done: false,
             revocation: None,
         };
-        LockInfo { name: name.to_owned(), holders: vec![holder], holder_count: 1, ..Default::default() }
+        LockInfo {
+            name: name.to_owned(),
+            holders: vec![holder],
+            holder_count: 1,
+            ..Default::default()
+        }
     }
 
     #[test]
@@ -220,11 +235,13 @@ mod tests {
         let mut changes = |begins, locks: &[(&str, u64)], complete| {
             let locks = locks.iter().map(|&(name, token)| held(name, token)).collect();
             let changes = known.changes(WatchedStates { begins, locks, complete });
-            let token = |lock: &LockInfo| lock.holders.first().map_or(0, |holder| holder.token.get());
+            let token =
+                |lock: &LockInfo| lock.holders.first().map_or(0, |holder| holder.token.get());
             changes.iter().map(|lock| (lock.name.clone(), token(lock))).collect::<Vec<_>>()
         };
-        let expected =
-            |locks: &[(&str, u64)]| locks.iter().map(|&(n, t)| (n.to_owned(), t)).collect::<Vec<_>>();
+        let expected = |locks: &[(&str, u64)]| {
+            locks.iter().map(|&(n, t)| (n.to_owned(), t)).collect::<Vec<_>>()
+        };
         assert_eq!(changes(true, &[("a", 1), ("b", 2)], false), expected(&[("a", 1), ("b", 2)]));
         assert_eq!(changes(false, &[("c", 3)], true), expected(&[("c", 3)]));
         // After a failover, the new snapshot omits `b`, which is reported as free only once the snapshot is complete.

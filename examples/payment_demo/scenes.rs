@@ -44,10 +44,14 @@ pub async fn run() -> Result<()> {
     let endpoints = servers.endpoints.clone();
     let shop = Arc::new(Shop { db: Mutex::new(db), provider: FakeProvider::default(), endpoints });
 
-    println!("\n1. Three processors receive the same {CONTENDED} payments and {CONTENDED} transfers.");
+    println!(
+        "\n1. Three processors receive the same {CONTENDED} payments and {CONTENDED} transfers."
+    );
     shop.compete().await?;
 
-    println!("\n2. A charge takes longer than the TTL of {SHORT_TTL:?}. The guard renews the lease.");
+    println!(
+        "\n2. A charge takes longer than the TTL of {SHORT_TTL:?}. The guard renews the lease."
+    );
     shop.pay_during(SLOW, SHORT_TTL, sleep(SHORT_TTL + Duration::from_millis(500))).await?;
 
     println!("\n3. A processor pauses after calling the provider, and its lease expires.");
@@ -69,20 +73,23 @@ pub async fn run() -> Result<()> {
 
 impl Shop {
     async fn processor(&self, number: u32, ttl: Duration) -> Result<Client> {
-        let client = Client::builder().endpoints(&*self.endpoints).owner(format!("processor-{number}"));
+        let client =
+            Client::builder().endpoints(&*self.endpoints).owner(format!("processor-{number}"));
         Ok(client.default_ttl(ttl).connect().await?)
     }
 
     async fn compete(self: &Arc<Self>) -> Result<()> {
         let mut processors = JoinSet::new();
         for number in 1..=3 {
-            let (shop, locks) = (self.clone(), self.processor(number, raftlock::DEFAULT_TTL).await?);
+            let (shop, locks) =
+                (self.clone(), self.processor(number, raftlock::DEFAULT_TTL).await?);
             processors.spawn(async move {
                 for id in 1..=CONTENDED {
                     let payment = retry(|| pay(&locks, &shop.db, &shop.provider, id)).await?;
                     ensure!(payment == Payment::Charged, "payment {id}: {payment:?}");
                     let transfer_id = format!("transfer:{id}");
-                    retry(|| transfer(&locks, &shop.db, &transfer_id, (id % 3, (id + 1) % 3), 10)).await?;
+                    retry(|| transfer(&locks, &shop.db, &transfer_id, (id % 3, (id + 1) % 3), 10))
+                        .await?;
                 }
                 locks.close().await; // waits for the cluster to confirm all releases
                 Ok(())
@@ -99,9 +106,15 @@ impl Shop {
     }
 
     /// Pays while the provider delays its response until `event` is over.
-    async fn pay_during(&self, id: i64, ttl: Duration, event: impl Future<Output = ()>) -> Result<()> {
+    async fn pay_during(
+        &self,
+        id: i64,
+        ttl: Duration,
+        event: impl Future<Output = ()>,
+    ) -> Result<()> {
         let locks = self.processor(1, ttl).await?;
-        let (delay, mut calls) = (self.provider.responses.write().await, self.provider.calls.subscribe());
+        let (delay, mut calls) =
+            (self.provider.responses.write().await, self.provider.calls.subscribe());
         let token = || async {
             let lock = locks.get(format!("payment:{id}")).await?;
             anyhow::Ok(lock.holder().context("the lock is free")?.token)
@@ -110,11 +123,15 @@ impl Shop {
             calls.changed().await?;
             let before = token().await?;
             event.await;
-            println!("   the fencing token was {before} before, and is {} after", retry(token).await?);
+            println!(
+                "   the fencing token was {before} before, and is {} after",
+                retry(token).await?
+            );
             drop(delay);
             Ok(())
         };
-        let (state, ()) = tokio::try_join!(retry(|| pay(&locks, &self.db, &self.provider, id)), stage)?;
+        let (state, ()) =
+            tokio::try_join!(retry(|| pay(&locks, &self.db, &self.provider, id)), stage)?;
         ensure!(state == Payment::Charged, "payment {id}: {state:?}");
         println!("   payment {id} is charged");
         locks.close().await;
@@ -123,16 +140,20 @@ impl Shop {
 
     /// Takes the steps of `pay` one by one. Like a paused process, the holder neither renews nor checks its lease.
     async fn pause_holder(&self) -> Result<()> {
-        let (paused, next) = (self.processor(1, SHORT_TTL).await?, self.processor(2, SHORT_TTL).await?);
+        let (paused, next) =
+            (self.processor(1, SHORT_TTL).await?, self.processor(2, SHORT_TTL).await?);
         let key = format!("payment:{STALE}");
         let guard = paused.lock(&key).auto_renew(false).wait(Duration::from_secs(5)).await?;
         let token = i64::from(guard.token());
-        let cents = claim(&*self.db.lock().await, STALE, token)?.context("the payment is not open")?;
+        let cents =
+            claim(&*self.db.lock().await, STALE, token)?.context("the payment is not open")?;
         let is_approved = self.provider.charge(&key, cents).await?;
 
         let state = retry(|| pay(&next, &self.db, &self.provider, STALE)).await?;
         ensure!(state == Payment::Charged, "payment {STALE}: {state:?}");
-        println!("   processor-2 takes over with the same idempotency key: payment {STALE} is charged");
+        println!(
+            "   processor-2 takes over with the same idempotency key: payment {STALE} is charged"
+        );
         let stale_write = record(&mut *self.db.lock().await, STALE, token, is_approved);
         let rejection = stale_write.err().context("the database accepted a stale write")?;
         println!("   processor-1 resumes, and its write is rejected: {rejection}");
@@ -144,10 +165,14 @@ impl Shop {
         let (charges, db) = (self.provider.charges.lock().await, self.db.lock().await);
         let mut totals =
             db.prepare("SELECT 'payment:' || payment, sum(cents) FROM ledger GROUP BY payment")?;
-        let ledger: BTreeMap<String, i64> =
-            totals.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect::<Result<_, _>>()?;
+        let ledger: BTreeMap<String, i64> = totals
+            .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?
+            .collect::<Result<_, _>>()?;
         ensure!(ledger == *charges, "the ledger has {ledger:?}, but the provider has {charges:?}");
-        println!("\nThe ledger matches the provider: {} payments, each charged once.", ledger.len());
+        println!(
+            "\nThe ledger matches the provider: {} payments, each charged once.",
+            ledger.len()
+        );
         Ok(())
     }
 }

@@ -23,7 +23,8 @@
 //! Bind fencing tokens as signed 64-bit integers: `i64::from(token)`.
 
 /// Creates the token table in PostgreSQL or SQLite.
-pub const TABLE: &str = "CREATE TABLE fences (resource varchar(512) PRIMARY KEY, token bigint NOT NULL)";
+pub const TABLE: &str =
+    "CREATE TABLE fences (resource varchar(512) PRIMARY KEY, token bigint NOT NULL)";
 
 /// Records token `$2` for resource `$1` in PostgreSQL or SQLite. **If no row is affected, the token is stale**: roll back.
 pub const RAISE: &str = "\
@@ -52,4 +53,5 @@ pub const MYSQL_HIGHEST: &str = "SELECT token FROM fences WHERE resource = ? FOR
 /// stale.** MySQL and MariaDB also report no affected rows when the same holder writes identical values again.
 ///
 /// This statement alone does not prevent a double charge. See `docs/guides/payments.md` for the whole recipe.
-pub const ROW: &str = "UPDATE payments SET state = 'charged', token = $1 WHERE id = $2 AND token <= $1";
+pub const ROW: &str =
+    "UPDATE payments SET state = 'charged', token = $1 WHERE id = $2 AND token <= $1";

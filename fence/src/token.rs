@@ -104,7 +104,9 @@ mod tests {
 
     #[test]
     fn invalid_input_is_rejected_with_the_valid_range() {
-        for text in ["", "0", "-1", "5.0", " 5", "0x5", "9223372036854775808", "18446744073709551616"] {
+        for text in
+            ["", "0", "-1", "5.0", " 5", "0x5", "9223372036854775808", "18446744073709551616"]
+        {
             assert_eq!(text.parse::<FencingToken>(), Err(InvalidToken), "{text:?}");
         }
         let error = "a fencing token must be an integer from 1 to 9223372036854775807";

@@ -28,7 +28,8 @@ impl Admission {
     }
 
     pub async fn admit(&self, work: &ParsedRequest) -> Result<Admitted<'_>, Rejection> {
-        let keys = u32::try_from(work.declared_keys().clamp(1, RUNNING_KEYS_MAX)).expect("it was clamped");
+        let keys =
+            u32::try_from(work.declared_keys().clamp(1, RUNNING_KEYS_MAX)).expect("it was clamped");
         // While permits are available, every command takes them, acquire or not. That avoids the dry run that is needed to tell
         // whether a script is an acquire.
         if let Ok(permit) = self.0.try_acquire_many(keys) {

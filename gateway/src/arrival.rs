@@ -88,7 +88,11 @@ impl ArrivalClock {
     /// The earliest time at which input that is read now can have arrived.
     pub fn earliest(&self) -> Instant {
         let watermark = *self.watermark.time();
-        if self.resumed.is_some_and(|resumed| resumed < watermark) { watermark } else { self.paused }
+        if self.resumed.is_some_and(|resumed| resumed < watermark) {
+            watermark
+        } else {
+            self.paused
+        }
     }
 
     /// Notes that input may be left unread.

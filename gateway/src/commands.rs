@@ -12,13 +12,16 @@ const SECOND_MS: i64 = 1_000;
 pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply, Stop> {
     let count = |is_counted: bool| Reply::Integer(is_counted.into());
     Ok(match (command, arguments) {
-        ("set", [key, value, options @ ..]) => set(draft, key, value, &SetOptions::parse(options)?)?,
+        ("set", [key, value, options @ ..]) => {
+            set(draft, key, value, &SetOptions::parse(options)?)?
+        }
         ("setnx", [key, value]) => {
             let options = SetOptions { condition: Condition::Absent, ..SetOptions::PLAIN };
             count(set(draft, key, value, &options)? != Reply::Nil)
         }
         ("setex" | "psetex", [key, ttl, value]) => {
-            let expiry = positive_expiry(ttl, if command == "setex" { SECOND_MS } else { 1 }, command)?;
+            let expiry =
+                positive_expiry(ttl, if command == "setex" { SECOND_MS } else { 1 }, command)?;
             set(draft, key, value, &SetOptions { expiry, ..SetOptions::PLAIN })?
         }
         ("mset", [_, ..]) if arguments.len().is_multiple_of(2) => set_all(draft, arguments)?,
@@ -30,7 +33,9 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
             count(is_free)
         }
         ("expire" | "pexpire", [key, ttl]) => count(expire(draft, key, ttl, command)?),
-        ("expire" | "pexpire", [_, _, option, ..]) => return Err(unsupported(command, option).into()),
+        ("expire" | "pexpire", [_, _, option, ..]) => {
+            return Err(unsupported(command, option).into());
+        }
         ("persist", [key]) => count(draft.key(key)?.persist()),
         ("del" | "unlink", [_, ..]) | ("delex", [_]) => {
             draft.need(arguments.iter())?;
@@ -51,12 +56,14 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
         }
         ("getrange", [key, first, last]) => {
             let (first, last) = (integer(first)?, integer(last)?);
-            Reply::Bulk(range(draft.key(key)?.value.as_deref().unwrap_or_default(), first, last).to_vec())
+            Reply::Bulk(
+                range(draft.key(key)?.value.as_deref().unwrap_or_default(), first, last).to_vec(),
+            )
         }
         ("exists", [_, ..]) => Reply::Integer(existing(draft, arguments.iter())?),
-        ("type", [key]) => {
-            Reply::Status(if draft.key(key)?.value.is_some() { "string" } else { "none" }.to_owned())
-        }
+        ("type", [key]) => Reply::Status(
+            if draft.key(key)?.value.is_some() { "string" } else { "none" }.to_owned(),
+        ),
         ("pttl", [key]) => Reply::Integer(draft.key(key)?.remaining_ms()),
         ("ttl", [key]) => Reply::Integer(match draft.key(key)?.remaining_ms() {
             ms @ ..0 => ms,
@@ -73,9 +80,9 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
             Reply::ok()
         }
         (
-            "set" | "setnx" | "setex" | "psetex" | "mset" | "msetnx" | "expire" | "pexpire" | "persist"
-            | "del" | "unlink" | "delex" | "delifeq" | "get" | "mget" | "getrange" | "exists" | "type"
-            | "pttl" | "ttl" | "fencingtoken" | "select",
+            "set" | "setnx" | "setex" | "psetex" | "mset" | "msetnx" | "expire" | "pexpire"
+            | "persist" | "del" | "unlink" | "delex" | "delifeq" | "get" | "mget" | "getrange"
+            | "exists" | "type" | "pttl" | "ttl" | "fencingtoken" | "select",
             _,
         ) => return Err(Rejection::arity(command).into()),
         ("keys" | "scan" | "dbsize", _) => {
@@ -100,7 +107,9 @@ pub fn blind_acquire<'a>(command: &str, arguments: &'a [Word]) -> Option<&'a Wor
 }
 
 pub fn database(index: &[u8]) -> Result<u16, Rejection> {
-    integer(index)?.try_into().map_err(|_| Rejection::Malformed("DB index is out of range".to_owned()))
+    integer(index)?
+        .try_into()
+        .map_err(|_| Rejection::Malformed("DB index is out of range".to_owned()))
 }
 
 struct SetOptions<'a> {
@@ -136,7 +145,9 @@ impl<'a> SetOptions<'a> {
                 "px" => ttl = Some((argument()?, 1)),
                 "keepttl" => options.expiry = Expiry::Unchanged,
                 "get" => options.returns_old = true,
-                "exat" | "pxat" | "ifne" | "ifdeq" | "ifdne" => return Err(unsupported("set", word)),
+                "exat" | "pxat" | "ifne" | "ifdeq" | "ifdne" => {
+                    return Err(unsupported("set", word));
+                }
                 _ => return Err(Rejection::syntax()),
             }
             let chosen = match name.as_str() {
@@ -155,7 +166,12 @@ impl<'a> SetOptions<'a> {
     }
 }
 
-fn set(draft: &mut Draft, key: &[u8], value: &[u8], options: &SetOptions<'_>) -> Result<Reply, Stop> {
+fn set(
+    draft: &mut Draft,
+    key: &[u8],
+    value: &[u8],
+    options: &SetOptions<'_>,
+) -> Result<Reply, Stop> {
     // A lock library's script checks a key before it writes it. An unconditional write without such a check comes from an
     // application that uses Redis as a cache.
     if options.condition == Condition::Always && !draft.has_used(key)? {
@@ -240,5 +256,7 @@ fn range(value: &[u8], first: i64, last: i64) -> &[u8] {
         distance if index < 0 => value.len().saturating_sub(distance),
         distance => distance,
     };
-    value.get(position(first)..position(last).saturating_add(1).min(value.len())).unwrap_or_default()
+    value
+        .get(position(first)..position(last).saturating_add(1).min(value.len()))
+        .unwrap_or_default()
 }

@@ -49,7 +49,12 @@ enum NextRequest {
 ///
 /// A client may send a release and disconnect without waiting for the reply. That release must still run. So after a write to the
 /// client fails, buffered commands keep starting for up to [`PATIENCE`]. Only unsent acquires are canceled.
-pub async fn serve(stream: Connection, clock: ArrivalClock, session: Session, stop: &CancellationToken) {
+pub async fn serve(
+    stream: Connection,
+    clock: ArrivalClock,
+    session: Session,
+    stop: &CancellationToken,
+) {
     let (input, output) = tokio::io::split(stream);
     let mut client = ClientLoop {
         inbox: Inbox::new(input, clock, session.order()),
@@ -79,7 +84,8 @@ impl ClientLoop<'_> {
                 return;
             }
             let unwritable_until = self.outbox.failed_at.map(|since| since + PATIENCE);
-            let idle_until = unwritable_until.or(self.anonymous_since.map(|since| since + HANDSHAKE_LIMIT));
+            let idle_until =
+                unwritable_until.or(self.anonymous_since.map(|since| since + HANDSHAKE_LIMIT));
             let can_reply = self.outbox.is_empty();
             // Poll the input first, so that an acquire notices if its client has already disconnected.
             tokio::select! {
@@ -121,7 +127,9 @@ impl ClientLoop<'_> {
                 Some(vacancy) => self.session.start(command, &mut self.window, vacancy),
                 None => self.waiting = Some(NextRequest::Concurrent(command)),
             },
-            Some(NextRequest::Serial(request)) if self.window.is_empty() && self.outbox.is_empty() => {
+            Some(NextRequest::Serial(request))
+                if self.window.is_empty() && self.outbox.is_empty() =>
+            {
                 // Boxed, so that this large future does not increase the size of every connection's task.
                 Box::pin(self.execute_serial(request)).await;
                 return true;
@@ -134,15 +142,16 @@ impl ClientLoop<'_> {
 
     fn next_request(&mut self) -> Option<NextRequest> {
         let is_anonymous = !self.session.is_authenticated();
-        self.anonymous_since = is_anonymous.then(|| self.anonymous_since.unwrap_or_else(Instant::now));
+        self.anonymous_since =
+            is_anonymous.then(|| self.anonymous_since.unwrap_or_else(Instant::now));
         let request = match self.anonymous_since {
             None => self.inbox.request(REQUEST_BYTES_MAX),
             Some(since) if since.elapsed() < HANDSHAKE_LIMIT => {
                 self.inbox.request(ANONYMOUS_REQUEST_BYTES_MAX)
             }
-            Some(_) => {
-                Err(Rejection::NoAuth(format!("the client did not authenticate within {HANDSHAKE_LIMIT:?}")))
-            }
+            Some(_) => Err(Rejection::NoAuth(format!(
+                "the client did not authenticate within {HANDSHAKE_LIMIT:?}"
+            ))),
         };
         let request = request.transpose()?;
         let command = request.as_ref().ok().and_then(|request| self.session.key_command(request));
@@ -160,7 +169,9 @@ impl ClientLoop<'_> {
         match self.inbox.read_during(execute).await {
             Ok(Handled::Replied(reply)) => self.outbox.push(&reply, self.session.protocol),
             Ok(Handled::Prepared(command)) => self.waiting = Some(NextRequest::Concurrent(command)),
-            Err(rejection) => self.outbox.push(&self.session.reject(&rejection), self.session.protocol),
+            Err(rejection) => {
+                self.outbox.push(&self.session.reject(&rejection), self.session.protocol)
+            }
         }
         if self.inbox.has_ended() {
             self.session.hang_up();

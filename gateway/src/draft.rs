@@ -124,7 +124,8 @@ impl Draft {
     /// concurrently.
     pub fn need<'a>(&self, keys: impl ExactSizeIterator<Item = &'a Word>) -> Result<(), Stop> {
         check_key_count(keys.len())?;
-        let mut names: Vec<_> = keys.map(|key| lock_name(key, self.database)).collect::<Result<_, _>>()?;
+        let mut names: Vec<_> =
+            keys.map(|key| lock_name(key, self.database)).collect::<Result<_, _>>()?;
         names.retain(|name| !self.snapshot.contains_key(name));
         names.sort();
         names.dedup();
@@ -155,10 +156,10 @@ impl Draft {
                     let (ttl, is_default_ttl) = (ttl()?, !matches!(key.expiry, Expiry::After(_)));
                     acquisitions.push(Acquisition { name, value, ttl, is_default_ttl });
                 }
-                (Some(hold), Some(value)) if value == hold.value && key.expiry == Expiry::Unchanged => {}
+                (Some(hold), Some(value))
+                    if value == hold.value && key.expiry == Expiry::Unchanged => {}
                 (Some(Hold { claim: None, .. }), _) => {
-                    let why =
-                        "is not held by a Redis client; only its holder or `raftlock revoke` can change it";
+                    let why = "is not held by a Redis client; only its holder or `raftlock revoke` can change it";
                     return Err(Rejection::NotALock(format!("{name:?} {why}")));
                 }
                 (Some(hold), None) => updates.push((name, hold, HoldUpdate::Release)),
@@ -166,7 +167,9 @@ impl Draft {
                     let update = match key.expiry {
                         // The script has read the PTTL, and may have computed the new TTL from it. The gateway's PTTL is up to
                         // `CLOCK_LAG` too low, so add that back. Otherwise the lease could be shorter than in Redis.
-                        _ if key.has_shown_lease => HoldUpdate::Extend((ttl()? + CLOCK_LAG).min(TTL_MAX)),
+                        _ if key.has_shown_lease => {
+                            HoldUpdate::Extend((ttl()? + CLOCK_LAG).min(TTL_MAX))
+                        }
                         Expiry::After(_) => HoldUpdate::SetTtl(ttl()?),
                         Expiry::Never | Expiry::Unchanged => HoldUpdate::Extend(ttl()?),
                     };
@@ -178,7 +181,8 @@ impl Draft {
                 }
             }
         }
-        let renewals = updates.iter().filter(|(_, _, update)| *update != HoldUpdate::Release).count();
+        let renewals =
+            updates.iter().filter(|(_, _, update)| *update != HoldUpdate::Release).count();
         match acquisitions.len() {
             0 if updates.is_empty() => Ok(Changes::Nothing),
             0 if renewals == 0 || renewals == used => Ok(Changes::Update(updates)),
@@ -194,7 +198,10 @@ impl Draft {
 impl Key {
     pub fn set(&mut self, value: &[u8], expiry: Expiry) -> Result<(), Rejection> {
         if value.len() > VALUE_BYTES_MAX {
-            let why = format!("a lock's value must be at most {VALUE_BYTES_MAX} bytes, got {}", value.len());
+            let why = format!(
+                "a lock's value must be at most {VALUE_BYTES_MAX} bytes, got {}",
+                value.len()
+            );
             return Err(Rejection::NotALock(why));
         }
         self.value = Some(value.to_vec());
@@ -238,11 +245,17 @@ impl Key {
 pub fn check_key_count(count: usize) -> Result<(), Rejection> {
     match count <= NAMES_MAX {
         true => Ok(()),
-        false => Err(Rejection::Refused(format!("a command or script may use at most {NAMES_MAX} keys"))),
+        false => {
+            Err(Rejection::Refused(format!("a command or script may use at most {NAMES_MAX} keys")))
+        }
     }
 }
 
-fn lease(name: &str, expiry: Expiry, ttl_if_missing: Option<Duration>) -> Result<Duration, Rejection> {
+fn lease(
+    name: &str,
+    expiry: Expiry,
+    ttl_if_missing: Option<Duration>,
+) -> Result<Duration, Rejection> {
     match expiry {
         Expiry::After(ttl) if ttl > TTL_MAX => Err(Rejection::Refused(format!(
             "the TTL of {name:?} must be at most 24 hours, got {} ms; use a shorter TTL and extend it",

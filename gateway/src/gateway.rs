@@ -53,7 +53,8 @@ impl Gateway {
     /// A setting is invalid, or it would let clients on other machines use locks without a valid password.
     pub async fn bind(settings: Settings) -> Result<Gateway, StartError> {
         let Settings { listen, mut environment, .. } = settings;
-        let tls = settings.listen_tls.map(|directory| TlsDirectory::open(&directory, server_config));
+        let tls =
+            settings.listen_tls.map(|directory| TlsDirectory::open(&directory, server_config));
         let tls = tls.transpose().map_err(|error| StartError::Tls("--listen-tls", error))?;
         let watermark = Watermark::new();
         let cannot_listen = |error| StartError::Listen(listen.clone(), error);
@@ -72,8 +73,10 @@ impl Gateway {
                 directory,
                 if is_public { ca_only_config } else { TlsFiles::client_config },
             );
-            environment.dial =
-                tls::over(environment.dial, certificates.map_err(|error| StartError::Tls("--tls", error))?);
+            environment.dial = tls::over(
+                environment.dial,
+                certificates.map_err(|error| StartError::Tls("--tls", error))?,
+            );
         }
         let dialer = Dialer { environment, has_tls: settings.tls.is_some(), is_public };
         let servers = Arc::new(Servers::new(settings.endpoints, dialer));
@@ -134,9 +137,10 @@ impl Gateway {
                     }
                 }
                 Err(error) => {
-                    self.shared
-                        .log
-                        .note("unknown", &Rejection::Refused(format!("cannot accept a connection: {error}")));
+                    self.shared.log.note(
+                        "unknown",
+                        &Rejection::Refused(format!("cannot accept a connection: {error}")),
+                    );
                     sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -184,8 +188,10 @@ async fn serve_client(
     stop: CancellationToken,
 ) {
     if let Some(certificates) = tls {
-        let handshake =
-            timeout(HANDSHAKE_LIMIT, TlsAcceptor::from(certificates.current().await).accept(stream));
+        let handshake = timeout(
+            HANDSHAKE_LIMIT,
+            TlsAcceptor::from(certificates.current().await).accept(stream),
+        );
         stream = match Box::pin(handshake).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(stream) => {
                 session.tls_name = stream.get_ref().1.server_name().map(str::to_owned);
@@ -194,8 +200,10 @@ async fn serve_client(
             // TCP health checks disconnect without a handshake.
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return,
             Err(error) => {
-                session
-                    .reject(&Rejection::Refused(format!("TLS handshake failed: {}", tls::in_words(error))));
+                session.reject(&Rejection::Refused(format!(
+                    "TLS handshake failed: {}",
+                    tls::in_words(error)
+                )));
                 return;
             }
         };

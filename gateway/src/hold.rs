@@ -91,24 +91,34 @@ impl Claim {
         let numbers = [stamp.gateway, stamp.connection, stamp.sequence].map(u64::to_le_bytes);
         // The servers report an owner as `PRINCIPAL/CLIENT_ID`, so the client ID must not contain a slash.
         let mut client_id = client.replace('/', "_") + "#";
-        numbers
-            .iter()
-            .for_each(|number| BASE64_URL_SAFE.encode_string(&number[..STAMP_BYTES], &mut client_id));
+        numbers.iter().for_each(|number| {
+            BASE64_URL_SAFE.encode_string(&number[..STAMP_BYTES], &mut client_id)
+        });
         let value = match str::from_utf8(value) {
-            Ok(text) if !text.contains(char::is_control) => (TEXT_VALUE.to_owned(), text.to_owned()),
+            Ok(text) if !text.contains(char::is_control) => {
+                (TEXT_VALUE.to_owned(), text.to_owned())
+            }
             _ => (BINARY_VALUE.to_owned(), BASE64_STANDARD.encode(value)),
         };
-        let default_ttl = default_ttl.map(|ttl| (DEFAULT_TTL.to_owned(), ttl.as_millis().to_string()));
+        let default_ttl =
+            default_ttl.map(|ttl| (DEFAULT_TTL.to_owned(), ttl.as_millis().to_string()));
         Claim { client_id, metadata: std::iter::once(value).chain(default_ttl).collect() }
     }
 
     /// The claim of an older gateway ends in random characters, which give an arbitrary stamp.
     pub fn stamp(&self) -> Option<Stamp> {
         let bytes = BASE64_URL_SAFE.decode(self.client_id.rsplit('#').next()?).ok()?;
-        let (&[gateway, connection, sequence], []) = bytes.as_chunks::<STAMP_BYTES>() else { return None };
-        let number =
-            |bytes: [u8; STAMP_BYTES]| bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte));
-        Some(Stamp { gateway: number(gateway), connection: number(connection), sequence: number(sequence) })
+        let (&[gateway, connection, sequence], []) = bytes.as_chunks::<STAMP_BYTES>() else {
+            return None;
+        };
+        let number = |bytes: [u8; STAMP_BYTES]| {
+            bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte))
+        };
+        Some(Stamp {
+            gateway: number(gateway),
+            connection: number(connection),
+            sequence: number(sequence),
+        })
     }
 
     /// The same claim, for a `Lock` call that is only meant to renew the hold with this token.
@@ -122,21 +132,30 @@ impl Claim {
 impl Hold {
     /// Interprets the response to a read that was sent at `sent`. Returns `None` if the lock is free.
     pub fn read(lock: GetLockResponse, sent: Instant) -> Option<Hold> {
-        let Some(mut holder) = lock.holders.into_iter().max_by_key(|holder| holder.remaining_ms) else {
+        let Some(mut holder) = lock.holders.into_iter().max_by_key(|holder| holder.remaining_ms)
+        else {
             return lock.waiters.first().map(|waiter| Hold::opaque(&waiter.owner, 0));
         };
         let remaining = Duration::from_millis(holder.remaining_ms.max(0).cast_unsigned());
         let remaining = remaining.saturating_sub(CLOCK_LAG);
         let (now, ages) = (Instant::now(), holder.ages.unwrap_or_default());
-        let ago = |ms: i64| now.checked_sub(Duration::from_millis(ms.max(0).cast_unsigned())).unwrap_or(now);
+        let ago = |ms: i64| {
+            now.checked_sub(Duration::from_millis(ms.max(0).cast_unsigned())).unwrap_or(now)
+        };
         // The cluster's clock never runs faster than real time, so `held_ms` is a lower bound too, apart from 1 ms of rounding.
         let granted_by = ago(ages.grant_ms.max(holder.held_ms.saturating_sub(1)));
         let version = IssuedVersion::new(ages.lease_version, ago(ages.lease_version_ms), false);
         let Some(value) = redis_value(&holder) else {
-            return Some(Hold { granted_by, remaining, ..Hold::opaque(&holder.owner, holder.fencing_token) });
+            return Some(Hold {
+                granted_by,
+                remaining,
+                ..Hold::opaque(&holder.owner, holder.fencing_token)
+            });
         };
         // Drop the default TTL entry if a client has set another TTL since.
-        holder.metadata.retain(|key, value| key != DEFAULT_TTL || *value == holder.ttl_ms.to_string());
+        holder
+            .metadata
+            .retain(|key, value| key != DEFAULT_TTL || *value == holder.ttl_ms.to_string());
         let client_id = holder.owner.rsplit('/').next().unwrap_or_default().to_owned();
         let claim = Some(Claim { client_id, metadata: holder.metadata });
         Some(Hold {
@@ -179,7 +198,8 @@ impl Hold {
 
 fn redis_value(holder: &LockHolder) -> Option<Vec<u8>> {
     let entry = |key| holder.metadata.get(key);
-    let is_stray = entry(RENEWED_TOKEN).is_some_and(|token| *token != holder.fencing_token.to_string());
+    let is_stray =
+        entry(RENEWED_TOKEN).is_some_and(|token| *token != holder.fencing_token.to_string());
     if is_stray || holder.done || holder.mode() != Mode::Exclusive {
         return None;
     }
@@ -195,16 +215,19 @@ mod tests {
 
     fn read(claim: Claim, fencing_token: u64) -> Hold {
         let owner = format!("billing/{}", claim.client_id);
-        let holder = LockHolder { owner, fencing_token, metadata: claim.metadata, ..Default::default() };
-        Hold::read(GetLockResponse { holders: vec![holder], ..Default::default() }, Instant::now()).unwrap()
+        let holder =
+            LockHolder { owner, fencing_token, metadata: claim.metadata, ..Default::default() };
+        Hold::read(GetLockResponse { holders: vec![holder], ..Default::default() }, Instant::now())
+            .unwrap()
     }
 
     #[test]
     fn the_largest_value_and_its_client_id_round_trip_through_the_metadata() {
         let value = vec![0xff; VALUE_BYTES_MAX];
-        let stamp = Stamp { gateway: (1 << STAMP_BITS) - 1, connection: 0x0102_0304_0506, sequence: 7 };
-        let claim =
-            Claim::new("a/b#c", stamp, &value, Some(raftlock_proto::limits::TTL_MAX)).renewing(u64::MAX);
+        let stamp =
+            Stamp { gateway: (1 << STAMP_BITS) - 1, connection: 0x0102_0304_0506, sequence: 7 };
+        let claim = Claim::new("a/b#c", stamp, &value, Some(raftlock_proto::limits::TTL_MAX))
+            .renewing(u64::MAX);
         let bytes: usize = claim.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
         assert!(bytes <= raftlock_proto::limits::METADATA_BYTES_MAX, "{bytes}");
         let hold = read(claim.clone(), u64::MAX);

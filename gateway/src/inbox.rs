@@ -113,7 +113,8 @@ impl Inbox {
         self.input.reserve(READ_BYTES);
         let Ok(count @ 1..) = self.stream.read_buf(&mut self.input).await else { return false };
         self.read_bytes += count as u64;
-        let arrived = Arrival { earliest: self.clock.earliest(), sequence: self.order.unused_number() };
+        let arrived =
+            Arrival { earliest: self.clock.earliest(), sequence: self.order.unused_number() };
         let is_full = self.arrivals.len() >= ARRIVALS_MAX;
         match self.arrivals.back_mut() {
             Some((until, last)) if *last == arrived || is_full => *until = self.read_bytes,

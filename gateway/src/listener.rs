@@ -65,12 +65,16 @@ impl PendingListener {
     pub async fn new(address: &str) -> io::Result<PendingListener> {
         if address.contains('/') {
             #[cfg(unix)]
-            return Ok(PendingListener::Open(Listener::Unix(unix::SocketFile::bind(address).await?)));
+            return Ok(PendingListener::Open(Listener::Unix(
+                unix::SocketFile::bind(address).await?,
+            )));
             #[cfg(not(unix))]
             return Err(io::Error::other("this platform has no Unix sockets; use HOST:PORT"));
         }
         let hint = |error| {
-            io::Error::other(format!("{error}; expected HOST:PORT, or a socket path such as ./redis.sock"))
+            io::Error::other(format!(
+                "{error}; expected HOST:PORT, or a socket path such as ./redis.sock"
+            ))
         };
         let addresses = look_up(address).await.map_err(hint)?;
 
@@ -116,16 +120,20 @@ fn fails_to_bind(address: &SocketAddr) -> bool {
 
 /// The TLS configuration for serving Redis clients. They authenticate with a password, not with a certificate.
 pub fn server_config(files: &TlsFiles) -> io::Result<Arc<ServerConfig>> {
-    let (chain, key) =
-        files.identity()?.ok_or_else(|| io::Error::other("tls.crt and tls.key: files not found"))?;
-    let config = ServerConfig::builder_with_provider(tls::provider()).with_protocol_versions(&[&TLS13]);
-    let config = config.map_err(io::Error::other)?.with_no_client_auth().with_single_cert(chain, key);
+    let (chain, key) = files
+        .identity()?
+        .ok_or_else(|| io::Error::other("tls.crt and tls.key: files not found"))?;
+    let config =
+        ServerConfig::builder_with_provider(tls::provider()).with_protocol_versions(&[&TLS13]);
+    let config =
+        config.map_err(io::Error::other)?.with_no_client_auth().with_single_cert(chain, key);
     config.map(Arc::new).map_err(tls::wrong_key)
 }
 
 /// The TLS configuration for connecting to the servers without presenting the gateway's certificate.
 pub fn ca_only_config(files: &TlsFiles) -> io::Result<Arc<ClientConfig>> {
-    let config = ClientConfig::builder_with_provider(tls::provider()).with_protocol_versions(&[&TLS13]);
+    let config =
+        ClientConfig::builder_with_provider(tls::provider()).with_protocol_versions(&[&TLS13]);
     let mut config = config
         .map_err(io::Error::other)?
         .with_webpki_verifier(files.server_verifier()?)

@@ -75,7 +75,9 @@ impl Drop for Login {
             return;
         }
 
-        let users = passwords.get_mut(&self.credentials).expect("only a rejection removes a password in use");
+        let users = passwords
+            .get_mut(&self.credentials)
+            .expect("only a rejection removes a password in use");
         users.connections -= 1;
         if users.connections == 0 {
             passwords.remove(&self.credentials);

@@ -134,8 +134,12 @@ impl Place {
                 continue;
             }
             let queue = self.order.queues().entry(name.clone()).or_default().clone();
-            let mut entry =
-                QueueEntry { name: name.clone(), queue, reductions: None, acquires: BTreeMap::new() };
+            let mut entry = QueueEntry {
+                name: name.clone(),
+                queue,
+                reductions: None,
+                acquires: BTreeMap::new(),
+            };
             change_silently(&entry.queue, |queue| {
                 entry.reductions = Some(queue.reductions);
                 if self.role != CommandRole::Harmless {
@@ -164,7 +168,9 @@ impl Place {
     /// Lets later commands proceed, because this one has finished reducing its locks, or will not reduce them.
     pub fn step_aside(&mut self) {
         let role = std::mem::replace(&mut self.role, CommandRole::Harmless);
-        for QueueEntry { queue, .. } in self.entries.iter().filter(|_| role != CommandRole::Harmless) {
+        for QueueEntry { queue, .. } in
+            self.entries.iter().filter(|_| role != CommandRole::Harmless)
+        {
             queue.send_if_modified(|queue| {
                 let was_first = queue.reducers.first() == Some(&self.number);
                 queue.reducers.remove(&self.number);
@@ -187,9 +193,10 @@ impl Place {
         let mut reduced = Vec::new();
         for QueueEntry { name, queue, reductions, .. } in &mut self.entries {
             let Some(before) = *reductions else { continue };
-            self.has_waited |=
-                wait_for(queue, |queue| queue.reducers.first().is_none_or(|first| *first >= self.number))
-                    .await;
+            self.has_waited |= wait_for(queue, |queue| {
+                queue.reducers.first().is_none_or(|first| *first >= self.number)
+            })
+            .await;
             reduced.extend((queue.borrow().reductions != before).then(|| name.clone()));
             *reductions = None;
         }
@@ -200,12 +207,16 @@ impl Place {
     /// Redlock libraries send a release after an acquire has timed out, and that release must find the hold. Returns false if the
     /// lock must be read again.
     pub async fn follow_abandoned_acquires(&mut self, name: &str, hold: Option<&Hold>) -> bool {
-        let Some(entry) = self.entries.iter_mut().find(|entry| entry.name == name) else { return true };
+        let Some(entry) = self.entries.iter_mut().find(|entry| entry.name == name) else {
+            return true;
+        };
         let mut acquires = std::mem::take(&mut entry.acquires);
         acquires.retain(|_, origin| origin.has_hung_up());
         let is_abandoned = |stamp: Stamp| acquires.contains_key(&stamp.sequence);
         if acquires.is_empty()
-            || hold.is_some_and(|hold| !hold.claim.as_ref().and_then(Claim::stamp).is_some_and(is_abandoned))
+            || hold.is_some_and(|hold| {
+                !hold.claim.as_ref().and_then(Claim::stamp).is_some_and(is_abandoned)
+            })
         {
             return true;
         }
@@ -243,7 +254,8 @@ impl Place {
 
     /// `origin` is the connection of this command.
     pub fn provenance(&self, claim: Option<&Claim>, origin: &CommandOrigin) -> Provenance {
-        let stamp = claim.and_then(Claim::stamp).filter(|stamp| stamp.gateway == self.order.gateway);
+        let stamp =
+            claim.and_then(Claim::stamp).filter(|stamp| stamp.gateway == self.order.gateway);
         let Some(Stamp { connection, sequence, .. }) = stamp else { return Provenance::Unknown };
         if connection == origin.identity() {
             return Provenance::OwnConnection;
@@ -302,7 +314,8 @@ mod tests {
     fn a_command_waits_only_for_earlier_reducers_of_its_own_locks() {
         let order = Arc::new(Order::new());
         let [mut release, mut poll, mut on_a, mut on_b, later] =
-            [&["a", "b", "a"][..], &["a"], &["a"], &["b"], &["a", "b"]].map(|names| enter(&order, names));
+            [&["a", "b", "a"][..], &["a"], &["a"], &["b"], &["a", "b"]]
+                .map(|names| enter(&order, names));
         assert_eq!(enter(&order, &["c"]).follow_reducers().now_or_never(), Some(Vec::new()));
         poll.step_aside();
         release.begin_reduction();

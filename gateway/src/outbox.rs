@@ -31,8 +31,9 @@ impl Outbox {
 
     pub fn push(&mut self, reply: &Reply, protocol: Protocol) {
         if self.failed_at.is_none() {
-            let (bytes, _) =
-                self.pending.get_or_insert_with(|| (Cursor::default(), Instant::now() + WRITE_LIMIT));
+            let (bytes, _) = self
+                .pending
+                .get_or_insert_with(|| (Cursor::default(), Instant::now() + WRITE_LIMIT));
             reply.encode(protocol, bytes.get_mut());
         }
     }

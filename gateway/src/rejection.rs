@@ -56,11 +56,15 @@ impl Rejection {
     }
 
     pub fn hung_up() -> Rejection {
-        Rejection::Refused("the client closed the connection, so its acquire was canceled".to_owned())
+        Rejection::Refused(
+            "the client closed the connection, so its acquire was canceled".to_owned(),
+        )
     }
 
     pub fn unknown_subcommand(subcommand: &str) -> Rejection {
-        Rejection::Malformed(format!("unknown subcommand or wrong number of arguments for '{subcommand}'"))
+        Rejection::Malformed(format!(
+            "unknown subcommand or wrong number of arguments for '{subcommand}'"
+        ))
     }
 
     pub fn arity(command: &str) -> Rejection {
@@ -94,7 +98,8 @@ impl RejectionLog {
         if is_probe || *rejection == Rejection::NoScript {
             return;
         }
-        let (mut period, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut period, now) =
+            (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
         if period.end.is_none_or(|end| end <= now) {
             (period.end, period.logged) = (Some(now + LOG_PERIOD), 0);
         }

@@ -62,7 +62,12 @@ impl Reply {
         let one_line = |text: &str| text.replace(['\r', '\n'], " ");
         match self {
             Reply::Nil if protocol == Protocol::Resp3 => append(out, 0, |room| {
-                resp3::encode::complete::encode_borrowed(room, &resp3::types::BorrowedFrame::Null, false).ok()
+                resp3::encode::complete::encode_borrowed(
+                    room,
+                    &resp3::types::BorrowedFrame::Null,
+                    false,
+                )
+                .ok()
             }),
             Reply::Nil => scalar(out, 0, &BorrowedFrame::Null),
             Reply::Status(text) => {
@@ -96,7 +101,11 @@ fn scalar(out: &mut Vec<u8>, payload_bytes: usize, frame: &BorrowedFrame<'_>) {
     append(out, payload_bytes, |room| resp2::encode::encode_borrowed(room, frame, false).ok());
 }
 
-fn append(out: &mut Vec<u8>, payload_bytes: usize, encode: impl FnOnce(&mut [u8]) -> Option<usize>) {
+fn append(
+    out: &mut Vec<u8>,
+    payload_bytes: usize,
+    encode: impl FnOnce(&mut [u8]) -> Option<usize>,
+) {
     let start = out.len();
     out.resize(start + payload_bytes + ENVELOPE_BYTES, 0);
     let length = encode(&mut out[start..]).expect("there is room for the payload and its envelope");
@@ -106,7 +115,8 @@ fn append(out: &mut Vec<u8>, payload_bytes: usize, encode: impl FnOnce(&mut [u8]
 /// Parses an integer as strictly as Redis does: no plus sign, spaces or leading zeros.
 pub fn integer(word: &[u8]) -> Result<i64, Rejection> {
     let is_canonical = matches!(word, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    let number = str::from_utf8(word).ok().filter(|_| is_canonical).and_then(|text| text.parse().ok());
+    let number =
+        str::from_utf8(word).ok().filter(|_| is_canonical).and_then(|text| text.parse().ok());
     number.ok_or_else(|| Rejection::Malformed("value is not an integer or out of range".to_owned()))
 }
 
@@ -114,8 +124,9 @@ pub fn integer(word: &[u8]) -> Result<i64, Rejection> {
 pub fn keyword(word: &[u8]) -> String {
     /// Longer than any name that the gateway knows.
     const BYTES_MAX: usize = 32;
-    let printable =
-        |byte: &u8| if byte.is_ascii_graphic() { char::from(byte.to_ascii_lowercase()) } else { '?' };
+    let printable = |byte: &u8| {
+        if byte.is_ascii_graphic() { char::from(byte.to_ascii_lowercase()) } else { '?' }
+    };
     word.iter().take(BYTES_MAX).map(printable).collect()
 }
 
@@ -132,7 +143,11 @@ impl Framer {
     ///
     /// # Errors
     /// The input is malformed, or declares more than `bytes_max` bytes. The connection cannot be used any further.
-    pub fn next(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<Option<Vec<Word>>, Rejection> {
+    pub fn next(
+        &mut self,
+        input: &mut BytesMut,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Word>>, Rejection> {
         if input.first().is_some_and(|first| *first != b'*') {
             return self.next_inline(input, bytes_max);
         }
@@ -153,7 +168,8 @@ impl Framer {
             };
             let end = self.scanned + header_bytes + length + 2;
             if end > bytes_max {
-                let why = format!("a request may have at most {bytes_max} bytes, got at least {end}");
+                let why =
+                    format!("a request may have at most {bytes_max} bytes, got at least {end}");
                 return Err(Rejection::Refused(why));
             }
             match input.get(end - 2..end) {
@@ -163,11 +179,14 @@ impl Framer {
             }
         }
         let length = std::mem::take(self).scanned;
-        let Ok(Some((OwnedFrame::Array(frames), _))) = resp2::decode::decode(&input[..length]) else {
+        let Ok(Some((OwnedFrame::Array(frames), _))) = resp2::decode::decode(&input[..length])
+        else {
             return Err(malformed());
         };
         input.advance(length);
-        let word = |frame| if let OwnedFrame::BulkString(word) = frame { Ok(word) } else { Err(malformed()) };
+        let word = |frame| {
+            if let OwnedFrame::BulkString(word) = frame { Ok(word) } else { Err(malformed()) }
+        };
         frames.into_iter().map(word).collect::<Result<_, _>>().map(Some)
     }
 
@@ -176,8 +195,9 @@ impl Framer {
         input: &mut BytesMut,
         bytes_max: usize,
     ) -> Result<Option<Vec<Word>>, Rejection> {
-        let may_be =
-            |name: &&[u8]| name.iter().zip(input.iter()).all(|(one, other)| one.eq_ignore_ascii_case(other));
+        let may_be = |name: &&[u8]| {
+            name.iter().zip(input.iter()).all(|(one, other)| one.eq_ignore_ascii_case(other))
+        };
         if !INLINE_COMMANDS.iter().any(may_be) {
             return Err(malformed());
         }
@@ -200,8 +220,9 @@ fn header(input: &[u8], marker: u8) -> Result<Option<(usize, usize)>, Rejection>
         _ if *first != marker => Err(malformed()),
         [] | [b'\r'] => Ok(None),
         [b'\r', b'\n', ..] if digits > 0 => {
-            let number =
-                rest[..digits].iter().fold(0, |number, digit| number * 10 + usize::from(digit - b'0'));
+            let number = rest[..digits]
+                .iter()
+                .fold(0, |number, digit| number * 10 + usize::from(digit - b'0'));
             Ok(Some((number, digits + 3)))
         }
         _ => Err(malformed()),
@@ -237,7 +258,10 @@ mod tests {
                 Err(_) => return (requests, true),
                 Ok(None) if rest.is_empty() => return (requests, false),
                 Ok(None) => {
-                    assert!(buffer.len() <= 1_000 + DIGITS_MAX + 3, "an incomplete request is bounded");
+                    assert!(
+                        buffer.len() <= 1_000 + DIGITS_MAX + 3,
+                        "an incomplete request is bounded"
+                    );
                     let (now, later) = rest.split_at(piece().min(rest.len()));
                     buffer.extend_from_slice(now);
                     rest = later;
@@ -254,8 +278,9 @@ mod tests {
             let word = |random: &mut fastrand::Rng| {
                 (0..random.usize(..20)).map(|_| BYTES[random.usize(..BYTES.len())]).collect()
             };
-            let sent: Vec<Vec<Word>> =
-                (0..3).map(|_| (0..random.usize(1..5)).map(|_| word(&mut random)).collect()).collect();
+            let sent: Vec<Vec<Word>> = (0..3)
+                .map(|_| (0..random.usize(1..5)).map(|_| word(&mut random)).collect())
+                .collect();
             let mut input: Vec<u8> = sent.iter().flat_map(|words| request(words)).collect();
             assert_eq!(parse(&input, || random.usize(1..9)), (sent, false), "seed {seed}");
 
@@ -304,17 +329,26 @@ mod tests {
     #[test]
     fn only_health_checks_can_be_inline() {
         let input =
-            [&b"PING\r\ninfo  replication\n"[..], &request(&[b"x".to_vec()]), b"SET k v\r\n"].concat();
+            [&b"PING\r\ninfo  replication\n"[..], &request(&[b"x".to_vec()]), b"SET k v\r\n"]
+                .concat();
         let words = |line: &str| line.split(' ').map(Word::from).collect::<Vec<_>>();
-        assert_eq!(parse(&input, || 1), (["PING", "info replication", "x"].map(words).to_vec(), true));
+        assert_eq!(
+            parse(&input, || 1),
+            (["PING", "info replication", "x"].map(words).to_vec(), true)
+        );
         assert_eq!(parse(&b"ping".repeat(300), || 7), (Vec::new(), true));
     }
 
     #[test]
     fn replies_are_encoded_for_each_protocol() {
-        let reply =
-            Reply::Map(vec![("a", Reply::Array(vec![Reply::Nil, Reply::Error("X a\r\n+OK".to_owned())]))]);
-        assert_eq!(encoded(&reply, Protocol::Resp2), b"*2\r\n$1\r\na\r\n*2\r\n$-1\r\n-X a  +OK\r\n");
+        let reply = Reply::Map(vec![(
+            "a",
+            Reply::Array(vec![Reply::Nil, Reply::Error("X a\r\n+OK".to_owned())]),
+        )]);
+        assert_eq!(
+            encoded(&reply, Protocol::Resp2),
+            b"*2\r\n$1\r\na\r\n*2\r\n$-1\r\n-X a  +OK\r\n"
+        );
         assert_eq!(encoded(&reply, Protocol::Resp3), b"%1\r\n$1\r\na\r\n*2\r\n_\r\n-X a  +OK\r\n");
         for number in [0, -1, 999_999_999_999_999_999, i64::MAX, i64::MIN] {
             assert_eq!(

@@ -28,7 +28,10 @@ impl Primary {
                 ("name", name),
                 ("ip", host.clone()),
                 ("port", port.clone()),
-                ("flags", Reply::text(if self.is_down { "s_down,o_down,master" } else { "master" })),
+                (
+                    "flags",
+                    Reply::text(if self.is_down { "s_down,o_down,master" } else { "master" }),
+                ),
                 ("num-other-sentinels", Reply::text("2")),
             ])
         };
@@ -49,7 +52,8 @@ impl Primary {
 pub async fn own_host(reached: SocketAddr, tls_name: Option<&str>, deadline: Instant) -> String {
     let ip = reached.ip().to_canonical();
     if let Some(name) = tls_name
-        && let Ok(Ok(addresses)) = timeout_at(deadline, look_up(&format!("{name}:{}", reached.port()))).await
+        && let Ok(Ok(addresses)) =
+            timeout_at(deadline, look_up(&format!("{name}:{}", reached.port()))).await
         && addresses.iter().any(|address| address.ip() == ip)
     {
         return name.to_owned();

@@ -104,7 +104,11 @@ pub struct Session {
 }
 
 impl Session {
-    pub fn new(shared: Arc<Shared>, id: i64, addresses: Option<(SocketAddr, SocketAddr)>) -> Session {
+    pub fn new(
+        shared: Arc<Shared>,
+        id: i64,
+        addresses: Option<(SocketAddr, SocketAddr)>,
+    ) -> Session {
         let origin = Arc::<CommandOrigin>::default();
         origin.set_identity(shared.order.next_number());
         Session {
@@ -154,14 +158,19 @@ impl Session {
     }
 
     /// Prepares a request that can run concurrently with others. Returns `None` if the request needs [`execute`](Self::execute).
-    pub fn key_command(&self, RedisRequest { words, arrived }: &RedisRequest) -> Option<KeyCommand> {
+    pub fn key_command(
+        &self,
+        RedisRequest { words, arrived }: &RedisRequest,
+    ) -> Option<KeyCommand> {
         let (command, arguments) = words.split_first()?;
         let (command, scripts) = (keyword(command), &self.shared.scripts);
         let program = match (command.as_str(), arguments) {
             ("eval" | "evalsha", _) if self.needs_password_check() => return None,
-            ("eval", [source, count, rest @ ..]) => {
-                script_program(scripts, scripts.get_by_source(source)?, split_keys(count, rest).ok()?)
-            }
+            ("eval", [source, count, rest @ ..]) => script_program(
+                scripts,
+                scripts.get_by_source(source)?,
+                split_keys(count, rest).ok()?,
+            ),
             ("evalsha", [digest, count, rest @ ..]) => {
                 script_program(scripts, scripts.get(digest)?, split_keys(count, rest).ok()?)
             }
@@ -173,16 +182,33 @@ impl Session {
 
     pub fn start(&self, command: KeyCommand, window: &mut Window, vacancy: Vacancy) {
         let KeyCommand { scope, work, credentials, arrived } = command;
-        let (shared, origin, client) = (self.shared.clone(), self.origin.clone(), self.label.clone());
-        let caller =
-            Caller { servers: shared.servers.clone(), credentials, deadline: self.deadline(arrived) };
-        let (place, names) = (Place::new(self.order(), shared.order.next_number()), scope.names.clone());
+        let (shared, origin, client) =
+            (self.shared.clone(), self.origin.clone(), self.label.clone());
+        let caller = Caller {
+            servers: shared.servers.clone(),
+            credentials,
+            deadline: self.deadline(arrived),
+        };
+        let (place, names) =
+            (Place::new(self.order(), shared.order.next_number()), scope.names.clone());
         window.start(vacancy, scope, move |position| async move {
             let admitted = shared.admission.admit(&work).await?;
-            let (releaser, grants, client, origin) = (&shared.releaser, &shared.grants, &*client, &origin);
-            Transaction { work, caller, admitted, releaser, grants, client, origin, arrived, position, place }
-                .execute(&names)
-                .await
+            let (releaser, grants, client, origin) =
+                (&shared.releaser, &shared.grants, &*client, &origin);
+            Transaction {
+                work,
+                caller,
+                admitted,
+                releaser,
+                grants,
+                client,
+                origin,
+                arrived,
+                position,
+                place,
+            }
+            .execute(&names)
+            .await
         });
     }
 
@@ -211,8 +237,10 @@ impl Session {
 
         // Even a failed attempt shows that this client authenticates again without reconnecting.
         if matches!(command.as_str(), "auth" | "hello") {
-            self.login =
-                self.credentials.as_ref().and_then(|credentials| self.shared.logins.add(credentials));
+            self.login = self
+                .credentials
+                .as_ref()
+                .and_then(|credentials| self.shared.logins.add(credentials));
             self.reauth_deadline = None;
         }
         reply.map(Handled::Replied)
@@ -260,8 +288,11 @@ impl Session {
     }
 
     fn prepare(&self, program: Program, credentials: Credentials, arrived: Arrival) -> KeyCommand {
-        let work =
-            ParsedRequest { program, database: self.database, ttl_if_missing: self.shared.ttl_if_missing };
+        let work = ParsedRequest {
+            program,
+            database: self.database,
+            ttl_if_missing: self.shared.ttl_if_missing,
+        };
         let scope = Scope { names: work.declared_names(), is_open: work.may_use_undeclared_keys() };
         KeyCommand { scope, work, credentials, arrived }
     }
@@ -290,9 +321,13 @@ impl Session {
             ));
         };
         let shared = self.shared.clone();
-        let caller =
-            Caller { servers: shared.servers.clone(), credentials, deadline: self.deadline(arrived) };
-        if matches!(command.as_str(), "eval" | "evalsha" | "script") && self.needs_password_check() {
+        let caller = Caller {
+            servers: shared.servers.clone(),
+            credentials,
+            deadline: self.deadline(arrived),
+        };
+        if matches!(command.as_str(), "eval" | "evalsha" | "script") && self.needs_password_check()
+        {
             self.check_password(&caller).await?;
         }
         let program = match (command.as_str(), arguments) {
@@ -302,14 +337,23 @@ impl Session {
             }
             ("evalsha", [digest, count, rest @ ..]) => {
                 let input = split_keys(count, rest)?;
-                script_program(&shared.scripts, shared.scripts.get(digest).ok_or(Rejection::NoScript)?, input)
+                script_program(
+                    &shared.scripts,
+                    shared.scripts.get(digest).ok_or(Rejection::NoScript)?,
+                    input,
+                )
             }
             ("script", [subcommand, rest @ ..]) => {
-                return script(&shared.scripts, &keyword(subcommand), rest).await.map(Handled::Replied);
+                return script(&shared.scripts, &keyword(subcommand), rest)
+                    .await
+                    .map(Handled::Replied);
             }
             ("ping", [] | [_]) => {
                 shared.health.check(&caller.credentials, Duration::ZERO)?;
-                let pong = arguments.first().cloned().map_or(Reply::Status("PONG".to_owned()), Reply::Bulk);
+                let pong = arguments
+                    .first()
+                    .cloned()
+                    .map_or(Reply::Status("PONG".to_owned()), Reply::Bulk);
                 return Ok(Handled::Replied(pong));
             }
             ("sentinel", [subcommand, rest @ ..]) => {
@@ -328,7 +372,11 @@ impl Session {
     }
 
     /// Executes a command that concerns only the connection. Returns `None` for any other command.
-    fn connection_command(&mut self, command: &str, arguments: &[Word]) -> Result<Option<Reply>, Rejection> {
+    fn connection_command(
+        &mut self,
+        command: &str,
+        arguments: &[Word],
+    ) -> Result<Option<Reply>, Rejection> {
         Ok(Some(match (command, arguments) {
             ("echo", [text]) => Reply::Bulk(text.clone()),
             ("select", [index]) => {
@@ -341,9 +389,11 @@ impl Session {
                  # Cluster\r\ncluster_enabled:0\r\n",
                 env!("CARGO_PKG_VERSION")
             )),
-            ("role", []) => {
-                Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())])
-            }
+            ("role", []) => Reply::Array(vec![
+                Reply::text("master"),
+                Reply::Integer(0),
+                Reply::Array(Vec::new()),
+            ]),
             ("client", [subcommand, rest @ ..]) => match (keyword(subcommand).as_str(), rest) {
                 ("setname", [name]) => self.set_name(name).map(|()| Reply::ok())?,
                 ("getname", []) => self.name.as_ref().map_or(Reply::Nil, Reply::text),
@@ -356,10 +406,14 @@ impl Session {
             ("multi", _) => {
                 self.is_over = true;
                 return Err(Rejection::NotALock(
-                    "MULTI is not supported; use a Lua script instead. Closing the connection".to_owned(),
+                    "MULTI is not supported; use a Lua script instead. Closing the connection"
+                        .to_owned(),
                 ));
             }
-            ("ping" | "echo" | "role" | "client" | "sentinel" | "eval" | "evalsha" | "script", _) => {
+            (
+                "ping" | "echo" | "role" | "client" | "sentinel" | "eval" | "evalsha" | "script",
+                _,
+            ) => {
                 return Err(Rejection::arity(command));
             }
             _ => return Ok(None),
@@ -394,7 +448,8 @@ impl Session {
             Some(b"3") => Protocol::Resp3,
             Some(_) => return Err(Rejection::NoProto),
         };
-        let (mut options, mut password, mut name) = (arguments.get(1..).unwrap_or_default(), None, None);
+        let (mut options, mut password, mut name) =
+            (arguments.get(1..).unwrap_or_default(), None, None);
         while let [option, rest @ ..] = options {
             match (keyword(option).as_str(), rest) {
                 ("auth", [_, given, rest @ ..]) => (password, options) = (Some(given), rest),
@@ -432,7 +487,8 @@ impl Session {
     async fn primary(&self, caller: &Caller) -> Result<Primary, Rejection> {
         let Some((address, _)) = self.addresses else {
             return Err(Rejection::Refused(
-                "SENTINEL needs TCP; connect to the Unix socket directly, without Sentinel".to_owned(),
+                "SENTINEL needs TCP; connect to the Unix socket directly, without Sentinel"
+                    .to_owned(),
             ));
         };
         self.shared.is_sentinel.store(true, Ordering::Relaxed);
@@ -442,11 +498,18 @@ impl Session {
     }
 }
 
-async fn script(scripts: &Scripts, subcommand: &str, arguments: &[Word]) -> Result<Reply, Rejection> {
+async fn script(
+    scripts: &Scripts,
+    subcommand: &str,
+    arguments: &[Word],
+) -> Result<Reply, Rejection> {
     Ok(match (subcommand, arguments) {
         ("load", [source]) => Reply::text(&scripts.load(source).await?.digest),
         ("exists", [_, ..]) => Reply::Array(
-            arguments.iter().map(|digest| Reply::Integer(scripts.get(digest).is_some().into())).collect(),
+            arguments
+                .iter()
+                .map(|digest| Reply::Integer(scripts.get(digest).is_some().into()))
+                .collect(),
         ),
         ("flush", [] | [_]) => {
             scripts.flush();
@@ -456,7 +519,11 @@ async fn script(scripts: &Scripts, subcommand: &str, arguments: &[Word]) -> Resu
     })
 }
 
-fn script_program(scripts: &Arc<Scripts>, script: Arc<Script>, input: (Vec<Word>, Vec<Word>)) -> Program {
+fn script_program(
+    scripts: &Arc<Scripts>,
+    script: Arc<Script>,
+    input: (Vec<Word>, Vec<Word>),
+) -> Program {
     Program::Script(scripts.clone(), Arc::new(Invocation { script, input: Some(input) }))
 }
 

@@ -109,8 +109,12 @@ impl Window {
     }
 
     /// Adds a command, which runs only while [`poll_results`](Self::poll_results) is being called.
-    pub fn start<F>(&mut self, Vacancy(room): Vacancy, scope: Scope, command: impl FnOnce(Position) -> F)
-    where
+    pub fn start<F>(
+        &mut self,
+        Vacancy(room): Vacancy,
+        scope: Scope,
+        command: impl FnOnce(Position) -> F,
+    ) where
         F: Future<Output = Executed> + Send + 'static,
     {
         let number = self.first + self.slots.len() as u64;
@@ -124,7 +128,11 @@ impl Window {
     }
 
     /// Polls the running commands. If `can_reply` is set, returns the results that are ready, in request order.
-    pub fn poll_results(&mut self, context: &mut Context<'_>, can_reply: bool) -> Poll<Vec<Executed>> {
+    pub fn poll_results(
+        &mut self,
+        context: &mut Context<'_>,
+        can_reply: bool,
+    ) -> Poll<Vec<Executed>> {
         let mut results = Vec::new();
         loop {
             if can_reply && let Some(first) = self.slots.front_mut() {
@@ -133,7 +141,8 @@ impl Window {
             while let Poll::Ready(Some((number, result))) = self.running.poll_next_unpin(context) {
                 self.slots[(number - self.first) as usize].result = Some(result);
             }
-            let Some(slot) = self.slots.pop_front_if(|slot| can_reply && slot.result.is_some()) else {
+            let Some(slot) = self.slots.pop_front_if(|slot| can_reply && slot.result.is_some())
+            else {
                 return if results.is_empty() { Poll::Pending } else { Poll::Ready(results) };
             };
             self.first += 1;
@@ -172,7 +181,10 @@ impl Position {
     pub fn widen(&self, names: &[String]) -> Result<(), Rejection> {
         let mut reserved = lock(&self.reserved);
         reserved.barrier = reserved.barrier.max(Some(self.number));
-        match names.iter().find(|name| reserved.by_name.get(*name).is_some_and(|user| *user > self.number)) {
+        match names
+            .iter()
+            .find(|name| reserved.by_name.get(*name).is_some_and(|user| *user > self.number))
+        {
             None => Ok(()),
             Some(name) => Err(Rejection::Refused(format!(
                 "the script uses {name:?}, which is not in KEYS, and a later command on that lock has started; add the key to KEYS, or retry"
@@ -218,7 +230,8 @@ mod tests {
     #[test]
     fn each_key_of_a_command_counts_toward_the_limit() {
         let mut window = Window::new(Arc::new(Semaphore::new(PIPELINED_KEYS_MAX)));
-        let wide = Scope { names: (0..64).map(|at| format!("wide {at}")).collect(), is_open: false };
+        let wide =
+            Scope { names: (0..64).map(|at| format!("wide {at}")).collect(), is_open: false };
         let fitting = (0..1_000).take_while(|at| {
             start(&mut window, &at.to_string()).is_some() && window.vacancy(&wide).is_some()
         });
@@ -228,7 +241,8 @@ mod tests {
     #[test]
     fn widening_a_scope_blocks_later_commands_and_fails_if_one_already_uses_the_lock() {
         let mut window = Window::new(Arc::new(Semaphore::new(10)));
-        let [_, script, _] = ["earlier", "declared", "later"].map(|name| start(&mut window, name).unwrap());
+        let [_, script, _] =
+            ["earlier", "declared", "later"].map(|name| start(&mut window, name).unwrap());
         assert!(script.covers(&["declared".to_owned()]) && !script.covers(&["earlier".to_owned()]));
         assert!(script.widen(&["earlier".to_owned(), "other".to_owned()]).is_ok());
         assert!(start(&mut window, "other").is_none());

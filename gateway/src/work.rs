@@ -42,7 +42,9 @@ impl ParsedRequest {
     pub async fn dry_run(&self, snapshot: Arc<Snapshot>) -> Result<DryRun, Stop> {
         let mut draft = Draft::new(snapshot, self.database);
         let (reply, draft) = match &self.program {
-            Program::Command(command, arguments) => (commands::run(&mut draft, command, arguments)?, draft),
+            Program::Command(command, arguments) => {
+                (commands::run(&mut draft, command, arguments)?, draft)
+            }
             Program::Script(scripts, invocation) => scripts.run(invocation, draft).await?,
         };
         let has_shown_lease = draft.has_shown_lease();
@@ -53,7 +55,11 @@ impl ParsedRequest {
     pub fn declared_names(&self) -> Vec<String> {
         match &self.program {
             Program::Command(command, arguments) => {
-                match commands::run(&mut Draft::new(Arc::default(), self.database), command, arguments) {
+                match commands::run(
+                    &mut Draft::new(Arc::default(), self.database),
+                    command,
+                    arguments,
+                ) {
                     Err(Stop::NeedsLocks(names)) => names,
                     _ => Vec::new(),
                 }
@@ -95,7 +101,9 @@ impl ParsedRequest {
             match self.dry_run(free.clone()).await {
                 Ok(DryRun { changes: Changes::Acquire(_), .. }) => break,
                 Ok(_) => return false,
-                Err(Stop::NeedsLocks(names)) if check_key_count(free.len() + names.len()).is_ok() => {
+                Err(Stop::NeedsLocks(names))
+                    if check_key_count(free.len() + names.len()).is_ok() =>
+                {
                     Arc::make_mut(&mut free).extend(names.into_iter().map(|name| (name, None)));
                 }
                 Err(_) => return true,
@@ -116,10 +124,12 @@ impl ParsedRequest {
     /// The lock name, if the request could be a compare-and-delete. For a script, this is its first key.
     pub fn conditional_release(&self) -> Option<String> {
         let key = match &self.program {
-            Program::Command(command, arguments) => match (command.as_str(), arguments.as_slice()) {
-                ("delex", [key, _, _]) | ("delifeq", [key, _]) => key,
-                _ => return None,
-            },
+            Program::Command(command, arguments) => {
+                match (command.as_str(), arguments.as_slice()) {
+                    ("delex", [key, _, _]) | ("delifeq", [key, _]) => key,
+                    _ => return None,
+                }
+            }
             Program::Script(_, invocation) => invocation.input.as_ref()?.0.first()?,
         };
         lock_name(key, self.database).ok()

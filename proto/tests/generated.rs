@@ -7,7 +7,9 @@ use std::fs;
 use std::path::Path;
 
 use prost::Message;
-use protox::prost_reflect::{DescriptorPool, EnumValueDescriptor, FieldDescriptor, MethodDescriptor};
+use protox::prost_reflect::{
+    DescriptorPool, EnumValueDescriptor, FieldDescriptor, MethodDescriptor,
+};
 
 #[test]
 fn generated_code_matches_the_proto_files() {
@@ -37,10 +39,11 @@ fn generated_code_matches_the_proto_files() {
 }
 
 fn generate(root: &Path, out: &Path) {
-    let descriptors = protox::compile(["raftlock/v1/raftlock.proto", "raftlock/v1/peer.proto"], [root])
-        .expect("the .proto files compile");
-    let pool =
-        DescriptorPool::from_file_descriptor_set(descriptors.clone()).expect("they refer to each other");
+    let descriptors =
+        protox::compile(["raftlock/v1/raftlock.proto", "raftlock/v1/peer.proto"], [root])
+            .expect("the .proto files compile");
+    let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())
+        .expect("they refer to each other");
     fs::write(out.join("wire"), lines(&pool)).expect("a writable directory");
     // Reflection serves only the public file, and needs no comments. The descriptor is written here because tonic-prost-build
     // does not write one when it is given compiled files.
@@ -98,7 +101,11 @@ fn lines(pool: &DescriptorPool) -> String {
         let line = |field: FieldDescriptor| {
             let (name, number, kind) = (field.full_name(), field.number(), field.kind());
             let choice = field.containing_oneof().map(|choice| format!(" in {}", choice.name()));
-            format!("{name} = {number}: {:?} {kind:?}{}\n", field.cardinality(), choice.unwrap_or_default())
+            format!(
+                "{name} = {number}: {:?} {kind:?}{}\n",
+                field.cardinality(),
+                choice.unwrap_or_default()
+            )
         };
         message.fields().map(line).collect::<Vec<_>>()
     });

@@ -211,7 +211,8 @@ impl Config {
             HttpListen::At(address) => Some(("http-listen", address, true)),
             HttpListen::Off | HttpListen::DefaultIfFree => None,
         };
-        let ports = [("listen", &self.listen, self.public_port), ("peer-listen", &self.peer_listen, true)];
+        let ports =
+            [("listen", &self.listen, self.public_port), ("peer-listen", &self.peer_listen, true)];
         for (field, address, is_open) in ports.into_iter().chain(http) {
             if port_of(address).is_none() {
                 return wrong(field, format!("expected HOST:PORT, got {address:?}"));
@@ -226,14 +227,18 @@ impl Config {
         }
         let advertised = [("advertise", &self.advertise), ("peer-advertise", &self.peer_advertise)];
         for (field, address) in advertised {
-            if address.as_deref().is_some_and(|address| port_of(address).is_none_or(|port| port == 0)) {
+            if address
+                .as_deref()
+                .is_some_and(|address| port_of(address).is_none_or(|port| port == 0))
+            {
                 return wrong(
                     field,
                     "must be the HOST:PORT that other hosts connect to, with a nonzero port".into(),
                 );
             }
         }
-        if let Some(seed) = self.seeds.iter().find(|seed| port_of(&with_peer_port(seed)).is_none()) {
+        if let Some(seed) = self.seeds.iter().find(|seed| port_of(&with_peer_port(seed)).is_none())
+        {
             return wrong("seeds", format!("expected HOST or HOST:PORT, got {seed:?}"));
         }
         if let Some(expect) = self.bootstrap_expect {
@@ -252,7 +257,10 @@ impl Config {
             }
         }
         if self.voters.is_multiple_of(2) || self.voters > VOTERS_MAX {
-            return wrong("voters", format!("must be odd and at most {VOTERS_MAX}, got {}", self.voters));
+            return wrong(
+                "voters",
+                format!("must be odd and at most {VOTERS_MAX}, got {}", self.voters),
+            );
         }
         if self.remove_dead_after.is_some_and(|after| after < REMOVE_DEAD_AFTER_MIN) {
             return wrong(
@@ -261,15 +269,24 @@ impl Config {
             );
         }
         if !(TTL_MIN..=TTL_MAX).contains(&self.default_ttl) {
-            return wrong("default-ttl", format!("must be between 1s and 24h, got {:?}", self.default_ttl));
+            return wrong(
+                "default-ttl",
+                format!("must be between 1s and 24h, got {:?}", self.default_ttl),
+            );
         }
         if self.token_floor >= 1 << 62 {
-            return wrong("token-floor", format!("must be less than 2^62, got {}", self.token_floor));
+            return wrong(
+                "token-floor",
+                format!("must be less than 2^62, got {}", self.token_floor),
+            );
         }
         if self.grant_after > TTL_MAX {
             return wrong(
                 "grant-after",
-                format!("must be at most 24h (the longest possible lease), got {:?}", self.grant_after),
+                format!(
+                    "must be at most 24h (the longest possible lease), got {:?}",
+                    self.grant_after
+                ),
             );
         }
         if self.snapshot_log_bytes == 0 {
@@ -283,10 +300,14 @@ impl Config {
         }
         if self.election_min < self.heartbeat * 5 {
             // Either setting could be at fault. Blame `election-min` only if the user changed it.
-            let field = if self.election_min == ELECTION_MIN { "heartbeat" } else { "election-min" };
+            let field =
+                if self.election_min == ELECTION_MIN { "heartbeat" } else { "election-min" };
             let (heartbeat, election_min) = (self.heartbeat, self.election_min);
             let times = format!("heartbeat {heartbeat:?} and election-min {election_min:?}");
-            return wrong(field, format!("election-min must be at least five heartbeats, got {times}"));
+            return wrong(
+                field,
+                format!("election-min must be at least five heartbeats, got {times}"),
+            );
         }
         if self.election_max <= self.election_min {
             return wrong(
@@ -338,7 +359,10 @@ mod tests {
     #[test]
     fn an_issuer_needs_a_name_and_a_file() {
         let keys: IssuerKeys = " https://a.example.com = keys/a=b.json".parse().expect("valid");
-        assert_eq!(keys, IssuerKeys { issuer: "https://a.example.com".into(), file: "keys/a=b.json".into() });
+        assert_eq!(
+            keys,
+            IssuerKeys { issuer: "https://a.example.com".into(), file: "keys/a=b.json".into() }
+        );
         for invalid in ["jwks.json", "=jwks.json", "https://a.example.com="] {
             assert!(invalid.parse::<IssuerKeys>().expect_err(invalid).contains("ISSUER=FILE"));
         }
@@ -358,16 +382,24 @@ mod tests {
 
     #[test]
     fn a_non_loopback_address_requires_tls_or_insecure() {
-        let listen =
-            |address: &str, insecure| field_of(|c| (c.listen, c.insecure) = (address.to_owned(), insecure));
+        let listen = |address: &str, insecure| {
+            field_of(|c| (c.listen, c.insecure) = (address.to_owned(), insecure))
+        };
         for address in ["127.0.0.2:1", "[::1]:1", "localhost:1", "LOCALHOST:1"] {
             assert_eq!(listen(address, false), None, "{address}");
         }
         for address in ["0.0.0.0:1", "[::]:1", "10.0.0.1:1", "n1:1"] {
-            assert_eq!((listen(address, false), listen(address, true)), (Some("listen"), None), "{address}");
+            assert_eq!(
+                (listen(address, false), listen(address, true)),
+                (Some("listen"), None),
+                "{address}"
+            );
         }
         assert_eq!(field_of(|c| c.peer_listen = "n1:1".into()), Some("peer-listen"));
-        assert_eq!(field_of(|c| c.http_listen = HttpListen::At("n1:1".into())), Some("http-listen"));
+        assert_eq!(
+            field_of(|c| c.http_listen = HttpListen::At("n1:1".into())),
+            Some("http-listen")
+        );
         assert_eq!(field_of(|c| (c.listen, c.tls) = ("n1:1".into(), Some("certs".into()))), None);
     }
 

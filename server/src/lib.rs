@@ -66,7 +66,9 @@ pub mod fuzz_entry_points {
 /// The leader's handling of session streams, exposed so that tests can run the SDK against a leader without a Raft log.
 #[doc(hidden)]
 pub mod session_streams {
-    pub use crate::leader::{Leader, respond_to_resume, respond_to_resume as answer_resume, take_op};
+    pub use crate::leader::{
+        Leader, respond_to_resume, respond_to_resume as answer_resume, take_op,
+    };
     pub use crate::responses::event_queue::EventQueue;
     pub use crate::responses::streams::{Origin, StreamId, Streams};
 }

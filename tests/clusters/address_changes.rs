@@ -10,7 +10,12 @@ use raftlock_proto::v1::{ChangeMembersRequest, GetLockRequest, LockRequest};
 use raftlock_server::node::NodeError;
 
 fn lock(name: &str) -> LockRequest {
-    LockRequest { resource_id: name.into(), client_id: "a".into(), ttl_seconds: 600, ..Default::default() }
+    LockRequest {
+        resource_id: name.into(),
+        client_id: "a".into(),
+        ttl_seconds: 600,
+        ..Default::default()
+    }
 }
 
 /// Assigns new ports to a server that is down. The ports stay reserved until the returned value is dropped.
@@ -28,10 +33,12 @@ async fn wait_for_current_addresses(cluster: &TestCluster) {
         let sees = |by: usize, config: &raftlock_server::config::Config| {
             cluster.status(by).members.iter().any(|member| {
                 let addresses = (&member.peer_address, &member.address);
-                member.name == config.node_name && addresses == (&config.peer_listen, &config.listen)
+                member.name == config.node_name
+                    && addresses == (&config.peer_listen, &config.listen)
             })
         };
-        let mut up = up.map(|by| cluster.status(by).ready && cluster.configs.iter().all(|of| sees(by, of)));
+        let mut up =
+            up.map(|by| cluster.status(by).ready && cluster.configs.iter().all(|of| sees(by, of)));
         up.all(|knows| knows).then_some(())
     })
     .await;
@@ -86,11 +93,13 @@ async fn a_server_that_advertises_an_unreachable_address_keeps_its_old_one() {
     cluster.restart(at).await;
     cluster.ready().await;
     let name = cluster.configs[at].node_name.clone();
-    let transfer = ChangeMembersRequest { change: Some(Change::TransferLeader(name.clone())), force: false };
+    let transfer =
+        ChangeMembersRequest { change: Some(Change::TransferLeader(name.clone())), force: false };
     for by in [leader, at] {
         if by == at {
-            let mut admin =
-                AdminClient::connect(format!("http://{}", cluster.address(leader))).await.expect("up");
+            let mut admin = AdminClient::connect(format!("http://{}", cluster.address(leader)))
+                .await
+                .expect("up");
             admin.change_members(transfer.clone()).await.expect("the transfer succeeds");
         }
         // Three seconds is longer than the cluster takes to record a new address, or to notice that a member is missing.
@@ -125,8 +134,12 @@ async fn servers_that_all_change_address_together_find_each_other_through_one_se
     wait_for_current_addresses(&cluster).await;
     for at in 0..3 {
         let request = GetLockRequest { resource_id: "kept".into(), ..Default::default() };
-        let seen = cluster.client(at).await.get_lock(request).await.expect("a response").into_inner();
-        assert_eq!(seen.holders.first().map(|holder| holder.fencing_token), Some(held.fencing_token));
+        let seen =
+            cluster.client(at).await.get_lock(request).await.expect("a response").into_inner();
+        assert_eq!(
+            seen.holders.first().map(|holder| holder.fencing_token),
+            Some(held.fencing_token)
+        );
     }
     let next = cluster.client(1).await.lock(lock("next")).await.expect("granted").into_inner();
     assert!(next.fencing_token > held.fencing_token);

@@ -11,7 +11,13 @@ use crate::raw::lock;
 
 fn update(fencing_token: u64, sequence: u64) -> AnnotateRequest {
     let metadata = [("step".to_owned(), sequence.to_string())].into();
-    AnnotateRequest { resource_id: "k".into(), client_id: "ann".into(), fencing_token, metadata, sequence }
+    AnnotateRequest {
+        resource_id: "k".into(),
+        client_id: "ann".into(),
+        fencing_token,
+        metadata,
+        sequence,
+    }
 }
 
 #[tokio::test]
@@ -27,12 +33,16 @@ async fn a_delayed_update_overwrites_nothing_even_under_the_next_leader() {
     assert!(client.annotate(update(token, 1)).await.expect("a response").into_inner().success);
     assert!(client.lock(lock("k", "ann")).await.expect("a response").into_inner().success);
     assert!(!client.annotate(update(token + 1, 3)).await.expect("a response").into_inner().success);
-    let state = client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
+    let state =
+        client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
     assert_eq!(state.expect("a response").into_inner().holders[0].metadata["step"], "2");
 
     for (wrong, field) in [(update(0, 3), "fencing_token"), (update(token, 0), "sequence")] {
         let status = client.annotate(wrong).await.expect_err("invalid");
-        assert!(status.code() == Code::InvalidArgument && status.message().starts_with(field), "{status}");
+        assert!(
+            status.code() == Code::InvalidArgument && status.message().starts_with(field),
+            "{status}"
+        );
     }
     cluster.end().await;
 }
@@ -40,14 +50,19 @@ async fn a_delayed_update_overwrites_nothing_even_under_the_next_leader() {
 #[tokio::test]
 async fn every_server_rejects_an_update_before_state_machine_version_3() {
     // One server is not upgraded yet.
-    let environment =
-        |at, environment| Environment { rules: if at == 0 { 2 } else { RULES_NEWEST }, ..environment };
+    let environment = |at, environment| Environment {
+        rules: if at == 0 { 2 } else { RULES_NEWEST },
+        ..environment
+    };
     let cluster = TestCluster::start_on(3, |_| {}, environment).await;
     for at in 0..3 {
         let mut client = cluster.client(at).await;
         let token = client.lock(lock("k", "ann")).await.expect("free").into_inner().fencing_token;
         let status = client.annotate(update(token, 1)).await.expect_err("not supported yet");
-        assert!(status.code() == Code::InvalidArgument && status.message().contains("version 3"), "{status}");
+        assert!(
+            status.code() == Code::InvalidArgument && status.message().contains("version 3"),
+            "{status}"
+        );
     }
     cluster.end().await;
 }

@@ -18,18 +18,31 @@ async fn single_server() -> TestCluster {
 }
 
 fn good(name: &str) -> LockRequest {
-    LockRequest { resource_id: name.into(), client_id: "me".into(), ttl_seconds: 30, ..Default::default() }
+    LockRequest {
+        resource_id: name.into(),
+        client_id: "me".into(),
+        ttl_seconds: 30,
+        ..Default::default()
+    }
 }
 
 /// Checks that every bad Lock request fails with INVALID_ARGUMENT and a message that contains `expected`, and that a good one is
 /// granted afterwards.
-async fn assert_rejected(cluster: &TestCluster, bad: impl IntoIterator<Item = LockRequest>, expected: &str) {
+async fn assert_rejected(
+    cluster: &TestCluster,
+    bad: impl IntoIterator<Item = LockRequest>,
+    expected: &str,
+) {
     let mut client = cluster.client(0).await;
     for request in bad {
         let shown = format!("{request:?}");
         let status = client.lock(request).await.expect_err(&shown);
         assert_eq!(status.code(), Code::InvalidArgument, "{status:?} for {shown:.200}");
-        assert!(status.message().contains(expected), "{:?} does not say {expected:?}", status.message());
+        assert!(
+            status.message().contains(expected),
+            "{:?} does not say {expected:?}",
+            status.message()
+        );
         assert!(!reason(&status).is_empty(), "no machine-readable reason: {status:?}");
     }
     still_serves(cluster).await;
@@ -39,7 +52,8 @@ async fn still_serves(cluster: &TestCluster) {
     let mut client = cluster.client(0).await;
     let name = "still-serving";
     assert!(client.lock(good(name)).await.expect("it serves").into_inner().success);
-    let unlock = UnlockRequest { resource_id: name.into(), client_id: "me".into(), ..Default::default() };
+    let unlock =
+        UnlockRequest { resource_id: name.into(), client_id: "me".into(), ..Default::default() };
     assert!(client.unlock(unlock).await.expect("it serves").into_inner().success);
 }
 
@@ -58,8 +72,10 @@ fn error_reason(outcome: Outcome) -> String {
 #[tokio::test]
 async fn empty_names_and_owners_are_rejected() {
     let cluster = single_server().await;
-    assert_rejected(&cluster, [LockRequest { resource_id: "".into(), ..good("k") }], "resource_id").await;
-    assert_rejected(&cluster, [LockRequest { client_id: "".into(), ..good("k") }], "client_id").await;
+    assert_rejected(&cluster, [LockRequest { resource_id: "".into(), ..good("k") }], "resource_id")
+        .await;
+    assert_rejected(&cluster, [LockRequest { client_id: "".into(), ..good("k") }], "client_id")
+        .await;
     cluster.end().await;
 }
 
@@ -67,11 +83,20 @@ async fn empty_names_and_owners_are_rejected() {
 async fn names_over_their_byte_limits_are_rejected() {
     let cluster = single_server().await;
     assert_rejected(&cluster, [good(&"x".repeat(513)), good(&"ü".repeat(257))], "512").await;
-    assert_rejected(&cluster, [LockRequest { client_id: "x".repeat(257), ..good("k") }], "256").await;
-    assert_rejected(&cluster, [LockRequest { request_id: "x".repeat(257), ..good("k") }], "256").await;
+    assert_rejected(&cluster, [LockRequest { client_id: "x".repeat(257), ..good("k") }], "256")
+        .await;
+    assert_rejected(&cluster, [LockRequest { request_id: "x".repeat(257), ..good("k") }], "256")
+        .await;
     let longest = "y".repeat(512);
     assert!(
-        cluster.client(0).await.lock(good(&longest)).await.expect("512 bytes are fine").into_inner().success
+        cluster
+            .client(0)
+            .await
+            .lock(good(&longest))
+            .await
+            .expect("512 bytes are fine")
+            .into_inner()
+            .success
     );
     cluster.end().await;
 }
@@ -105,7 +130,9 @@ async fn invalid_utf8_is_rejected() {
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.expect("connected");
     // Three payloads: field 1 with invalid UTF-8, field 1 with a lone surrogate, and bytes that are not protobuf at all.
-    for bytes in [&[0x0a, 0x02, 0xff, 0xfe][..], &[0x0a, 0x03, 0xed, 0xa0, 0x80][..], &[0xff; 7][..]] {
+    for bytes in
+        [&[0x0a, 0x02, 0xff, 0xfe][..], &[0x0a, 0x03, 0xed, 0xa0, 0x80][..], &[0xff; 7][..]]
+    {
         let path = "/raftlock.v1.RaftLock/Lock".parse().expect("a path");
         let sent: Result<tonic::Response<Vec<u8>>, Status> =
             grpc.unary(tonic::Request::new(bytes.to_vec()), path, RawCodec).await;
@@ -141,7 +168,12 @@ async fn a_ttl_of_0_is_the_default_for_unary_calls_and_an_error_on_a_stream() {
     let granted = cluster.client(0).await.lock(request).await.expect("the default").into_inner();
     assert_eq!((granted.success, granted.remaining_ms), (true, 30_000));
     let mut stream = Stream::open(&cluster, 0).await;
-    let open = OpenSession { key: 5, secret: vec![1; 16].into(), owner: "me".into(), ..Default::default() };
+    let open = OpenSession {
+        key: 5,
+        secret: vec![1; 16].into(),
+        owner: "me".into(),
+        ..Default::default()
+    };
     stream.say([Op::Open(open)]).await;
     match stream.next().await.expect("a response") {
         Event::Error(error) => {
@@ -157,10 +189,23 @@ async fn a_ttl_of_0_is_the_default_for_unary_calls_and_an_error_on_a_stream() {
 #[tokio::test]
 async fn out_of_range_ttls_are_rejected() {
     let cluster = single_server().await;
-    let ttls = [(-1, 0), (0, -5), (0, 999), (24 * 3600 + 1, 0), (i64::MAX, 0), (0, i64::MAX), (i64::MIN, 0)];
+    let ttls = [
+        (-1, 0),
+        (0, -5),
+        (0, 999),
+        (24 * 3600 + 1, 0),
+        (i64::MAX, 0),
+        (0, i64::MAX),
+        (i64::MIN, 0),
+    ];
     let bad = ttls.map(|(ttl_seconds, ttl_ms)| LockRequest { ttl_seconds, ttl_ms, ..good("k") });
     assert_rejected(&cluster, bad, "between 1 second and 24 hours").await;
-    assert_rejected(&cluster, [LockRequest { ttl_seconds: 5, ttl_ms: 5_000, ..good("k") }], "not both").await;
+    assert_rejected(
+        &cluster,
+        [LockRequest { ttl_seconds: 5, ttl_ms: 5_000, ..good("k") }],
+        "not both",
+    )
+    .await;
     cluster.end().await;
 }
 
@@ -178,7 +223,8 @@ async fn out_of_range_waits_through_a_follower_are_rejected_without_crashing_it(
     let follower = (cluster.leader().await + 1) % 3;
     let mut client = cluster.client(follower).await;
     for wait_ms in [600_001, i64::MAX] {
-        let rejected = client.lock(LockRequest { wait_ms, ..good("k") }).await.expect_err("it is too long");
+        let rejected =
+            client.lock(LockRequest { wait_ms, ..good("k") }).await.expect_err("it is too long");
         assert_eq!(rejected.code(), Code::InvalidArgument, "{rejected}");
     }
     assert!(client.lock(good("k")).await.expect("it still serves").into_inner().success);
@@ -202,8 +248,11 @@ async fn trying_a_held_lock_returns_the_holder_instead_of_an_error() {
     let cluster = single_server().await;
     let mut client = cluster.client(0).await;
     let granted = client.lock(good("k")).await.expect("granted").into_inner();
-    let held =
-        client.lock(LockRequest { client_id: "b".into(), ..good("k") }).await.expect("OK").into_inner();
+    let held = client
+        .lock(LockRequest { client_id: "b".into(), ..good("k") })
+        .await
+        .expect("OK")
+        .into_inner();
     assert!(!held.success && held.remaining_ms > 0);
     assert_eq!((held.holder.as_str(), held.fencing_token), ("me", granted.fencing_token));
     assert_eq!((held.holder_count, held.queue_length), (1, 0));
@@ -224,7 +273,9 @@ async fn resuming_an_unknown_session_reports_it_as_lost() {
         })])
         .await;
     match stream.next().await.expect("a response") {
-        Event::Lost(lost) => assert_eq!((lost.key, lost.reason()), (3, session_lost::Reason::Expired)),
+        Event::Lost(lost) => {
+            assert_eq!((lost.key, lost.reason()), (3, session_lost::Reason::Expired))
+        }
         other => panic!("{other:?}"),
     }
     // Resuming an existing session with the wrong secret gets the same response.
@@ -248,7 +299,8 @@ async fn a_release_or_renewal_with_the_wrong_fencing_token_or_owner_has_no_effec
     let cluster = single_server().await;
     let mut client = cluster.client(0).await;
     let granted = client.lock(good("k")).await.expect("granted").into_inner();
-    let tries = [("me", granted.fencing_token + 1), ("me", u64::MAX), ("other", granted.fencing_token)];
+    let tries =
+        [("me", granted.fencing_token + 1), ("me", u64::MAX), ("other", granted.fencing_token)];
     for (owner, token) in tries {
         let unlock = UnlockRequest {
             resource_id: "k".into(),
@@ -268,7 +320,9 @@ async fn a_release_or_renewal_with_the_wrong_fencing_token_or_owner_has_no_effec
     }
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
-    let Outcome::Granted(granted) = stream.acquire(session, 1, &["s"]).await else { panic!("granted") };
+    let Outcome::Granted(granted) = stream.acquire(session, 1, &["s"]).await else {
+        panic!("granted")
+    };
     let release = |token| Op::Release(Release { session, ticket: 1, token, acked: 0, keep_ms: 0 });
     stream.say([release(granted.token + 1)]).await;
     assert!(matches!(stream.outcome().await, Outcome::NotHolder(_)));
@@ -287,7 +341,8 @@ async fn a_release_or_renewal_with_the_wrong_fencing_token_or_owner_has_no_effec
 #[tokio::test]
 async fn releasing_an_unknown_lock_reports_that_it_is_free() {
     let cluster = single_server().await;
-    let unlock = UnlockRequest { resource_id: "never".into(), client_id: "me".into(), ..Default::default() };
+    let unlock =
+        UnlockRequest { resource_id: "never".into(), client_id: "me".into(), ..Default::default() };
     let response = cluster.client(0).await.unlock(unlock).await.expect("OK").into_inner();
     assert!(!response.success && response.message.contains("free"), "{response:?}");
     cluster.end().await;
@@ -300,14 +355,21 @@ async fn reusing_a_request_id_with_different_arguments_is_rejected() {
     client.lock(LockRequest { request_id: "r".into(), ..good("k") }).await.expect("granted");
     let other = LockRequest { request_id: "r".into(), mode: Mode::Shared.into(), ..good("k") };
     let status = client.lock(other).await.expect_err("reused");
-    assert_eq!((status.code(), reason(&status).as_str()), (Code::InvalidArgument, "REQUEST_ID_REUSED"));
+    assert_eq!(
+        (status.code(), reason(&status).as_str()),
+        (Code::InvalidArgument, "REQUEST_ID_REUSED")
+    );
     let longer = LockRequest { request_id: "r".into(), ttl_seconds: 60, ..good("k") };
     assert!(client.lock(longer).await.expect("the TTL may differ").into_inner().success);
-    let unlock = UnlockRequest { resource_id: "k".into(), client_id: "me".into(), ..Default::default() };
+    let unlock =
+        UnlockRequest { resource_id: "k".into(), client_id: "me".into(), ..Default::default() };
     assert!(client.unlock(unlock).await.expect("held").into_inner().success);
     let late = LockRequest { request_id: "r".into(), ..good("k") };
     let status = client.lock(late).await.expect_err("it comes after its unlock");
-    assert_eq!((status.code(), reason(&status).as_str()), (Code::FailedPrecondition, "REQUEST_ID_FINISHED"));
+    assert_eq!(
+        (status.code(), reason(&status).as_str()),
+        (Code::FailedPrecondition, "REQUEST_ID_FINISHED")
+    );
 
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
@@ -344,12 +406,18 @@ async fn an_acquire_with_duplicate_too_many_or_no_names_is_rejected() {
     let cluster = single_server().await;
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
-    assert_eq!(error_reason(stream.acquire(session, 1, &["a", "b", "a"]).await), "INVALID_ARGUMENT");
+    assert_eq!(
+        error_reason(stream.acquire(session, 1, &["a", "b", "a"]).await),
+        "INVALID_ARGUMENT"
+    );
     let many: Vec<String> = (0..65).map(|at| format!("n{at}")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     assert_eq!(error_reason(stream.acquire(session, 2, &many).await), "INVALID_ARGUMENT");
     assert_eq!(error_reason(stream.acquire(session, 3, &[]).await), "INVALID_ARGUMENT");
-    assert!(matches!(stream.acquire(session, 4, &many[..64]).await, Outcome::Granted(_)), "64 are fine");
+    assert!(
+        matches!(stream.acquire(session, 4, &many[..64]).await, Outcome::Granted(_)),
+        "64 are fine"
+    );
     cluster.end().await;
 }
 
@@ -394,7 +462,10 @@ async fn sessions_and_locks_over_the_limits_are_rejected() {
         assert!(client.lock(good(name)).await.expect("granted").into_inner().success);
     }
     let status = client.lock(good("u3")).await.expect_err("too many sessions");
-    assert_eq!((status.code(), reason(&status).as_str()), (Code::ResourceExhausted, "LIMIT_REACHED"));
+    assert_eq!(
+        (status.code(), reason(&status).as_str()),
+        (Code::ResourceExhausted, "LIMIT_REACHED")
+    );
     cluster.end().await;
 }
 
@@ -404,7 +475,8 @@ async fn acquires_are_rejected_while_the_proposal_queue_is_full() {
     let leader = cluster.leader().await;
     let mut stream = Stream::open(&cluster, leader).await;
     let session = stream.session().await;
-    let peers: Vec<String> = cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
+    let peers: Vec<String> =
+        cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
     cluster.switchboard.isolate(&peers[leader], &peers);
     // The partitioned leader cannot commit, so commands pile up in its queue. A message that does not fit is rejected as a whole.
     let mut ticket = 0;
@@ -413,9 +485,13 @@ async fn acquires_are_rejected_while_the_proposal_queue_is_full() {
             let ops = (0..1_000).map(|at| Op::Acquire(acquire(session, ticket + at, &["k"])));
             stream.say(ops.collect::<Vec<_>>()).await;
             ticket += 1_000;
-            while let Ok(event) = tokio::time::timeout(Duration::from_millis(1), stream.next()).await {
+            while let Ok(event) =
+                tokio::time::timeout(Duration::from_millis(1), stream.next()).await
+            {
                 match event.expect("the stream lives") {
-                    Event::Outcome(TicketOutcome { outcome: Some(Outcome::Error(error)), .. }) => {
+                    Event::Outcome(TicketOutcome {
+                        outcome: Some(Outcome::Error(error)), ..
+                    }) => {
                         return error;
                     }
                     _ => continue,
@@ -424,10 +500,16 @@ async fn acquires_are_rejected_while_the_proposal_queue_is_full() {
         }
     };
     let error = soon("the bound is reached", busy).await;
-    assert!(["QUEUE_BUSY", "NOT_LEADER", "NOT_ATTACHED"].contains(&error.reason.as_str()), "{error:?}");
+    assert!(
+        ["QUEUE_BUSY", "NOT_LEADER", "NOT_ATTACHED"].contains(&error.reason.as_str()),
+        "{error:?}"
+    );
     cluster.switchboard.heal();
     cluster.ready().await;
-    eventually("it serves again", async || cluster.client(leader).await.lock(good("after")).await.ok()).await;
+    eventually("it serves again", async || {
+        cluster.client(leader).await.lock(good("after")).await.ok()
+    })
+    .await;
     cluster.end().await;
 }
 
@@ -436,10 +518,15 @@ async fn messages_above_64_kib_are_rejected() {
     let cluster = single_server().await;
     let huge = good(&"x".repeat(70_000));
     let status = cluster.client(0).await.lock(huge).await.expect_err("too large");
-    assert_eq!((status.code(), reason(&status).as_str()), (Code::ResourceExhausted, "MESSAGE_TOO_LARGE"));
+    assert_eq!(
+        (status.code(), reason(&status).as_str()),
+        (Code::ResourceExhausted, "MESSAGE_TOO_LARGE")
+    );
     let mut stream = Stream::open(&cluster, 0).await;
     let session = stream.session().await;
-    stream.say((0..6_000).map(|ticket| Op::Acquire(acquire(session, ticket, &["some-lock-name"])))).await;
+    stream
+        .say((0..6_000).map(|ticket| Op::Acquire(acquire(session, ticket, &["some-lock-name"]))))
+        .await;
     let end = loop {
         match stream.next().await {
             Ok(_) => continue,
@@ -468,7 +555,8 @@ async fn a_huge_or_malformed_grpc_timeout_means_no_deadline() {
 async fn without_a_quorum_calls_fail_with_retryable_errors() {
     let cluster = TestCluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    let peers: Vec<String> = cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
+    let peers: Vec<String> =
+        cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
     for peer in &peers {
         cluster.switchboard.isolate(peer, &peers);
     }
@@ -490,7 +578,10 @@ async fn without_a_quorum_calls_fail_with_retryable_errors() {
     assert!(status.get_error_details().retry_info().is_some(), "says when to try again");
     cluster.switchboard.heal();
     cluster.ready().await;
-    eventually("it serves again", async || cluster.client(follower).await.lock(good("k2")).await.ok()).await;
+    eventually("it serves again", async || {
+        cluster.client(follower).await.lock(good("k2")).await.ok()
+    })
+    .await;
     cluster.end().await;
 }
 

@@ -24,7 +24,11 @@ fn wait(name: &str, owner: &str) -> LockRequest {
 }
 
 fn unlock(name: &str, owner: &str) -> UnlockRequest {
-    UnlockRequest { resource_id: name.to_owned(), client_id: owner.to_owned(), ..Default::default() }
+    UnlockRequest {
+        resource_id: name.to_owned(),
+        client_id: owner.to_owned(),
+        ..Default::default()
+    }
 }
 
 fn renew(name: &str, owner: &str) -> RenewRequest {
@@ -47,7 +51,8 @@ async fn until_queue_has(client: &Client, name: &str, length: u32) {
 async fn each_operation_gets_the_result_of_its_unary_call_on_every_server() {
     let cluster = TestCluster::start_with(3, calm).await;
     for at in 0..3 {
-        let (mut client, name) = (cluster.client(at).await, |number: usize| format!("{at}-{number}"));
+        let (mut client, name) =
+            (cluster.client(at).await, |number: usize| format!("{at}-{number}"));
         let locks = (0..256).map(|number| Operation::Lock(lock(&name(number), "ann")));
         let granted = batch::outcomes(&mut client, locks).await.expect("a response");
         assert!(
@@ -105,7 +110,8 @@ async fn a_call_without_operations_or_with_too_many_is_rejected() {
 async fn a_wait_delays_no_other_result_and_dropping_the_call_cancels_only_the_wait() {
     let cluster = TestCluster::start_with(3, calm).await;
     for at in [cluster.leader().await, cluster.follower().await] {
-        let (mut client, held, free) = (cluster.client(at).await, format!("held-{at}"), format!("free-{at}"));
+        let (mut client, held, free) =
+            (cluster.client(at).await, format!("held-{at}"), format!("free-{at}"));
         client.lock(lock(&held, "ann")).await.expect("a response");
         let request = batch::request([wait(&held, "bob"), wait(&free, "bob")].map(Operation::Lock));
         let mut responses =
@@ -136,8 +142,10 @@ async fn waits_in_a_forwarded_batch_keep_their_queue_positions_when_the_leader_c
 
     cluster.stop(leader).await;
     for name in ["a", "b"] {
-        eventually("the next leader releases it", async || client.unlock(unlock(name, "ann")).await.ok())
-            .await;
+        eventually("the next leader releases it", async || {
+            client.unlock(unlock(name, "ann")).await.ok()
+        })
+        .await;
     }
     let granted = soon("both are granted", waiting).await.expect("no panic").expect("a response");
     assert!(
@@ -153,7 +161,8 @@ async fn a_writer_keeps_waiting_until_the_last_reader_releases() {
     let (mut client, mut readers) = (cluster.client(0).await, Vec::new());
     for owner in ["ann", "eve"] {
         let shared = LockRequest { mode: Mode::Shared.into(), ..lock("k", owner) };
-        let fencing_token = client.lock(shared).await.expect("a response").into_inner().fencing_token;
+        let fencing_token =
+            client.lock(shared).await.expect("a response").into_inner().fencing_token;
         readers.push(UnlockRequest { fencing_token, ..unlock("k", owner) });
     }
     let mut writer = client.clone();
@@ -163,7 +172,9 @@ async fn a_writer_keeps_waiting_until_the_last_reader_releases() {
         assert!(!waiting.is_finished());
         client.unlock(reader).await.expect("a response");
     }
-    assert!(soon("a grant", waiting).await.expect("no panic").expect("a response").into_inner().success);
+    assert!(
+        soon("a grant", waiting).await.expect("no panic").expect("a response").into_inner().success
+    );
     cluster.end().await;
 }
 
@@ -172,9 +183,11 @@ async fn operations_finish_even_if_the_client_reads_no_response() {
     let cluster = TestCluster::start(1).await;
     let mut client = cluster.client(0).await;
     client.lock(lock("k", "ann")).await.expect("a response");
-    let endpoint = Channel::from_shared(format!("http://{}", cluster.address(0))).expect("an address");
-    let mut stalled =
-        RaftLockClient::new(endpoint.initial_stream_window_size(0).connect().await.expect("it listens"));
+    let endpoint =
+        Channel::from_shared(format!("http://{}", cluster.address(0))).expect("an address");
+    let mut stalled = RaftLockClient::new(
+        endpoint.initial_stream_window_size(0).connect().await.expect("it listens"),
+    );
     let request = batch::request([lock("free", "bob"), wait("k", "bob")].map(Operation::Lock));
     let _unread = stalled.batch(request).await.expect("the headers need no window");
     until_queue_has(&client, "k", 1).await;
@@ -206,11 +219,21 @@ async fn large_results_are_split_into_small_responses_on_every_server() {
     mark_done(&mut cluster.client(0).await, "done").await;
     for at in [cluster.leader().await, cluster.follower().await] {
         let operations = (0..32).map(|at| Operation::Lock(lock("done", &format!("o{at}"))));
-        let mut responses =
-            cluster.client(at).await.batch(batch::request(operations)).await.expect("a stream").into_inner();
+        let mut responses = cluster
+            .client(at)
+            .await
+            .batch(batch::request(operations))
+            .await
+            .expect("a stream")
+            .into_inner();
         let mut indexes = Vec::new();
-        while let Some(response) = soon("a response", responses.message()).await.expect("no error") {
-            assert!(response.results.len() <= 2, "{} results in one response", response.results.len());
+        while let Some(response) = soon("a response", responses.message()).await.expect("no error")
+        {
+            assert!(
+                response.results.len() <= 2,
+                "{} results in one response",
+                response.results.len()
+            );
             for result in response.results {
                 assert!(
                     matches!(result.outcome, Some(Outcome::Lock(lock)) if lock.done && lock.metadata.len() == 1_000)

@@ -11,7 +11,12 @@ use raftlock_server::node::Environment;
 use tonic::Code;
 
 fn lock(name: &str, owner: &str) -> LockRequest {
-    LockRequest { resource_id: name.into(), client_id: owner.into(), ttl_seconds: 600, ..Default::default() }
+    LockRequest {
+        resource_id: name.into(),
+        client_id: owner.into(),
+        ttl_seconds: 600,
+        ..Default::default()
+    }
 }
 
 #[tokio::test]
@@ -26,14 +31,24 @@ async fn every_server_handles_calls_and_reports_the_same_cluster_id() {
         let granted = response.into_inner();
         assert!(granted.success, "{granted:?}");
         assert_eq!(granted.message, "Lock acquired");
-        let again =
-            client.lock(lock(&name, "worker-42")).await.expect("one client_id is one holder").into_inner();
+        let again = client
+            .lock(lock(&name, "worker-42"))
+            .await
+            .expect("one client_id is one holder")
+            .into_inner();
         assert_eq!((again.success, again.fencing_token), (true, granted.fencing_token));
         assert!(again.message.contains("already held by this client_id"), "{again:?}");
 
-        let held = client.lock(lock(&name, "other")).await.expect("a held lock is not an error").into_inner();
+        let held = client
+            .lock(lock(&name, "other"))
+            .await
+            .expect("a held lock is not an error")
+            .into_inner();
         assert!(!held.success);
-        assert_eq!((held.holder.as_str(), held.fencing_token), ("worker-42", granted.fencing_token));
+        assert_eq!(
+            (held.holder.as_str(), held.fencing_token),
+            ("worker-42", granted.fencing_token)
+        );
 
         let view = client
             .get_lock(GetLockRequest { resource_id: name.clone(), ..Default::default() })
@@ -42,7 +57,11 @@ async fn every_server_handles_calls_and_reports_the_same_cluster_id() {
             .into_inner();
         assert_eq!(view.holders[0].fencing_token, granted.fencing_token);
 
-        let unlock = UnlockRequest { resource_id: name, client_id: "worker-42".into(), ..Default::default() };
+        let unlock = UnlockRequest {
+            resource_id: name,
+            client_id: "worker-42".into(),
+            ..Default::default()
+        };
         let released = client.unlock(unlock).await.expect("any server unlocks").into_inner();
         assert_eq!((released.success, released.message.as_str()), (true, "Lock released"));
     }
@@ -70,7 +89,8 @@ async fn a_follower_that_is_asked_not_to_forward_names_the_leader() {
 async fn a_lock_survives_a_crash_of_the_leader_and_of_all_servers() {
     let mut cluster = TestCluster::start(3).await;
     let follower = cluster.follower().await;
-    let granted = cluster.client(follower).await.lock(lock("k", "a")).await.expect("granted").into_inner();
+    let granted =
+        cluster.client(follower).await.lock(lock("k", "a")).await.expect("granted").into_inner();
     assert!(granted.success);
 
     let leader = cluster.leader().await;
@@ -119,8 +139,11 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     let purged = eventually("the log is purged", async || {
         for _ in 0..50 {
             count += 1;
-            let granted =
-                client.lock(lock(&format!("lock-{count}"), &"x".repeat(200))).await.ok()?.into_inner();
+            let granted = client
+                .lock(lock(&format!("lock-{count}"), &"x".repeat(200)))
+                .await
+                .ok()?
+                .into_inner();
             assert!(granted.success);
         }
         let status = cluster.nodes[leader].as_ref()?.status();
@@ -143,11 +166,13 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
 async fn a_partitioned_leader_grants_nothing() {
     let cluster = TestCluster::start(3).await;
     let old = cluster.leader().await;
-    let peers: Vec<String> = cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
+    let peers: Vec<String> =
+        cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
     cluster.switchboard.isolate(&peers[old], &peers);
     let new = (old + 1) % 3;
     let granted = eventually("the majority grants", async || {
-        let granted = cluster.client(new).await.lock(lock("k", "majority")).await.ok()?.into_inner();
+        let granted =
+            cluster.client(new).await.lock(lock("k", "majority")).await.ok()?.into_inner();
         granted.success.then_some(granted)
     })
     .await;
@@ -187,8 +212,10 @@ async fn a_server_without_a_quorum_serves_neither_writes_nor_reads() {
     let watched = tokio::time::Instant::now();
     // Keep checking until the server has had time to campaign: more than twice the longest election timeout of 3 s.
     while watched.elapsed() < Duration::from_secs(7) {
-        let read =
-            client().await.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
+        let read = client()
+            .await
+            .get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() })
+            .await;
         assert_eq!(read.expect_err("no quorum").code(), Code::Unavailable);
         let list = client().await.list_locks(ListLocksRequest::default()).await;
         assert_eq!(list.expect_err("no quorum").code(), Code::Unavailable);
@@ -236,7 +263,16 @@ async fn a_clock_that_runs_too_fast_is_reported_in_the_status() {
     };
     let cluster = TestCluster::start_on(3, |_| {}, wrong).await;
     let leader = cluster.leader().await;
-    assert!(cluster.client(leader).await.lock(lock("k", "a")).await.expect("granted").into_inner().success);
+    assert!(
+        cluster
+            .client(leader)
+            .await
+            .lock(lock("k", "a"))
+            .await
+            .expect("granted")
+            .into_inner()
+            .success
+    );
     // Each server compares its own clock with cluster time, which follows the leader's clock. The lock above keeps cluster time
     // advancing. If the server with the fast clock is the leader, the others see cluster time run ahead. If that server is a
     // follower, it sees cluster time lag, and the others see no difference.

@@ -46,7 +46,10 @@ async fn wait_for_rounds(cluster: &TestCluster, rounds: u64) {
             let counts = counts(cluster, at).await;
             sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
         }
-        assert!(sums.iter().zip(expected).all(|(sum, most)| *sum <= most), "{sums:?} of {expected:?}");
+        assert!(
+            sums.iter().zip(expected).all(|(sum, most)| *sum <= most),
+            "{sums:?} of {expected:?}"
+        );
         (sums == expected).then_some(())
     })
     .await;
@@ -54,7 +57,10 @@ async fn wait_for_rounds(cluster: &TestCluster, rounds: u64) {
 
 async fn wait_for_one_waiter(cluster: &TestCluster) {
     let leader = cluster.leader().await;
-    eventually("one waiter is queued", async || (cluster.status(leader).waiters == 1).then_some(())).await;
+    eventually("one waiter is queued", async || {
+        (cluster.status(leader).waiters == 1).then_some(())
+    })
+    .await;
 }
 
 /// Causes two grants and four waits through one server. One wait is granted, one times out, one is canceled, and one expires with
@@ -82,8 +88,10 @@ async fn round(cluster: &TestCluster, at: usize) {
     wait_for_one_waiter(cluster).await;
     call.abort();
     let leader = cluster.leader().await;
-    eventually("the waiter has left the queue", async || (cluster.status(leader).waiters == 0).then_some(()))
-        .await;
+    eventually("the waiter has left the queue", async || {
+        (cluster.status(leader).waiters == 0).then_some(())
+    })
+    .await;
 
     let mut stream = Stream::open(cluster, at).await;
     let (secret, owner) = (vec![at as u8; 16].into(), "mortal".into());
@@ -98,13 +106,17 @@ async fn round(cluster: &TestCluster, at: usize) {
             ..Default::default()
         })])
         .await;
-    let opened = |event| if let Event::Opened(opened) = event { Some(opened.session) } else { None };
+    let opened =
+        |event| if let Event::Opened(opened) = event { Some(opened.session) } else { None };
     let session = stream.until(opened).await;
     let (names, wait) = (vec!["k".into()], Some(Wait::WaitForever(true)));
-    stream.say([Op::Acquire(Acquire { session, ticket: 1, names, wait, ..Default::default() })]).await;
+    stream
+        .say([Op::Acquire(Acquire { session, ticket: 1, names, wait, ..Default::default() })])
+        .await;
     wait_for_one_waiter(cluster).await;
     drop(stream);
-    eventually("its lease is over", async || (cluster.status(leader).waiters == 0).then_some(())).await;
+    eventually("its lease is over", async || (cluster.status(leader).waiters == 0).then_some(()))
+        .await;
     client.unlock(unlock("second")).await.expect("a response");
 }
 
@@ -118,8 +130,10 @@ async fn start() -> TestCluster {
 /// Transfers leadership from one server to another.
 async fn transfer(cluster: &TestCluster, from: usize, to: usize) {
     let name = cluster.configs[to].node_name.clone();
-    let transfer = ChangeMembersRequest { change: Some(Change::TransferLeader(name)), force: false };
-    let mut admin = AdminClient::connect(format!("http://{}", cluster.address(from))).await.expect("up");
+    let transfer =
+        ChangeMembersRequest { change: Some(Change::TransferLeader(name)), force: false };
+    let mut admin =
+        AdminClient::connect(format!("http://{}", cluster.address(from))).await.expect("up");
     admin.change_members(transfer).await.expect("the transfer succeeds");
     cluster.ready().await;
 }
@@ -134,8 +148,9 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     // A call is counted by the server that the client is connected to, and not again by the leader that executes it.
     for (at, succeeded, canceled) in [(follower, 3, 1), (leader, 0, 0)] {
         let metrics = metrics(&cluster, at).await;
-        let count =
-            |code| value(&metrics, &format!("raftlock_calls_total{{method=\"Lock\",code=\"{code}\"}}"));
+        let count = |code| {
+            value(&metrics, &format!("raftlock_calls_total{{method=\"Lock\",code=\"{code}\"}}"))
+        };
         assert_eq!(
             (count("OK"), count("CANCELLED")),
             (Some(succeeded), (canceled > 0).then_some(canceled)),
@@ -151,7 +166,8 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     cluster.kill(leader).await;
     cluster.restart(leader).await;
     eventually("the server has caught up", async || {
-        (cluster.status(leader).applied_index == cluster.status(follower).applied_index).then_some(())
+        (cluster.status(leader).applied_index == cluster.status(follower).applied_index)
+            .then_some(())
     })
     .await;
     assert_eq!(counts(&cluster, leader).await, [0; ROUND.len()]);
@@ -165,8 +181,8 @@ async fn losing_the_leader_counts_as_an_election_but_a_transfer_does_not() {
     let elections = async |cluster: &TestCluster, servers: &[usize]| {
         let mut sum = 0;
         for at in servers {
-            sum +=
-                value(&metrics(cluster, *at).await, "raftlock_elections_total").expect("the metric exists");
+            sum += value(&metrics(cluster, *at).await, "raftlock_elections_total")
+                .expect("the metric exists");
         }
         sum
     };
@@ -180,7 +196,9 @@ async fn losing_the_leader_counts_as_an_election_but_a_transfer_does_not() {
     let others: Vec<usize> = (0..3).filter(|at| *at != second).collect();
     let before = elections(&cluster, &others).await;
     cluster.kill(second).await;
-    eventually("the election counts", async || (elections(&cluster, &others).await > before).then_some(()))
-        .await;
+    eventually("the election counts", async || {
+        (elections(&cluster, &others).await > before).then_some(())
+    })
+    .await;
     cluster.end().await;
 }

@@ -10,9 +10,10 @@ use crate::raw::{lock, patient, reason};
 
 #[tokio::test]
 async fn a_waiter_that_disconnects_from_any_server_leaves_the_queue() {
-    let cluster =
-        TestCluster::start_with(3, |config| config.http_listen = HttpListen::At("127.0.0.1:0".to_owned()))
-            .await;
+    let cluster = TestCluster::start_with(3, |config| {
+        config.http_listen = HttpListen::At("127.0.0.1:0".to_owned())
+    })
+    .await;
     let leader = cluster.leader().await;
     let waiters = |wanted: u64| {
         let cluster = &cluster;
@@ -66,8 +67,11 @@ async fn a_waiter_that_stays_connected_is_granted_its_full_ttl() {
             (cluster.status(cluster.leader().await).waiters == 1).then_some(())
         })
         .await;
-        let unlock =
-            UnlockRequest { resource_id: name.clone(), client_id: "holder".into(), ..Default::default() };
+        let unlock = UnlockRequest {
+            resource_id: name.clone(),
+            client_id: "holder".into(),
+            ..Default::default()
+        };
         assert!(client.unlock(unlock).await.expect("a response").into_inner().success);
         let granted = waiting.await.expect("no panic").expect("a response").into_inner();
         assert!(granted.success && granted.remaining_ms == 3_600_000, "{granted:?}");

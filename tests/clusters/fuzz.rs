@@ -34,7 +34,8 @@ const ALLOWED_CODES: [Code; 9] = [
 
 fn requests() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let short = LockRequest { ttl_seconds: 1, request_id: "r".into(), ..lock("k", "c") };
-    let permits = LockRequest { mode: Mode::Permits.into(), permits: 1, capacity: 2, ..short.clone() };
+    let permits =
+        LockRequest { mode: Mode::Permits.into(), permits: 1, capacity: 2, ..short.clone() };
     let (resource_id, client_id, fencing_token) = ("k".to_owned(), "c".to_owned(), 7);
     let unlock = UnlockRequest {
         resource_id: resource_id.clone(),
@@ -48,13 +49,17 @@ fn requests() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         fencing_token,
         ..RenewRequest::default()
     };
-    let list = ListLocksRequest { prefix: "k".into(), page_size: 10, ..ListLocksRequest::default() };
+    let list =
+        ListLocksRequest { prefix: "k".into(), page_size: 10, ..ListLocksRequest::default() };
     let nobody = change_members_request::Change::Remove("nobody".into());
     vec![
         ("RaftLock/Lock", vec![short.encode_to_vec(), permits.encode_to_vec()]),
         ("RaftLock/Unlock", vec![unlock.encode_to_vec()]),
         ("RaftLock/Renew", vec![renew.encode_to_vec()]),
-        ("RaftLock/GetLock", vec![GetLockRequest { resource_id, ..Default::default() }.encode_to_vec()]),
+        (
+            "RaftLock/GetLock",
+            vec![GetLockRequest { resource_id, ..Default::default() }.encode_to_vec()],
+        ),
         ("RaftLock/ListLocks", vec![list.encode_to_vec()]),
         ("Admin/Status", vec![StatusRequest {}.encode_to_vec()]),
         (
@@ -136,7 +141,8 @@ async fn mutated_requests_get_a_documented_status_code() {
     let mut grpc = connected(&cluster.address(0)).await;
     let mut rng = fastrand::Rng::with_seed(1);
     for (method, valid) in requests() {
-        let rejected = send_mutations(&mut grpc, &mut rng, &format!("/raftlock.v1.{method}"), &valid).await;
+        let rejected =
+            send_mutations(&mut grpc, &mut rng, &format!("/raftlock.v1.{method}"), &valid).await;
         assert!(rejected < INPUTS, "{method}: all rejected, so no request got past the decoder");
         still_serves(&cluster, method).await;
     }
@@ -162,7 +168,8 @@ async fn mutated_session_messages_get_a_response_or_close_the_stream() {
     let message = |ops: &[Op]| SessionRequest {
         ops: ops.iter().map(|op| SessionOp { op: Some(op.clone()) }).collect(),
     };
-    let valid: Vec<Vec<u8>> = (1..=ops.len()).map(|count| message(&ops[..count]).encode_to_vec()).collect();
+    let valid: Vec<Vec<u8>> =
+        (1..=ops.len()).map(|count| message(&ops[..count]).encode_to_vec()).collect();
     for _ in 0..INPUTS {
         let mut bytes = valid[rng.usize(0..valid.len())].clone();
         change(&mut rng, &mut bytes, &valid);
@@ -184,7 +191,11 @@ async fn mutated_peer_messages_do_no_harm() {
     let mut rng = fastrand::Rng::with_seed(3);
     let mut discovery =
         PeerClient::connect(format!("http://{}", cluster.configs[0].peer_listen)).await.unwrap();
-    let us = discovery.hello(peer::HelloRequest::default()).await.expect("the server responds").into_inner();
+    let us = discovery
+        .hello(peer::HelloRequest::default())
+        .await
+        .expect("the server responds")
+        .into_inner();
     let target = us.me.clone().expect("it has a name").id;
     let envelope = |cluster_id: &[u8]| peer::Envelope {
         cluster_id: cluster_id.to_vec().into(),
@@ -196,12 +207,17 @@ async fn mutated_peer_messages_do_no_harm() {
     let (ours, foreign) = (Some(envelope(&us.cluster_id)), Some(envelope(&[7; 16])));
 
     for (method, valid) in discovery_messages(&us).into_iter().chain([ping(ours)]) {
-        send_mutations(&mut grpc, &mut rng, &format!("/raftlock.peer.v1.Peer/{method}"), &valid).await;
+        send_mutations(&mut grpc, &mut rng, &format!("/raftlock.peer.v1.Peer/{method}"), &valid)
+            .await;
         still_serves(&cluster, method).await;
     }
     for (method, message) in log_messages(&foreign) {
         let path = format!("/raftlock.peer.v1.Peer/{method}");
-        assert_eq!(send_unary(&mut grpc, &path, message.clone()).await, Code::PermissionDenied, "{method}");
+        assert_eq!(
+            send_unary(&mut grpc, &path, message.clone()).await,
+            Code::PermissionDenied,
+            "{method}"
+        );
         send_mutations(&mut grpc, &mut rng, &path, &[message]).await;
         still_serves(&cluster, method).await;
     }
@@ -214,7 +230,8 @@ async fn mutated_peer_messages_do_no_harm() {
         );
     }
     // On the peer port, a client call is accepted only if a member forwards it with its envelope.
-    let unknown = send_unary(&mut grpc, "/raftlock.v1.RaftLock/Lock", lock("k", "c").encode_to_vec()).await;
+    let unknown =
+        send_unary(&mut grpc, "/raftlock.v1.RaftLock/Lock", lock("k", "c").encode_to_vec()).await;
     assert_eq!(unknown, Code::InvalidArgument);
     for (path, valid) in streamed_messages(&foreign) {
         let path = format!("/raftlock.peer.v1.Peer/{path}");
@@ -256,7 +273,8 @@ fn discovery_messages(us: &peer::HelloReply) -> Vec<Valid> {
 }
 
 fn ping(envelope: Option<peer::Envelope>) -> Valid {
-    let me = peer::Node { name: "n9".into(), peer_address: "127.0.0.1:1".into(), ..Default::default() };
+    let me =
+        peer::Node { name: "n9".into(), peer_address: "127.0.0.1:1".into(), ..Default::default() };
     ("Ping", vec![peer::PingRequest { envelope, me: Some(me) }.encode_to_vec()])
 }
 
@@ -269,7 +287,8 @@ fn vote() -> Option<peer::Vote> {
 }
 
 fn append(envelope: &Option<peer::Envelope>) -> peer::AppendRequest {
-    let entry = peer::Entry { id: Some(log_id()), payload: Some(peer::entry::Payload::Blank(true)) };
+    let entry =
+        peer::Entry { id: Some(log_id()), payload: Some(peer::entry::Payload::Blank(true)) };
     peer::AppendRequest {
         envelope: envelope.clone(),
         vote: vote(),
@@ -298,12 +317,16 @@ fn log_messages(envelope: &Option<peer::Envelope>) -> [(&'static str, Vec<u8>); 
         ("AppendOnce", append(envelope).encode_to_vec()),
         ("Vote", ballot.encode_to_vec()),
         ("TransferLeader", transfer.encode_to_vec()),
-        ("Lead", peer::LeadRequest { envelope: envelope.clone(), checks_rights: true }.encode_to_vec()),
+        (
+            "Lead",
+            peer::LeadRequest { envelope: envelope.clone(), checks_rights: true }.encode_to_vec(),
+        ),
     ]
 }
 
 fn streamed_messages(envelope: &Option<peer::Envelope>) -> [(&'static str, Vec<u8>); 2] {
-    let meta = peer::SnapshotMeta { id: "s".into(), last_log: Some(log_id()), ..Default::default() };
+    let meta =
+        peer::SnapshotMeta { id: "s".into(), last_log: Some(log_id()), ..Default::default() };
     let snapshot = peer::SnapshotRequest {
         envelope: envelope.clone(),
         vote: vote(),

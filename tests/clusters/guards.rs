@@ -7,7 +7,12 @@ use raftlock::Client;
 use raftlock_harness::cluster::{PATIENCE, PAUSE, TestCluster, eventually, soon};
 
 async fn client(cluster: &TestCluster, owner: &str) -> Client {
-    Client::builder().endpoints(cluster.endpoints()).owner(owner).connect().await.expect("a server responds")
+    Client::builder()
+        .endpoints(cluster.endpoints())
+        .owner(owner)
+        .connect()
+        .await
+        .expect("a server responds")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -19,7 +24,8 @@ async fn a_blocked_application_keeps_its_lock() {
     let (taken, told) = tokio::sync::oneshot::channel();
     let (seen, done) = std::sync::mpsc::channel::<()>();
     let application = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let client = Client::builder()
                 .endpoints(endpoints)
@@ -60,10 +66,13 @@ async fn an_acquire_that_is_dropped_leaves_neither_waiter_nor_holder() {
         let hasty = hasty.clone();
         async move { hasty.lock("k").await }
     });
-    eventually("queued", async || (holder.get("k").await.ok()?.queue_length == 1).then_some(())).await;
-    queued.abort();
-    eventually("no ghost waiter", async || (holder.get("k").await.ok()?.queue_length == 0).then_some(()))
+    eventually("queued", async || (holder.get("k").await.ok()?.queue_length == 1).then_some(()))
         .await;
+    queued.abort();
+    eventually("no ghost waiter", async || {
+        (holder.get("k").await.ok()?.queue_length == 0).then_some(())
+    })
+    .await;
     guard.release().await.expect("released");
 
     // The future is dropped at about the moment of its grant: the release of the lock and the drop race, fifty times.
@@ -73,12 +82,18 @@ async fn an_acquire_that_is_dropped_leaves_neither_waiter_nor_holder() {
             let hasty = hasty.clone();
             async move { drop(hasty.lock("k").await) }
         });
-        eventually("queued", async || (holder.get("k").await.ok()?.queue_length == 1).then_some(())).await;
+        eventually("queued", async || {
+            (holder.get("k").await.ok()?.queue_length == 1).then_some(())
+        })
+        .await;
         let released = tokio::spawn(guard.release());
         tokio::time::sleep(Duration::from_micros(round * 40)).await;
         queued.abort();
         released.await.expect("no panic").expect("released");
-        eventually("no orphan holder", async || holder.get("k").await.ok()?.is_free().then_some(())).await;
+        eventually("no orphan holder", async || {
+            holder.get("k").await.ok()?.is_free().then_some(())
+        })
+        .await;
     }
     holder.close().await;
     hasty.close().await;
@@ -93,7 +108,8 @@ const CHILD_ENDS_BY: &str = "RAFTLOCK_TEST_CHILD_ENDS_BY";
 fn child_drops_its_guard_and_ends() {
     let Ok(endpoints) = std::env::var(CHILD) else { return };
     let ends_by = std::env::var(CHILD_ENDS_BY).expect("the parent test sets it");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let client = Client::connect(endpoints).await.expect("the server responds");
         drop(client.lock("k").ttl(Duration::from_secs(600)).await.expect("granted"));
@@ -131,13 +147,16 @@ async fn shared_semaphore_and_multi_lock_guards_work_against_a_real_cluster() {
     let cluster = TestCluster::start(3).await;
     let (a, b) = (client(&cluster, "a").await, client(&cluster, "b").await);
     // Shared locks are compatible with each other, but not with an exclusive lock.
-    let (one, two) = (a.lock("s").shared().await.expect("a"), b.lock("s").shared().await.expect("b"));
+    let (one, two) =
+        (a.lock("s").shared().await.expect("a"), b.lock("s").shared().await.expect("b"));
     assert!(a.lock("s").try_acquire().await.expect("a response").is_none());
     drop((one, two));
     eventually("free again", async || a.get("s").await.ok()?.is_free().then_some(())).await;
     // Permits can be taken up to the capacity.
-    let both =
-        (a.lock("p").permits(2, 3).await.expect("2 of 3"), b.lock("p").permits(1, 3).await.expect("1 of 3"));
+    let both = (
+        a.lock("p").permits(2, 3).await.expect("2 of 3"),
+        b.lock("p").permits(1, 3).await.expect("1 of 3"),
+    );
     assert!(b.lock("p").permits(1, 3).try_acquire().await.expect("a response").is_none());
     drop(both);
     // Acquiring several locks is all or nothing.
@@ -167,8 +186,10 @@ async fn a_lock_delay_postpones_the_next_grant_after_a_loss_but_not_after_a_rele
         .await
         .expect("the server responds");
 
-    let others: Vec<_> =
-        (0..3).filter(|at| *at != partitioned).map(|at| cluster.configs[at].listen.clone()).collect();
+    let others: Vec<_> = (0..3)
+        .filter(|at| *at != partitioned)
+        .map(|at| cluster.configs[at].listen.clone())
+        .collect();
     let next = Client::connect(others.join(",")).await.expect("the other servers respond");
 
     // A lock delay keeps a lock unavailable for a while after its holder has lost it. It must not apply after a normal release.
@@ -183,7 +204,8 @@ async fn a_lock_delay_postpones_the_next_grant_after_a_loss_but_not_after_a_rele
 
     again.release().await.expect("released");
 
-    let guard = first.lock("k").ttl(Duration::from_secs(4)).lock_delay(delay).await.expect("granted");
+    let guard =
+        first.lock("k").ttl(Duration::from_secs(4)).lock_delay(delay).await.expect("granted");
     cluster.isolate(partitioned);
     let lost = async {
         // The last time at which the guard was certainly held.

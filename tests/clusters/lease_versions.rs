@@ -26,9 +26,11 @@ async fn renew(cluster: &TestCluster, at: usize, request: RenewRequest) -> Renew
 async fn a_delayed_renewal_shortens_nothing_even_under_the_next_leader() {
     let mut cluster = TestCluster::start(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    let granted = cluster.client(follower).await.lock(lock("k", "ann")).await.expect("free").into_inner();
+    let granted =
+        cluster.client(follower).await.lock(lock("k", "ann")).await.expect("free").into_inner();
     let delayed = RenewRequest { ttl_ms: 1_000, lease_version: granted.lease_version, ..hold() };
-    let confirmed = renew(&cluster, leader, RenewRequest { ttl_ms: 60 * MINUTE_MS, ..delayed.clone() }).await;
+    let confirmed =
+        renew(&cluster, leader, RenewRequest { ttl_ms: 60 * MINUTE_MS, ..delayed.clone() }).await;
     assert!(0 < granted.lease_version && granted.lease_version < confirmed.lease_version);
 
     cluster.stop(leader).await;
@@ -36,7 +38,8 @@ async fn a_delayed_renewal_shortens_nothing_even_under_the_next_leader() {
     assert!(renew(&cluster, leader, delayed).await.remaining_ms > 50 * MINUTE_MS);
     let extended = renew(&cluster, leader, RenewRequest { at_least_ms: 1_000, ..hold() }).await;
     assert!(extended.remaining_ms > 50 * MINUTE_MS);
-    let current = RenewRequest { ttl_ms: MINUTE_MS, lease_version: extended.lease_version, ..hold() };
+    let current =
+        RenewRequest { ttl_ms: MINUTE_MS, lease_version: extended.lease_version, ..hold() };
     assert_eq!(renew(&cluster, leader, current).await.remaining_ms, MINUTE_MS);
 
     for wrong in [
@@ -63,7 +66,8 @@ async fn older_state_machine_versions_ignore_lease_version_and_at_least_ms() {
         let cluster = TestCluster::start_on(3, |_| {}, environment).await;
         for at in 0..3 {
             let request = raftlock_proto::v1::LockRequest { ttl_seconds: 120, ..lock("k", "ann") };
-            let granted = cluster.client(at).await.lock(request).await.expect("a response").into_inner();
+            let granted =
+                cluster.client(at).await.lock(request).await.expect("a response").into_inner();
             assert_eq!((granted.success, granted.lease_version), (true, 0));
             for (request, remaining_ms) in [
                 (RenewRequest { at_least_ms: 1_000, ..hold() }, 2 * MINUTE_MS),

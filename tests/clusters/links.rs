@@ -7,7 +7,12 @@ use raftlock_harness::cluster::{TestCluster, eventually};
 use raftlock_proto::v1::*;
 
 fn lock(name: &str) -> LockRequest {
-    LockRequest { resource_id: name.into(), client_id: "a".into(), ttl_seconds: 60, ..Default::default() }
+    LockRequest {
+        resource_id: name.into(),
+        client_id: "a".into(),
+        ttl_seconds: 60,
+        ..Default::default()
+    }
 }
 
 /// The leader and its term.
@@ -41,14 +46,19 @@ async fn the_leader_reconnects_when_a_link_drops_traffic_in_one_direction() {
         })
         .await;
 
-        let granted = client.lock(lock(&format!("k{round}"))).await.expect("the other two are a quorum");
+        let granted =
+            client.lock(lock(&format!("k{round}"))).await.expect("the other two are a quorum");
         assert!(granted.into_inner().success);
 
         let applied = cluster.status(leader).applied_index;
         cluster.switchboard.heal();
         caught_up(&cluster, follower, applied).await;
 
-        assert_eq!(leader_and_term(&cluster).await, (leader, term), "round {round}: the leader is unchanged");
+        assert_eq!(
+            leader_and_term(&cluster).await,
+            (leader, term),
+            "round {round}: the leader is unchanged"
+        );
     }
     cluster.end().await;
 }

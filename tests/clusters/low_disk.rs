@@ -30,9 +30,14 @@ impl Disks {
         self.0[at].store(free_bytes, Ordering::Relaxed);
     }
 
-    pub fn environment(&self) -> impl Fn(usize, Environment) -> Environment + Send + Sync + 'static {
+    pub fn environment(
+        &self,
+    ) -> impl Fn(usize, Environment) -> Environment + Send + Sync + 'static {
         let disks = self.clone();
-        move |at, environment| Environment { space: Arc::new(Disk(disks.clone(), at)), ..environment }
+        move |at, environment| Environment {
+            space: Arc::new(Disk(disks.clone(), at)),
+            ..environment
+        }
     }
 }
 
@@ -47,7 +52,12 @@ impl FreeSpace for Disk {
 }
 
 fn lock(name: &str, owner: &str) -> LockRequest {
-    LockRequest { resource_id: name.into(), client_id: owner.into(), ttl_seconds: 60, ..Default::default() }
+    LockRequest {
+        resource_id: name.into(),
+        client_id: owner.into(),
+        ttl_seconds: 60,
+        ..Default::default()
+    }
 }
 
 fn reason(status: &Status) -> String {
@@ -58,7 +68,8 @@ fn reason(status: &Status) -> String {
 async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
     let disks = Disks::roomy(1);
     let cluster =
-        TestCluster::start_on(1, |config| config.ballast_bytes = 1 << 20, disks.environment()).await;
+        TestCluster::start_on(1, |config| config.ballast_bytes = 1 << 20, disks.environment())
+            .await;
     let mut client = cluster.client(0).await;
     assert!(client.lock(lock("old", "a")).await.expect("granted").into_inner().success);
     let sdk = Client::connect(&cluster.endpoints()).await.expect("it serves");
@@ -77,7 +88,10 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
         client.lock(lock(&format!("new-{count}"), "a")).await.err()
     })
     .await;
-    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::ResourceExhausted, "DISK_LOW"));
+    assert_eq!(
+        (rejected.code(), reason(&rejected).as_str()),
+        (Code::ResourceExhausted, "DISK_LOW")
+    );
     let status = cluster.status(0);
     assert!(status.disk_low && status.ready, "{status:?}");
     assert_eq!(status.disk_free_bytes, 20 << 20);
@@ -107,18 +121,22 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
     };
     assert!(client.renew(renew).await.expect("renewed").into_inner().success);
     held.release().await.expect("released");
-    let unlock = UnlockRequest { resource_id: "old".into(), client_id: "a".into(), ..Default::default() };
+    let unlock =
+        UnlockRequest { resource_id: "old".into(), client_id: "a".into(), ..Default::default() };
     assert!(client.unlock(unlock).await.expect("released").into_inner().success);
     sdk.close().await;
 
     // The check has hysteresis: the server recovers only when free space is well above the threshold.
     let low = 33 << 20;
     disks.set(0, low + low / 2 + (64 << 20));
-    eventually("the free space is checked", async || (cluster.status(0).disk_free_bytes > low).then_some(()))
-        .await;
+    eventually("the free space is checked", async || {
+        (cluster.status(0).disk_free_bytes > low).then_some(())
+    })
+    .await;
     assert!(cluster.status(0).disk_low, "the disk stays low between the two thresholds");
     disks.set(0, GIB);
-    eventually("new locks are taken again", async || client.lock(lock("new", "a")).await.ok()).await;
+    eventually("new locks are taken again", async || client.lock(lock("new", "a")).await.ok())
+        .await;
     assert!(!cluster.status(0).disk_low);
     other.close().await;
     cluster.end().await;
@@ -161,7 +179,8 @@ async fn leadership_moves_to_a_server_with_enough_disk_space() {
     let leader = cluster.leader().await;
     cluster.kill(leader).await;
     let left = (0..3).find(|at| *at != leader).expect("two are left");
-    let unlock = || UnlockRequest { resource_id: "k".into(), client_id: "a".into(), ..Default::default() };
+    let unlock =
+        || UnlockRequest { resource_id: "k".into(), client_id: "a".into(), ..Default::default() };
     let released = eventually("a held lock can be released", async || {
         Some(cluster.client(left).await.unlock(unlock()).await.ok()?.into_inner())
     })

@@ -10,7 +10,9 @@ async fn a_wiped_leader_rejoins_under_a_new_id_and_can_then_leave_the_cluster() 
     let client = cluster.connect().await;
     let guard = client.lock("k").ttl(Duration::from_secs(600)).await.expect("granted");
     let wiped = cluster.leader().await;
-    let id = |cluster: &TestCluster| cluster.status(wiped).node.expect("a status describes its server").id;
+    let id = |cluster: &TestCluster| {
+        cluster.status(wiped).node.expect("a status describes its server").id
+    };
     let old_id = id(&cluster);
     cluster.kill(wiped).await;
     std::fs::remove_dir_all(&cluster.configs[wiped].data_dir).expect("the directory exists");

@@ -16,7 +16,10 @@ async fn a_partitioned_leader_responds_to_its_callers_and_serves_them_again_afte
     stream.say([acquire(session, 1, "s".into())]).await;
     let response = soon("the call gets a response", client.lock(patient(lock("k", "a")))).await;
     let status = response.expect_err("nothing is granted without a quorum");
-    assert!(["NO_LEADER", "NOT_LEADER", "OUTCOME_UNKNOWN"].contains(&reason(&status).as_str()), "{status:?}");
+    assert!(
+        ["NO_LEADER", "NOT_LEADER", "OUTCOME_UNKNOWN"].contains(&reason(&status).as_str()),
+        "{status:?}"
+    );
     stream.hear_draining().await;
 
     cluster.heal();

@@ -13,7 +13,12 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 fn lock(name: &str) -> LockRequest {
-    LockRequest { resource_id: name.into(), client_id: "a".into(), ttl_seconds: 60, ..Default::default() }
+    LockRequest {
+        resource_id: name.into(),
+        client_id: "a".into(),
+        ttl_seconds: 60,
+        ..Default::default()
+    }
 }
 
 fn reason(status: &Status) -> String {
@@ -26,12 +31,21 @@ async fn peer_of(cluster: &TestCluster, at: usize) -> PeerClient<Channel> {
 }
 
 fn id(cluster: &TestCluster, at: usize) -> u64 {
-    cluster.nodes[at].as_ref().expect("it is up").status().node.expect("a status describes its server").id
+    cluster.nodes[at]
+        .as_ref()
+        .expect("it is up")
+        .status()
+        .node
+        .expect("a status describes its server")
+        .id
 }
 
 fn cluster_id(cluster: &TestCluster, at: usize) -> Vec<u8> {
     let hex = cluster.nodes[at].as_ref().expect("it is up").status().cluster_id;
-    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex")).collect()
+    (0..hex.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex"))
+        .collect()
 }
 
 /// A valid envelope (the identity header of a peer message) for server `at`, from an unknown sender.
@@ -69,11 +83,17 @@ async fn misaddressed_stale_and_implausible_peer_messages_are_rejected() {
 
     let foreign = Envelope { cluster_id: vec![9; 16].into(), ..good.clone() };
     let rejected = vote(&mut client, foreign, 1).await.expect_err("another cluster");
-    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::PermissionDenied, "WRONG_CLUSTER"));
+    assert_eq!(
+        (rejected.code(), reason(&rejected).as_str()),
+        (Code::PermissionDenied, "WRONG_CLUSTER")
+    );
 
     let misled = Envelope { target: good.target + 1, ..good.clone() };
     let rejected = vote(&mut client, misled, 1).await.expect_err("another server");
-    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
+    assert_eq!(
+        (rejected.code(), reason(&rejected).as_str()),
+        (Code::FailedPrecondition, "WRONG_NODE")
+    );
 
     // A sender that is not a member still gets a response. Raft decides whether its vote counts.
     let later = Envelope { sender_boot: 5, ..good.clone() };
@@ -89,12 +109,20 @@ async fn misaddressed_stale_and_implausible_peer_messages_are_rejected() {
 
     for absurd in [term + (1 << 21), u64::MAX] {
         let rejected = vote(&mut client, later.clone(), absurd).await.expect_err("an absurd term");
-        assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "ABSURD"));
+        assert_eq!(
+            (rejected.code(), reason(&rejected).as_str()),
+            (Code::FailedPrecondition, "ABSURD")
+        );
     }
-    let rejected = vote(&mut client, Envelope { sender: 98, sender_boot: u64::MAX, ..good }, 1).await;
+    let rejected =
+        vote(&mut client, Envelope { sender: 98, sender_boot: u64::MAX, ..good }, 1).await;
     let rejected = rejected.expect_err("an absurd boot counter");
     assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "ABSURD"));
-    assert_eq!(cluster.nodes[0].as_ref().expect("it is up").status().term, term, "the term is unchanged");
+    assert_eq!(
+        cluster.nodes[0].as_ref().expect("it is up").status().term,
+        term,
+        "the term is unchanged"
+    );
     cluster.client(0).await.lock(lock("k")).await.expect("the server still serves");
     cluster.end().await;
 }
@@ -114,8 +142,12 @@ async fn a_snapshot_with_a_bad_checksum_and_an_oversized_message_are_rejected() 
         ..Default::default()
     };
     let vote = Some(peer::Vote { term: 1, node: 99, committed: true });
-    let first =
-        peer::SnapshotRequest { envelope: envelope.clone(), vote, meta: Some(meta), ..Default::default() };
+    let first = peer::SnapshotRequest {
+        envelope: envelope.clone(),
+        vote,
+        meta: Some(meta),
+        ..Default::default()
+    };
     let chunk = peer::SnapshotRequest {
         envelope,
         chunk: 0,
@@ -166,8 +198,12 @@ async fn a_wiped_server_never_responds_under_its_old_id() {
         sender_nonce: 0,
     };
     let mut client = peer_of(&cluster, wiped).await;
-    let rejected = vote(&mut client, from.clone(), 1_000).await.expect_err("the server has a new ID");
-    assert_eq!((rejected.code(), reason(&rejected).as_str()), (Code::FailedPrecondition, "WRONG_NODE"));
+    let rejected =
+        vote(&mut client, from.clone(), 1_000).await.expect_err("the server has a new ID");
+    assert_eq!(
+        (rejected.code(), reason(&rejected).as_str()),
+        (Code::FailedPrecondition, "WRONG_NODE")
+    );
     let append = peer::AppendRequest { envelope: Some(from), ..Default::default() };
     let rejected = client.append_once(append).await.expect_err("the server has a new ID");
     assert_eq!(reason(&rejected), "WRONG_NODE");
@@ -175,9 +211,11 @@ async fn a_wiped_server_never_responds_under_its_old_id() {
     // The wiped server and the third server must not form a quorum of the old membership.
     let other = (0..3).find(|at| *at != wiped && *at != leader).expect("a third server");
     cluster.kill(leader).await;
-    let is_ready =
-        |cluster: &TestCluster| cluster.nodes[other].as_ref().is_some_and(|server| server.status().ready);
-    eventually("the loss of the leader is detected", async || (!is_ready(&cluster)).then_some(())).await;
+    let is_ready = |cluster: &TestCluster| {
+        cluster.nodes[other].as_ref().is_some_and(|server| server.status().ready)
+    };
+    eventually("the loss of the leader is detected", async || (!is_ready(&cluster)).then_some(()))
+        .await;
     let begun = tokio::time::timeout(Duration::from_secs(4), async {
         loop {
             if is_ready(&cluster) {
@@ -201,7 +239,11 @@ async fn a_wiped_server_never_responds_under_its_old_id() {
 }
 
 /// Restores a server's data directory from `copied`, starts the server, and waits until it fails.
-async fn restored(cluster: &mut TestCluster, at: usize, copied: &std::path::Path) -> (Node, NodeError) {
+async fn restored(
+    cluster: &mut TestCluster,
+    at: usize,
+    copied: &std::path::Path,
+) -> (Node, NodeError) {
     let dir = cluster.configs[at].data_dir.clone();
     std::fs::remove_dir_all(&dir).expect("removed");
     copy_dir(copied, &dir);
@@ -259,7 +301,10 @@ async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continue
     let id = id(&cluster, at);
     eventually("the follower has acknowledged the entry", async || {
         let members = cluster.status(leader).members;
-        members.iter().any(|member| member.id == id && member.matched_index >= Some(newest)).then_some(())
+        members
+            .iter()
+            .any(|member| member.id == id && member.matched_index >= Some(newest))
+            .then_some(())
     })
     .await;
     cluster.kill(at).await;
@@ -268,7 +313,8 @@ async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continue
     server.shutdown().await;
     assert_eq!(cluster.leader().await, leader, "the leader is unchanged");
     let request = GetLockRequest { resource_id: "k".into(), ..Default::default() };
-    let seen = cluster.client(leader).await.get_lock(request).await.expect("a response").into_inner();
+    let seen =
+        cluster.client(leader).await.get_lock(request).await.expect("a response").into_inner();
     assert_eq!(seen.holders[0].fencing_token, held.fencing_token);
     cluster.end().await;
 }
@@ -298,8 +344,10 @@ async fn the_second_of_two_clones_stops() {
     let NodeError::StaleStorage(why) = &failed else { panic!("{failed}") };
     assert!(why.contains("the original is in use elsewhere"), "{why}");
     second.stop(0).await;
-    eventually("the original still serves", async || cluster.client(at).await.lock(lock("k")).await.ok())
-        .await;
+    eventually("the original still serves", async || {
+        cluster.client(at).await.lock(lock("k")).await.ok()
+    })
+    .await;
     cluster.end().await;
 }
 

@@ -16,7 +16,8 @@ use crate::raw::reason;
 
 /// A gRPC client that is bound to one TCP connection, as in the SDK. New calls fail once the server has sent GOAWAY.
 async fn one_connection(address: &str) -> RaftLockClient<Channel> {
-    let mut socket = Some(TokioIo::new(TcpStream::connect(address).await.expect("the server listens")));
+    let mut socket =
+        Some(TokioIo::new(TcpStream::connect(address).await.expect("the server listens")));
     let connector = tower::service_fn(move |_| {
         std::future::ready(socket.take().ok_or_else(|| std::io::Error::other("retired")))
     });
@@ -26,7 +27,8 @@ async fn one_connection(address: &str) -> RaftLockClient<Channel> {
 
 /// Whether the server responds to a new call, with a result or with one of its own errors.
 async fn takes_calls(client: &mut RaftLockClient<Channel>) -> bool {
-    let response = client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
+    let response =
+        client.get_lock(GetLockRequest { resource_id: "k".into(), ..Default::default() }).await;
     response.err().is_none_or(|status| !reason(&status).is_empty())
 }
 
@@ -37,7 +39,8 @@ async fn until_closed(mut socket: TcpStream) -> String {
     socket.write_all(request.as_bytes()).await.expect("the connection is open");
     let mut response = String::new();
     // The timeout is below the 30 s after which the server closes any idle HTTP/1.1 connection.
-    let closed = tokio::time::timeout(Duration::from_secs(25), socket.read_to_string(&mut response));
+    let closed =
+        tokio::time::timeout(Duration::from_secs(25), socket.read_to_string(&mut response));
     closed.await.expect("the server closes the connection").expect("gracefully");
     response
 }
@@ -59,11 +62,17 @@ async fn a_partitioned_server_closes_old_and_new_connections_unless_they_carry_a
     let response = until_closed(TcpStream::connect(&address).await.expect("it is accepted")).await;
     assert!(response.starts_with("HTTP/1.1 503"), "{response}");
     eventually("GOAWAY again", async || (!takes_calls(&mut newer).await).then_some(())).await;
-    assert!(takes_calls(&mut sdk).await, "released SDKs read on the connection of their session stream");
+    assert!(
+        takes_calls(&mut sdk).await,
+        "released SDKs read on the connection of their session stream"
+    );
 
     cluster.heal();
     let is_moved = |response: &SessionResponse| {
-        response.events.iter().any(|event| matches!(event.event, Some(session_event::Event::Moved(_))))
+        response
+            .events
+            .iter()
+            .any(|event| matches!(event.event, Some(session_event::Event::Moved(_))))
     };
     let mut moves =
         session.into_inner().map(|response| response.expect("the stream is open")).filter(is_moved);

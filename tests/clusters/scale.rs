@@ -25,13 +25,17 @@ async fn a_session_with_many_locks_resumes_through_a_follower() {
         let mut missing: BTreeSet<u64> = (first..first + PER_MESSAGE).collect();
         // A leader whose commits are slow rejects some acquires, and the client retries those.
         eventually("all are granted", async || {
-            stream.say(missing.iter().map(|ticket| acquire(session, *ticket, format!("n{ticket}")))).await;
+            stream
+                .say(missing.iter().map(|ticket| acquire(session, *ticket, format!("n{ticket}"))))
+                .await;
             for _ in 0..missing.len() {
-                let outcome = |event| if let Event::Outcome(outcome) = event { Some(outcome) } else { None };
+                let outcome =
+                    |event| if let Event::Outcome(outcome) = event { Some(outcome) } else { None };
                 let TicketOutcome { ticket, outcome, .. } = stream.until(outcome).await;
                 match outcome {
                     Some(ticket_outcome::Outcome::Granted(_)) => assert!(missing.remove(&ticket)),
-                    Some(ticket_outcome::Outcome::Error(error)) if error.reason == "QUEUE_BUSY" => {}
+                    Some(ticket_outcome::Outcome::Error(error)) if error.reason == "QUEUE_BUSY" => {
+                    }
                     other => panic!("{other:?}"),
                 }
             }
@@ -47,10 +51,17 @@ async fn a_session_with_many_locks_resumes_through_a_follower() {
     const TOGETHER: u64 = 1_000;
     let secret = || vec![7; 16].into();
     let resume = |key| {
-        Op::Resume(ResumeSession { key, session, secret: secret(), attachment: 3, ..Default::default() })
+        Op::Resume(ResumeSession {
+            key,
+            session,
+            secret: secret(),
+            attachment: 3,
+            ..Default::default()
+        })
     };
     again.say((1..=TOGETHER).map(resume)).await;
-    let first = again.until(|event| if let Event::Resumed(part) = event { Some(part.key) } else { None });
+    let first =
+        again.until(|event| if let Event::Resumed(part) = event { Some(part.key) } else { None });
     assert_eq!(first.await, TOGETHER);
     cluster.end().await;
 }
@@ -62,7 +73,8 @@ async fn a_follower_limits_waiting_calls_so_that_other_calls_still_reach_the_lea
     const TOO_MANY: usize = 20;
     // On a busy machine, this load can delay heartbeats for seconds.
     let cluster = TestCluster::start_with(3, |config| {
-        (config.election_min, config.election_max) = (Duration::from_secs(20), Duration::from_secs(30));
+        (config.election_min, config.election_max) =
+            (Duration::from_secs(20), Duration::from_secs(30));
     })
     .await;
     let follower = cluster.follower().await;

@@ -24,7 +24,9 @@ async fn grants_and_reads(cluster: &TestCluster, at: usize, name: &str) {
     eventually("a grant and a read", async || {
         let mut client = cluster.client(at).await;
         client.lock(lock(name, "a")).await.ok()?;
-        let read = client.get_lock(GetLockRequest { resource_id: name.into(), ..Default::default() }).await;
+        let read = client
+            .get_lock(GetLockRequest { resource_id: name.into(), ..Default::default() })
+            .await;
         (read.ok()?.into_inner().holders.len() == 1).then_some(())
     })
     .await;
@@ -50,7 +52,10 @@ async fn status_shows_round_trips_and_warns_while_the_timeouts_are_too_short() {
     .await;
     assert!(status.timing_warning.starts_with("--election-max 600ms is too short"), "{status:?}");
     round_trip.send_replace(Duration::ZERO);
-    eventually("the warning ends", async || cluster.status(0).timing_warning.is_empty().then_some(())).await;
+    eventually("the warning ends", async || {
+        cluster.status(0).timing_warning.is_empty().then_some(())
+    })
+    .await;
     cluster.end().await;
 }
 

@@ -89,8 +89,11 @@ impl Prober {
                     ..Default::default()
                 };
                 assert!(client.lock(lock).await.expect("granted").into_inner().success);
-                let unlock =
-                    UnlockRequest { resource_id: name, client_id: "prober".into(), ..Default::default() };
+                let unlock = UnlockRequest {
+                    resource_id: name,
+                    client_id: "prober".into(),
+                    ..Default::default()
+                };
                 assert!(client.unlock(unlock).await.expect("released").into_inner().success);
                 count.fetch_add(1, Ordering::Relaxed);
             }

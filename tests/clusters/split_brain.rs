@@ -96,8 +96,9 @@ impl Hosts {
 
     /// Acquires a lock with a unary call, and returns its fencing token.
     async fn token_at(&self, at: usize, name: &str, owner: &str) -> u64 {
-        let mut client =
-            RaftLockClient::connect(format!("http://{}", self.configs[at].listen)).await.expect("it listens");
+        let mut client = RaftLockClient::connect(format!("http://{}", self.configs[at].listen))
+            .await
+            .expect("it listens");
         let request = LockRequest { ttl_seconds: TTL.as_secs() as i64, ..lock(name, owner) };
         let granted = client.lock(request).await.expect("it serves").into_inner();
         assert!(granted.success, "{granted:?}");
@@ -116,7 +117,8 @@ impl Hosts {
 
     /// Waits until one server is ready and all others report that they yield to it. Returns its index.
     async fn wait_until_one_serves(&self) -> usize {
-        let first = eventually("one server is ready", async || self.serving().first().copied()).await;
+        let first =
+            eventually("one server is ready", async || self.serving().first().copied()).await;
 
         let name = format!("(n{})", first + 1);
         for at in (0..self.nodes.len()).filter(|at| *at != first) {
@@ -142,7 +144,9 @@ impl Hosts {
             let all = (0..self.nodes.len()).map(|at| self.node(at).status());
             all.into_iter()
                 .all(|status| {
-                    status.ready && status.cluster_id == cluster && status.members.len() == self.nodes.len()
+                    status.ready
+                        && status.cluster_id == cluster
+                        && status.members.len() == self.nodes.len()
                 })
                 .then_some(())
         })
@@ -196,7 +200,8 @@ async fn split_brain() -> (Hosts, u64) {
     let mut hosts = Hosts::new(2).await;
     let config = Config { seeds: Vec::new(), ..hosts.configs[1].clone() };
     let mut kept =
-        TestCluster::of(vec![config], |_, environment| Environment { rules: 2, ..environment }).await;
+        TestCluster::of(vec![config], |_, environment| Environment { rules: 2, ..environment })
+            .await;
     kept.restart(0).await;
     kept.ready().await;
     for lock in 0..30 {
@@ -209,7 +214,11 @@ async fn split_brain() -> (Hosts, u64) {
     hosts.restart(0).await;
     hosts.node(0).ready().await;
     hosts.restart(1).await;
-    assert_eq!(hosts.wait_until_one_serves().await, 0, "a starting server yields, however long its log is");
+    assert_eq!(
+        hosts.wait_until_one_serves().await,
+        0,
+        "a starting server yields, however long its log is"
+    );
     let token = hosts.token_at(0, "pay", "ann").await;
     (hosts, token)
 }
@@ -333,7 +342,8 @@ async fn the_timeout_for_a_seed_starts_after_its_dns_lookup() {
     let resolved = Instant::now() + Duration::from_secs(3);
     let environment =
         move |_, environment| Environment { net: Arc::new(SlowResolver(resolved)), ..environment };
-    let mut slow = TestCluster::of(vec![Config { seeds, ..hosts.configs[0].clone() }], environment).await;
+    let mut slow =
+        TestCluster::of(vec![Config { seeds, ..hosts.configs[0].clone() }], environment).await;
     slow.restart(0).await;
     slow.ready().await;
     assert!(resolved.elapsed() >= Duration::from_secs(4), "{:?}", resolved.elapsed());

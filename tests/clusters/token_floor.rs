@@ -47,8 +47,10 @@ async fn a_single_server_upgrades_its_state_machine_version_only_for_a_floor_abo
     for old in [1, 2] {
         let version = Arc::new(AtomicU32::new(old));
         let known = version.clone();
-        let environment =
-            move |_, environment| Environment { rules: known.load(Ordering::Relaxed), ..environment };
+        let environment = move |_, environment| Environment {
+            rules: known.load(Ordering::Relaxed),
+            ..environment
+        };
         let mut cluster = TestCluster::start_on(1, |_| {}, environment).await;
         let first = token_of(&cluster, "a").await;
 

@@ -25,7 +25,11 @@ async fn leadership_can_be_transferred_to_a_server_that_has_just_restarted() {
         cluster.restart(target).await;
         // Append exactly one log entry, by setting a limit. With a lock, the leader would keep appending entries to time its
         // lease.
-        change(&cluster, Change::Limit(SetLimit { name: "table_bytes_max".into(), value: 256 << 20 })).await;
+        change(
+            &cluster,
+            Change::Limit(SetLimit { name: "table_bytes_max".into(), value: 256 << 20 }),
+        )
+        .await;
         eventually("the log is replicated", async || {
             let status = cluster.status(leader);
             status
@@ -44,7 +48,8 @@ async fn leadership_can_be_transferred_to_a_server_that_has_just_restarted() {
 
 async fn change(cluster: &TestCluster, change: Change) {
     let address = cluster.address(cluster.leader().await);
-    let mut admin = AdminClient::connect(format!("http://{address}")).await.expect("the leader listens");
+    let mut admin =
+        AdminClient::connect(format!("http://{address}")).await.expect("the leader listens");
     let request = ChangeMembersRequest { change: Some(change), force: false };
     admin.change_members(request).await.expect("the change is made");
 }

@@ -28,7 +28,9 @@ async fn spawn_retrying_waiter(cluster: &TestCluster, at: usize, owner: &'static
     tokio::spawn(async move {
         loop {
             match client.lock(patient(request.clone())).await {
-                Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(PAUSE).await,
+                Err(status) if status.code() == Code::Unavailable => {
+                    tokio::time::sleep(PAUSE).await
+                }
                 response => return Ok(response?.into_inner()),
             }
         }
@@ -48,14 +50,21 @@ async fn start(waiters: [(usize, &'static str); 2]) -> (TestCluster, usize, [Wai
     for (from_leader, owner) in waiters {
         waiting.push(spawn_waiter(&cluster, (leader + from_leader) % 3, owner).await);
         let count = waiting.len() as u64;
-        eventually("the call is queued", async || (cluster.status(leader).waiters == count).then_some(()))
-            .await;
+        eventually("the call is queued", async || {
+            (cluster.status(leader).waiters == count).then_some(())
+        })
+        .await;
     }
     (cluster, leader, waiting.try_into().expect("two"))
 }
 
 /// Releases the lock, and checks that both waiters are granted it in queue order.
-async fn assert_fifo_grants(cluster: TestCluster, at: usize, owners: [&str; 2], waiting: [Waiting; 2]) {
+async fn assert_fifo_grants(
+    cluster: TestCluster,
+    at: usize,
+    owners: [&str; 2],
+    waiting: [Waiting; 2],
+) {
     let (mut holder, mut token) = ("holder", 0);
     for (owner, waiting) in owners.into_iter().zip(waiting) {
         eventually("it is released", async || {
@@ -64,7 +73,8 @@ async fn assert_fifo_grants(cluster: TestCluster, at: usize, owners: [&str; 2], 
             cluster.client(at).await.unlock(unlock).await.ok()
         })
         .await;
-        let granted = waiting.await.expect("no panic").unwrap_or_else(|status| panic!("{owner}: {status:?}"));
+        let granted =
+            waiting.await.expect("no panic").unwrap_or_else(|status| panic!("{owner}: {status:?}"));
         assert!(granted.success && granted.fencing_token > token, "{owner}: {granted:?}");
         (holder, token) = (owner, granted.fencing_token);
     }
@@ -74,9 +84,11 @@ async fn assert_fifo_grants(cluster: TestCluster, at: usize, owners: [&str; 2], 
 #[tokio::test]
 async fn calls_keep_waiting_across_a_leadership_transfer() {
     let (cluster, leader, waiting) = start([(0, "at-the-leader"), (1, "at-a-follower")]).await;
-    let mut admin =
-        AdminClient::connect(format!("http://{}", cluster.address(leader))).await.expect("it is up");
-    let transfer = ChangeMembersRequest { change: Some(Change::TransferLeader(String::new())), force: false };
+    let mut admin = AdminClient::connect(format!("http://{}", cluster.address(leader)))
+        .await
+        .expect("it is up");
+    let transfer =
+        ChangeMembersRequest { change: Some(Change::TransferLeader(String::new())), force: false };
     admin.change_members(transfer).await.expect("done");
     assert_fifo_grants(cluster, leader, ["at-the-leader", "at-a-follower"], waiting).await;
 }
@@ -90,12 +102,17 @@ async fn calls_keep_waiting_when_the_leader_crashes() {
 
 /// Shuts down the first waiter's server. That waiter is told to retry, does so on another server, and is still served first.
 async fn check_queue_position_survives_shutdown(from_leader: usize) {
-    let (mut cluster, leader, [first, second]) = start([(from_leader, "first"), (2, "second")]).await;
+    let (mut cluster, leader, [first, second]) =
+        start([(from_leader, "first"), (2, "second")]).await;
     let (stops, stays) = ((leader + from_leader) % 3, (leader + 2) % 3);
     let server = cluster.nodes[stops].take().expect("it is up");
     let stopping = tokio::spawn(server.shutdown());
     let status = first.await.expect("no panic").expect_err("nobody has released the lock");
-    assert_eq!((status.code(), reason(&status).as_str()), (Code::Unavailable, "NOT_SERVING"), "{status:?}");
+    assert_eq!(
+        (status.code(), reason(&status).as_str()),
+        (Code::Unavailable, "NOT_SERVING"),
+        "{status:?}"
+    );
     let pause = status.get_details_retry_info().and_then(|info| info.retry_delay);
     assert!(pause.is_some_and(|pause| pause < Duration::from_secs(1)), "{pause:?}");
     let first = spawn_retrying_waiter(&cluster, stays, "first").await;

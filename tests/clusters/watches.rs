@@ -19,9 +19,13 @@ async fn change_locks(client: Client, first: usize) {
         match held.remove(&at) {
             Some(guard) => drop(guard),
             // An acquire may fail, or a lock may be lost, while there is no leader.
-            None => {
-                drop(client.lock(format!("k{at}")).try_acquire().await.map(|guard| held.insert(at, guard)))
-            }
+            None => drop(
+                client
+                    .lock(format!("k{at}"))
+                    .try_acquire()
+                    .await
+                    .map(|guard| held.insert(at, guard)),
+            ),
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -89,8 +93,10 @@ async fn watchers_on_all_servers_converge_on_the_state_of_the_lock_table() {
     let reader = client_of(&all).await;
     let progress = async |reader: &Client| {
         let before = cluster_token(reader).await;
-        eventually("locks are taken", async || (cluster_token(reader).await > before + 40).then_some(()))
-            .await;
+        eventually("locks are taken", async || {
+            (cluster_token(reader).await > before + 40).then_some(())
+        })
+        .await;
     };
     progress(&reader).await;
     cluster.kill(leader).await;
@@ -103,10 +109,17 @@ async fn watchers_on_all_servers_converge_on_the_state_of_the_lock_table() {
     let kept = reader.lock("k-last").await.expect("granted");
     let list = async || {
         let locks = reader.list("k").await.ok()?;
-        Some(locks.into_iter().filter_map(|lock| Some((lock.name, lock.token?.get()))).collect::<Tokens>())
+        Some(
+            locks
+                .into_iter()
+                .filter_map(|lock| Some((lock.name, lock.token?.get())))
+                .collect::<Tokens>(),
+        )
     };
-    let settled =
-        eventually("only the last lock is held", async || list().await.filter(|held| held.len() == 1)).await;
+    let settled = eventually("only the last lock is held", async || {
+        list().await.filter(|held| held.len() == 1)
+    })
+    .await;
     tables.send_replace(Some(settled.clone()));
     while let Some(seen) = watchers.join_next().await {
         assert_eq!(seen.expect("the watcher is right"), LOCKS + 1, "it was told of all locks");

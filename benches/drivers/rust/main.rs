@@ -28,7 +28,9 @@ impl Library {
                 client: etcd_client::Client::connect([endpoint], None).await?.into(),
                 lease: 0,
             },
-            "zookeeper-client" => Library::ZooKeeper(zookeeper_client::Client::connect(endpoint).await?),
+            "zookeeper-client" => {
+                Library::ZooKeeper(zookeeper_client::Client::connect(endpoint).await?)
+            }
             "rslock" => {
                 let urls = endpoint.split(',').map(|server| format!("redis://{server}"));
                 Library::Redlock(rslock::LockManager::new(urls.collect()))
@@ -55,22 +57,26 @@ impl Library {
                 guard.release().await?;
             }
             Library::Etcd { client, lease } => {
-                let lock =
-                    client.lock(name, Some(etcd_client::LockOptions::new().with_lease(*lease))).await?;
+                let lock = client
+                    .lock(name, Some(etcd_client::LockOptions::new().with_lease(*lease)))
+                    .await?;
                 work.await;
                 client.unlock(lock.key()).await?;
             }
             Library::ZooKeeper(client) => {
                 let parents = CreateMode::Persistent.with_acls(Acls::anyone_all());
-                let options = LockOptions::new(Acls::anyone_all()).with_ancestor_options(parents)?;
-                let lock = client.lock(LockPrefix::new_curator(name, "lock-")?, b"", options).await?;
+                let options =
+                    LockOptions::new(Acls::anyone_all()).with_ancestor_options(parents)?;
+                let lock =
+                    client.lock(LockPrefix::new_curator(name, "lock-")?, b"", options).await?;
                 work.await;
                 client.delete(lock.lock_path(), None).await?;
                 // Dropping the lock would send a second delete, in the background.
                 std::mem::forget(lock);
             }
             Library::Redlock(manager) => {
-                let lock = manager.acquire_no_guard(name, Duration::from_secs(LEASE_SECS.into())).await?;
+                let lock =
+                    manager.acquire_no_guard(name, Duration::from_secs(LEASE_SECS.into())).await?;
                 work.await;
                 manager.unlock(&lock).await;
             }
@@ -89,7 +95,8 @@ async fn main() -> Result<()> {
         };
         let library = Library::connect(&name, endpoint).await?;
         let (done, took) =
-            run(&library, workload, count.parse()?, Duration::from_secs_f64(seconds.parse()?)).await?;
+            run(&library, workload, count.parse()?, Duration::from_secs_f64(seconds.parse()?))
+                .await?;
         if let Library::RaftLock(client) = library {
             client.close().await;
         }
@@ -98,10 +105,16 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn run(library: &Library, workload: &str, count: usize, time: Duration) -> Result<(u64, Duration)> {
+async fn run(
+    library: &Library,
+    workload: &str,
+    count: usize,
+    time: Duration,
+) -> Result<(u64, Duration)> {
     let mut callers = Vec::new();
     for number in 0..count {
-        let name = if workload == "pairs" { format!("/bench-{number}") } else { "/bench-hot".to_owned() };
+        let name =
+            if workload == "pairs" { format!("/bench-{number}") } else { "/bench-hot".to_owned() };
         callers.push((library.for_new_caller().await?, name));
     }
     if let ("block", [(library, name)]) = (workload, &mut callers[..]) {

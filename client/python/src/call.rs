@@ -67,7 +67,9 @@ impl Call {
     ) -> PyResult<Option<(Py<PyAny>,)>> {
         let mut slot = self.running.get().map(lock);
         let Some(running) = slot.as_deref_mut().and_then(Option::as_mut) else {
-            return Err(PyRuntimeError::new_err("this call has finished or belongs to the parent process"));
+            return Err(PyRuntimeError::new_err(
+                "this call has finished or belongs to the parent process",
+            ));
         };
         let waker = waker(doorbell, number);
         let polled = running.as_mut().poll(&mut Context::from_waker(&waker));

@@ -5,7 +5,9 @@ use std::time::Duration;
 use pyo3::exceptions::{PyOSError, PyTypeError};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use raftlock::{Error, Holder, LockInfo, LockSummary, LostReason, Mode, Revocation, Schedule, Waiter};
+use raftlock::{
+    Error, Holder, LockInfo, LockSummary, LostReason, Mode, Revocation, Schedule, Waiter,
+};
 
 /// Converts a number of seconds or a `timedelta`. `what` is the argument's name, for error messages.
 pub fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
@@ -18,7 +20,8 @@ pub fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
     };
     let seconds: f64 = seconds.extract().map_err(wrong)?;
     Duration::try_from_secs_f64(seconds).map_err(|_| {
-        let text = format!("{what} must be a finite, non-negative number of seconds, got {seconds}");
+        let text =
+            format!("{what} must be a finite, non-negative number of seconds, got {seconds}");
         error(value.py(), &Error::InvalidArgument(text))
     })
 }
@@ -159,8 +162,10 @@ fn mode(mode: Mode) -> String {
 }
 
 pub fn lock_info(py: Python<'_>, lock: LockInfo) -> PyResult<Py<PyAny>> {
-    let holders = lock.holders.into_iter().map(|one| holder(py, one)).collect::<PyResult<Vec<_>>>()?;
-    let waiters = lock.waiters.into_iter().map(|one| waiter(py, one)).collect::<PyResult<Vec<_>>>()?;
+    let holders =
+        lock.holders.into_iter().map(|one| holder(py, one)).collect::<PyResult<Vec<_>>>()?;
+    let waiters =
+        lock.waiters.into_iter().map(|one| waiter(py, one)).collect::<PyResult<Vec<_>>>()?;
     let fields = (lock.name, holders, waiters, lock.holder_count, lock.queue_length);
     Ok(class(py, "LockInfo")?.call1(fields)?.unbind())
 }
@@ -190,7 +195,16 @@ pub fn summaries(py: Python<'_>, locks: Vec<LockSummary>) -> PyResult<Py<PyAny>>
         let token = lock.token.map(|token| token.get());
         let remaining = lock.remaining.as_secs_f64();
         let counts = (lock.holder_count, lock.queue_length);
-        class.call1((lock.name, lock.owner, token, remaining, mode(lock.mode), counts.0, counts.1, lock.done))
+        class.call1((
+            lock.name,
+            lock.owner,
+            token,
+            remaining,
+            mode(lock.mode),
+            counts.0,
+            counts.1,
+            lock.done,
+        ))
     };
     let locks = locks.into_iter().map(convert).collect::<PyResult<Vec<_>>>()?;
     Ok(locks.into_pyobject(py)?.into_any().unbind())

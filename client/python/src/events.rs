@@ -72,7 +72,9 @@ fn fields(py: Python<'_>, event: LockEvent) -> PyResult<Bound<'_, PyDict>> {
         LockEvent::Acquired { names, token, waited, .. } => {
             set_hold(names, token, "waited", waited.as_secs_f64())?
         }
-        LockEvent::Released { names, token, held, .. } => set_hold(names, token, "held", held.as_secs_f64())?,
+        LockEvent::Released { names, token, held, .. } => {
+            set_hold(names, token, "held", held.as_secs_f64())?
+        }
         LockEvent::Lost { names, token, held, reason, detail, .. } => {
             set_hold(names, token, "held", held.as_secs_f64())?;
             fields.set_item("cause", reason.code())?;

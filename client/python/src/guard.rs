@@ -29,7 +29,8 @@ pub struct Guard {
 impl Guard {
     pub fn new(guard: LockGuard, block: Option<Work>) -> Guard {
         let (names, token) = (guard.names().to_vec(), guard.token().get());
-        let (held, block) = (OfProcess::new(Mutex::new(Some(guard))), OfProcess::new(Mutex::new(block)));
+        let (held, block) =
+            (OfProcess::new(Mutex::new(Some(guard))), OfProcess::new(Mutex::new(block)));
         Guard { names, token, held, block, overdue: OnceLock::new() }
     }
 
@@ -39,7 +40,8 @@ impl Guard {
 
     /// Whether the client is closed, but keeps the lock for an open block.
     fn is_kept_for_block(&self, py: Python<'_>) -> bool {
-        self.ask(py, LockGuard::state).is_ok_and(|state| state == GuardState::Lost(LostReason::ClientClosed))
+        self.ask(py, LockGuard::state)
+            .is_ok_and(|state| state == GuardState::Lost(LostReason::ClientClosed))
             && self.block.get().is_some_and(|block| lock(block).is_some())
     }
 
@@ -60,7 +62,8 @@ impl Guard {
     /// Takes the guard if it has exceeded its maximum hold time. Such a guard reports its lock as lost, but the cluster keeps the
     /// lock held until it is released or its lease expires.
     fn take_overdue(&self) -> Option<LockGuard> {
-        let is_overdue = |guard: &mut LockGuard| guard.state() == GuardState::Lost(LostReason::MaxHold);
+        let is_overdue =
+            |guard: &mut LockGuard| guard.state() == GuardState::Lost(LostReason::MaxHold);
         let guard = lock(self.held.get()?).take_if(is_overdue)?;
         self.overdue.get_or_init(|| guard.loss_detail().unwrap_or_default());
         Some(guard)
@@ -100,9 +103,11 @@ impl Guard {
     /// Raises `LockLost` if the lock is not held.
     fn check(&self, py: Python<'_>) -> PyResult<()> {
         match self.ask(py, LockGuard::state)? {
-            GuardState::Lost(reason) => {
-                Err(convert::lost(py, reason, &self.ask(py, LockGuard::loss_detail)?.unwrap_or_default()))
-            }
+            GuardState::Lost(reason) => Err(convert::lost(
+                py,
+                reason,
+                &self.ask(py, LockGuard::loss_detail)?.unwrap_or_default(),
+            )),
             GuardState::Released => Err(convert::error(py, &LostReason::Released.into())),
             _ => Ok(()),
         }
@@ -117,7 +122,8 @@ impl Guard {
     fn lost(&self, py: Python<'_>) -> PyResult<Call> {
         let held = self.held.get().ok_or_else(|| convert::inherited(py))?;
         let lost = lock(held).as_ref().map(LockGuard::lost);
-        let gone = if self.overdue.get().is_some() { LostReason::MaxHold } else { LostReason::Released };
+        let gone =
+            if self.overdue.get().is_some() { LostReason::MaxHold } else { LostReason::Released };
         let reason = async move {
             match lost {
                 Some(lost) => Ok(lost.await),

@@ -94,7 +94,8 @@ impl Client {
         // explicitly, but not against its default.
         let connect_timeout =
             connect_timeout.map(|timeout| duration(&timeout, "connect_timeout")).transpose()?;
-        if let Some(timeout) = connect_timeout.filter(|&timeout| timeout != raftlock::DEFAULT_CONNECT_TIMEOUT)
+        if let Some(timeout) =
+            connect_timeout.filter(|&timeout| timeout != raftlock::DEFAULT_CONNECT_TIMEOUT)
         {
             settings = settings.connect_timeout(timeout);
         }
@@ -132,7 +133,10 @@ impl Client {
         let logged = if logs_all { EventFilter::All } else { EventFilter::Rare };
         let filters = [logged].into_iter().chain(has_hook.then_some(EventFilter::All));
         let (senders, receivers): (Vec<_>, Vec<_>) = filters.map(raftlock::event_queue).unzip();
-        self.start_with(py, senders.into_iter().fold(self.settings.clone(), ClientBuilder::event_queue))?;
+        self.start_with(
+            py,
+            senders.into_iter().fold(self.settings.clone(), ClientBuilder::event_queue),
+        )?;
         Ok(receivers.into_iter().map(EventQueue::new).collect())
     }
 
@@ -142,7 +146,8 @@ impl Client {
     }
 
     fn report_skip(&self, py: Python<'_>, name: String, last_run: Option<f64>) -> PyResult<()> {
-        self.started(py)?.report_skip(name, last_run.and_then(|ago| Duration::try_from_secs_f64(ago).ok()));
+        self.started(py)?
+            .report_skip(name, last_run.and_then(|ago| Duration::try_from_secs_f64(ago).ok()));
         Ok(())
     }
 
@@ -205,11 +210,14 @@ impl Client {
                 .map_err(|error| convert::error(py, &error))?;
             Ok(Py::new(py, Guard::new(guard, block))?.into_any())
         };
-        let Some(name) = candidate else { return Ok(Call::new(async { acquiring.await }, to_python)) };
+        let Some(name) = candidate else {
+            return Ok(Call::new(async { acquiring.await }, to_python));
+        };
         let warning = PendingWarning::default();
         let reported = warning.clone();
         let report = move |error: &raftlock::Error| {
-            *lock(&reported) = Some(format!("{name}: cannot join the election yet, retrying: {error}"));
+            *lock(&reported) =
+                Some(format!("{name}: cannot join the election yet, retrying: {error}"));
         };
         Ok(Call::new(acquiring.campaign(report), to_python).logging(warning))
     }
@@ -227,7 +235,9 @@ impl Client {
     fn holds(&self, py: Python<'_>, name: String, token: u64) -> PyResult<Call> {
         let client = self.started(py)?;
         let holds = async move { client.holds(name, token.into()).await };
-        Ok(Call::new(holds, |py, holds| Ok(holds.into_pyobject(py)?.to_owned().into_any().unbind())))
+        Ok(Call::new(holds, |py, holds| {
+            Ok(holds.into_pyobject(py)?.to_owned().into_any().unbind())
+        }))
     }
 
     fn revoke(&self, py: Python<'_>, name: String, token: u64, reason: String) -> PyResult<Call> {

@@ -51,7 +51,8 @@ pub struct EventReceiver {
 /// Creates a queue.
 pub fn event_queue(filter: EventFilter) -> (EventSender, EventReceiver) {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
-    let receiver = EventReceiver { events, dropped: Arc::default(), delivered: CancellationToken::new() };
+    let receiver =
+        EventReceiver { events, dropped: Arc::default(), delivered: CancellationToken::new() };
     let (dropped, delivered) = (receiver.dropped.clone(), receiver.delivered.clone());
     (EventSender { events: sender, filter, dropped, delivered }, receiver)
 }
@@ -62,7 +63,13 @@ impl EventSender {
             let dropped = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
             // Warn at exponentially growing intervals, so that a blocked hook does not flood the log.
             if dropped.is_power_of_two() {
-                log!(log, WARN, [], dropped, "dropping lock events, because the event hook is too slow");
+                log!(
+                    log,
+                    WARN,
+                    [],
+                    dropped,
+                    "dropping lock events, because the event hook is too slow"
+                );
             }
         }
     }
@@ -99,13 +106,14 @@ impl EventHook {
     /// Starts the thread that calls the hook. It exits after the client's last event.
     pub(crate) fn start(self) -> io::Result<(EventSender, HookThread)> {
         let (sender, mut receiver) = event_queue(EventFilter::All);
-        let thread = std::thread::Builder::new().name("raftlock-events".into()).spawn(move || {
-            while let Some(event) = receiver.events.blocking_recv() {
-                if catch_unwind(AssertUnwindSafe(|| (self.0)(&event))).is_err() {
-                    warn!(event = event.kind(), "the event hook panicked");
+        let thread =
+            std::thread::Builder::new().name("raftlock-events".into()).spawn(move || {
+                while let Some(event) = receiver.events.blocking_recv() {
+                    if catch_unwind(AssertUnwindSafe(|| (self.0)(&event))).is_err() {
+                        warn!(event = event.kind(), "the event hook panicked");
+                    }
                 }
-            }
-        })?;
+            })?;
         let thread = HookThread { id: thread.thread().id(), delivered: sender.delivered.clone() };
         Ok((sender, thread))
     }
@@ -140,7 +148,8 @@ mod tests {
     fn a_full_queue_drops_and_counts_new_events() {
         let (sender, receiver) = event_queue(EventFilter::All);
         for _ in 0..EVENTS_MAX + 3 {
-            sender.send(LockEvent::Skipped { name: String::new(), last_run: None }, &Log::default());
+            sender
+                .send(LockEvent::Skipped { name: String::new(), last_run: None }, &Log::default());
         }
         assert_eq!((receiver.events.len(), receiver.dropped()), (EVENTS_MAX, 3));
     }

@@ -64,16 +64,21 @@ impl Reporter {
         why_expired: &str,
     ) -> HoldEffects {
         let (_, effects) = cell.apply_explained(event, |reason| explain(cell, reason, why_expired));
-        let (names, token, held) = (|| cell.lock.names.clone(), cell.token, cell.granted.until(now));
+        let (names, token, held) =
+            (|| cell.lock.names.clone(), cell.token, cell.granted.until(now));
         let detail = || cell.detail().unwrap_or_default().to_owned();
         match effects.report {
             None => {}
             Some(LostReason::Released) => {
                 self.send_frequent(|| LockEvent::Released { names: names(), token, held })
             }
-            Some(reason) => {
-                self.send(|| LockEvent::Lost { names: names(), token, held, reason, detail: detail() })
-            }
+            Some(reason) => self.send(|| LockEvent::Lost {
+                names: names(),
+                token,
+                held,
+                reason,
+                detail: detail(),
+            }),
         }
         effects
     }
@@ -84,8 +89,18 @@ impl Reporter {
     }
 
     pub(crate) fn failover(&self, endpoint: &str, reason: &str) {
-        self.send(|| LockEvent::Failover { endpoint: endpoint.to_owned(), reason: reason.to_owned() });
-        log!(self.log, INFO, [endpoint, reason], endpoint, reason, "failing over to another server");
+        self.send(|| LockEvent::Failover {
+            endpoint: endpoint.to_owned(),
+            reason: reason.to_owned(),
+        });
+        log!(
+            self.log,
+            INFO,
+            [endpoint, reason],
+            endpoint,
+            reason,
+            "failing over to another server"
+        );
     }
 
     /// Resolves when the hooks have received all events and the log is written, or after [`DELIVERY_LIMIT`]. Drop `self` before

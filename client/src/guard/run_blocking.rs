@@ -84,13 +84,19 @@ impl LockGuard {
 
 /// Prefers tokio's pool, because a runtime waits for those threads when `main` returns.
 fn spawn(task: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let Ok(runtime) = Handle::try_current() else { return std::thread::Builder::new().spawn(task).map(drop) };
+    let Ok(runtime) = Handle::try_current() else {
+        return std::thread::Builder::new().spawn(task).map(drop);
+    };
     let task = Arc::new(Mutex::new(Some(task)));
     let take = move || task.lock().ok()?.take();
     let take_back = take.clone();
     // tokio panics if it cannot start a thread. Before 1.55, it also leaves the task queued, where it would keep the lock held.
-    match catch_unwind(AssertUnwindSafe(|| runtime.spawn_blocking(move || take().map(|task| task())))) {
-        Err(_) if take_back().is_some() => Err(io::Error::other("tokio cannot start a blocking thread")),
+    match catch_unwind(AssertUnwindSafe(|| {
+        runtime.spawn_blocking(move || take().map(|task| task()))
+    })) {
+        Err(_) if take_back().is_some() => {
+            Err(io::Error::other("tokio cannot start a blocking thread"))
+        }
         _ => Ok(()),
     }
 }

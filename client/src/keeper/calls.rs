@@ -12,7 +12,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::replacement::Cause;
-use super::{AcquireId, AcquireRequest, Acquired, Keeper, KeeperCommand, KeeperEvent, ReplySender, Slot};
+use super::{
+    AcquireId, AcquireRequest, Acquired, Keeper, KeeperCommand, KeeperEvent, ReplySender, Slot,
+};
 use crate::error::{CallFailure, Error, LostReason, ServerFailure, Unavailable};
 use crate::info::LockContention;
 use crate::net::transport::{self, Query, QueryResponse};
@@ -175,7 +177,13 @@ impl Keeper {
                 if self.closing.is_none() || self.calls.contains_key(&request) =>
             {
                 let limit = limit.unwrap_or(self.connect_timeout);
-                self.end_hold(now, request, action, keep, reply.map(|reply| (reply, now.at + limit)));
+                self.end_hold(
+                    now,
+                    request,
+                    action,
+                    keep,
+                    reply.map(|reply| (reply, now.at + limit)),
+                );
             }
             // Dropping the command's reply channel tells the caller that the client is closed.
             KeeperCommand::End { .. } => {}
@@ -187,15 +195,21 @@ impl Keeper {
             KeeperCommand::Connect { request, reply } => {
                 self.begin_limited(now, request, CallState::Connecting { reply });
             }
-            KeeperCommand::Acquire { request, wanted, reply } => self.acquire(now, request, wanted, reply),
+            KeeperCommand::Acquire { request, wanted, reply } => {
+                self.acquire(now, request, wanted, reply)
+            }
             KeeperCommand::Update { request, guard, update, reply } => {
                 self.update(now, request, guard, update, reply)
             }
             KeeperCommand::Expire { guard, why } => self.expire(guard, why),
             KeeperCommand::Read { request, query, reply } => {
                 let is_watch = query.is_watch();
-                let state =
-                    CallState::Reading { query, task: None, reply, failures: ReadFailures::default() };
+                let state = CallState::Reading {
+                    query,
+                    task: None,
+                    reply,
+                    failures: ReadFailures::default(),
+                };
                 if is_watch {
                     self.begin(now, request, state);
                 } else {
@@ -205,8 +219,11 @@ impl Keeper {
             }
             KeeperCommand::Pause { request, limit, reply } => {
                 // Add jitter, because a cluster that is out of capacity rejects all election candidates at the same time.
-                let pause =
-                    self.streams.random.around(CAPACITY_PAUSE, 0.5).min(limit.unwrap_or(Duration::MAX));
+                let pause = self
+                    .streams
+                    .random
+                    .around(CAPACITY_PAUSE, 0.5)
+                    .min(limit.unwrap_or(Duration::MAX));
                 self.begin(now, request, CallState::Pausing { reply });
                 self.set_timer(request, now.at + pause, Timer::PauseEnd);
             }
@@ -255,8 +272,12 @@ impl Keeper {
                 self.report_release(&cell, marks_done, &result);
                 drop(reply.map(|reply| reply.send(result)));
             }
-            Some(CallState::Acquiring { reply, .. }) => drop(result.map_err(|error| reply.send(Err(error)))),
-            Some(CallState::Reading { reply, .. }) => drop(result.map_err(|error| reply.send(Err(error)))),
+            Some(CallState::Acquiring { reply, .. }) => {
+                drop(result.map_err(|error| reply.send(Err(error))))
+            }
+            Some(CallState::Reading { reply, .. }) => {
+                drop(result.map_err(|error| reply.send(Err(error))))
+            }
             Some(CallState::Holding { .. }) | None => {}
         }
     }
@@ -293,7 +314,8 @@ impl Keeper {
         for request in self.calls_that(|state| matches!(state, CallState::Acquiring { .. })) {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
             let Some(CallState::Acquiring { slot, wanted, .. }) = call else { continue };
-            let (asked, waits) = (std::mem::replace(slot, Slot::NONE), wanted.wait != Some(Duration::ZERO));
+            let (asked, waits) =
+                (std::mem::replace(slot, Slot::NONE), wanted.wait != Some(Duration::ZERO));
             self.abandon(asked, request);
             if !waits {
                 self.not_acquired(request, LockContention::default(), Vec::new());
@@ -317,9 +339,9 @@ impl Keeper {
 
     /// Fails all calls, except held locks and releases.
     pub(super) fn end_calls(&mut self) {
-        for request in
-            self.calls_that(|state| state.hold().is_none() && !matches!(state, CallState::Releasing { .. }))
-        {
+        for request in self.calls_that(|state| {
+            state.hold().is_none() && !matches!(state, CallState::Releasing { .. })
+        }) {
             // Dropping the call's reply channel tells the caller that the client is closed.
             if let Some(CallState::Acquiring { slot, .. }) = self.finish(request) {
                 self.abandon(slot, request);
@@ -333,7 +355,8 @@ impl Keeper {
         while let Some((at, due)) = self.timers.take_due(now.at) {
             for (request, timer) in due {
                 let set = self.calls.get_mut(&request).map(|call| &mut call.timers);
-                let index = set.as_ref().and_then(|set| set.iter().position(|set| *set == (at, timer)));
+                let index =
+                    set.as_ref().and_then(|set| set.iter().position(|set| *set == (at, timer)));
                 if let Some((set, index)) = set.zip(index) {
                     set.swap_remove(index);
                     self.on_timer(now, request, timer);
@@ -381,15 +404,18 @@ impl Keeper {
     /// that was queued fails with [`Error::WaitTimeout`]. A request that never got a response fails with [`Error::Unavailable`],
     /// because nothing shows that the lock was busy.
     fn stop_waiting(&mut self, now: Now, request: AcquireId) {
-        let Some(Call { state: CallState::Acquiring { slot, position, .. }, .. }) = self.calls.get(&request)
+        let Some(Call { state: CallState::Acquiring { slot, position, .. }, .. }) =
+            self.calls.get(&request)
         else {
             return;
         };
         let (slot, is_queued) = (*slot, position.is_some() || self.exit_stage.is_some());
-        let rate_limited = self.sessions.get(slot).and_then(|session| session.tickets.rate_limited(request));
+        let rate_limited =
+            self.sessions.get(slot).and_then(|session| session.tickets.rate_limited(request));
         if is_queued {
             // An exiting process does not send acquires, so there are no endpoint failures to report.
-            let unreachable = if self.exit_stage.is_some() { Vec::new() } else { self.streams.report() };
+            let unreachable =
+                if self.exit_stage.is_some() { Vec::new() } else { self.streams.report() };
             self.not_acquired(request, LockContention::default(), unreachable);
             self.abandon(slot, request);
         } else if let Some(error) = rate_limited {
@@ -430,7 +456,9 @@ impl Keeper {
 
     /// Sends the unsent reads over the current connection, whose cluster ID has been verified.
     pub(super) fn send_reads(&mut self, now: Now) {
-        let (Some(stream), Some(cluster)) = (&self.streams.current, &self.streams.endpoints.cluster) else {
+        let (Some(stream), Some(cluster)) =
+            (&self.streams.current, &self.streams.endpoints.cluster)
+        else {
             return;
         };
         let (share, id, mut expects_response) = (self.streams.share(), stream.id, false);
@@ -442,8 +470,8 @@ impl Keeper {
             let asked = transport::read(stream.conn.clone(), cluster.clone(), query.clone());
             *task = Some(self.streams.spawn(async move {
                 let result = timeout(limit, asked).await;
-                let result =
-                    result.unwrap_or_else(|_| Err(CallFailure::Again(ServerFailure::silence(limit))));
+                let result = result
+                    .unwrap_or_else(|_| Err(CallFailure::Again(ServerFailure::silence(limit))));
                 KeeperEvent::ReadResult { stream: id, request, result }
             }));
         }
@@ -508,7 +536,8 @@ impl Keeper {
             log!(self.reporter.log, WARN, [reason], reason, "watch rejected; retrying");
         }
 
-        let is_behind = matches!(&failure, CallFailure::Again(failure) if failure.is_server_behind());
+        let is_behind =
+            matches!(&failure, CallFailure::Again(failure) if failure.is_server_behind());
         let was_behind = std::mem::replace(&mut failures.was_behind, is_behind);
         *task = None;
         self.unsent_reads.remove(&request);
@@ -523,7 +552,9 @@ impl Keeper {
                 (Cause::ServerBehind, failure)
             }
             CallFailure::Again(failure) if !has_sessions => return self.leave_stream(now, failure),
-            CallFailure::Again(failure) if failure.is_transport_error() => (Cause::NoNewStreams, failure),
+            CallFailure::Again(failure) if failure.is_transport_error() => {
+                (Cause::NoNewStreams, failure)
+            }
             // Otherwise, a client with sessions fails over only when a renewal or health check fails.
             _ => return,
         };
@@ -550,8 +581,11 @@ mod tests {
 
         assert_eq!(timers.first(), Some(at(1)));
         assert_eq!(timers.take_due(at(0)), None);
-        let due =
-            vec![(request(2), Timer::Contact), (request(2), Timer::WaitEnd), (request(3), Timer::Limit)];
+        let due = vec![
+            (request(2), Timer::Contact),
+            (request(2), Timer::WaitEnd),
+            (request(3), Timer::Limit),
+        ];
         assert_eq!(timers.take_due(at(1)), Some((at(1), due)));
         assert_eq!(timers.take_due(at(1)), None);
         assert_eq!(timers.take_due(at(2)), Some((at(2), vec![(request(1), Timer::Limit)])));

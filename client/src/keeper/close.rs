@@ -63,7 +63,9 @@ impl Keeper {
             }
             // A done mark has its own deadline: it is retried for the rest of its lease.
             let is_marking = !self.has_ended(EndStage::Work);
-            if let Some(closing) = self.closing.as_mut().filter(|_| in_use.is_empty() && !is_marking) {
+            if let Some(closing) =
+                self.closing.as_mut().filter(|_| in_use.is_empty() && !is_marking)
+            {
                 closing.until = Some(now.at + CLOSE_LIMIT);
             }
         }

@@ -205,7 +205,10 @@ impl KeeperHandle {
     }
 
     /// Posts a command immediately, and returns a future for the response.
-    pub(crate) fn ask<T>(&self, command: impl FnOnce(ReplySender<T>) -> KeeperCommand) -> Response<T> {
+    pub(crate) fn ask<T>(
+        &self,
+        command: impl FnOnce(ReplySender<T>) -> KeeperCommand,
+    ) -> Response<T> {
         let (reply, response) = oneshot::channel();
         match self.check_process() {
             Ok(()) => drop(self.commands.send(command(reply))),

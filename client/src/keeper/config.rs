@@ -78,7 +78,9 @@ impl Endpoints {
             }
         }
         if addresses.is_empty() {
-            return Err(Error::InvalidArgument("no endpoints given; specify at least one host:port".into()));
+            return Err(Error::InvalidArgument(
+                "no endpoints given; specify at least one host:port".into(),
+            ));
         }
         Ok(addresses)
     }
@@ -94,7 +96,9 @@ pub fn address(endpoint: &str, tls: bool) -> Result<String, Error> {
     // Schemes are case-insensitive (RFC 3986, 3.1).
     match (scheme.to_ascii_lowercase().as_str(), tls) {
         ("", _) | ("http", false) | ("https", true) => {}
-        ("http", true) => return Err(rejected("uses http://, but the client is configured for TLS")),
+        ("http", true) => {
+            return Err(rejected("uses http://, but the client is configured for TLS"));
+        }
         ("https", false) => {
             return Err(rejected("requires TLS; set a certificate directory containing ca.crt"));
         }
@@ -141,8 +145,18 @@ mod tests {
 
     #[test]
     fn invalid_endpoints_are_rejected() {
-        for wrong in ["", " , ", "n1", "https://n1:1", "n1:", "n1:0", "n1:99999", "n1:1/path", "u@n1:1", ":1"]
-        {
+        for wrong in [
+            "",
+            " , ",
+            "n1",
+            "https://n1:1",
+            "n1:",
+            "n1:0",
+            "n1:99999",
+            "n1:1/path",
+            "u@n1:1",
+            ":1",
+        ] {
             let error = Endpoints::from(wrong).addresses(false).unwrap_err();
             assert!(matches!(error, Error::InvalidArgument(_)), "{wrong:?}: {error}");
         }

@@ -45,7 +45,14 @@ impl Keeper {
             HoldAction::MarkDone => self.session(slot).tickets.finish(request, keep),
             HoldAction::ReleaseAfterDelay => {
                 let (name, token) = (cell.name(), cell.token.get());
-                log!(self.reporter.log, INFO, [name], name, token, "lock stays held for its lock delay");
+                log!(
+                    self.reporter.log,
+                    INFO,
+                    [name],
+                    name,
+                    token,
+                    "lock stays held for its lock delay"
+                );
                 return self.session(slot).release_after_delay(now, request);
             }
             // Forgetting the session also keeps a close from freeing the lock.
@@ -59,13 +66,24 @@ impl Keeper {
     }
 
     /// Reports how a hold ended, unless that is already reported. A loss that the guard has noticed overrides `outcome`.
-    pub(super) fn settle(&self, cell: &GuardCell, outcome: LostReason, session: Option<&ClientSession>) {
-        let is_expired = outcome == LostReason::Expired || cell.hold().end == Some(LostReason::Expired);
+    pub(super) fn settle(
+        &self,
+        cell: &GuardCell,
+        outcome: LostReason,
+        session: Option<&ClientSession>,
+    ) {
+        let is_expired =
+            outcome == LostReason::Expired || cell.hold().end == Some(LostReason::Expired);
         let why = if is_expired { self.why_expired(session) } else { String::new() };
         self.reporter.apply(self.turn, cell, HoldEvent::Settled(outcome), &why);
     }
 
-    pub(super) fn report_release(&self, cell: &GuardCell, marks_done: bool, result: &Result<(), Error>) {
+    pub(super) fn report_release(
+        &self,
+        cell: &GuardCell,
+        marks_done: bool,
+        result: &Result<(), Error>,
+    ) {
         let outcome = match *result {
             // If the response to marking a lock done goes missing, the client only learns that it no longer holds the lock:
             // `NotHolder`. The request has almost always succeeded in that case, so do not report a loss.
@@ -80,7 +98,8 @@ impl Keeper {
 
     /// Stops renewing the locks that have reached their maximum hold time.
     pub(super) fn end_overdue_holds(&mut self, now: Now) {
-        let is_due = |session: &ClientSession| session.hold_ends_at().is_some_and(|at| at <= now.boot);
+        let is_due =
+            |session: &ClientSession| session.hold_ends_at().is_some_and(|at| at <= now.boot);
         if self.sessions.any_awake(is_due) {
             for slot in self.sessions.awake() {
                 if self.sessions.get(slot).is_some_and(is_due) {
@@ -97,7 +116,8 @@ impl Keeper {
         }
         for request in self.session(slot).tickets.requests() {
             if let Some((_, cell)) = self.live_hold(request)
-                && let Some(action) = self.reporter.apply(now.boot, cell, HoldEvent::Overdue, "").action
+                && let Some(action) =
+                    self.reporter.apply(now.boot, cell, HoldEvent::Overdue, "").action
             {
                 self.end_hold(now, request, action, Duration::ZERO, None);
             }
@@ -123,8 +143,8 @@ impl Keeper {
             return why.to_owned();
         }
         let rejection = session.and_then(|session| session.rejection.as_ref());
-        let rejection =
-            rejection.map(|error| format!("the cluster rejected it: {} ({})", error.message, error.reason));
+        let rejection = rejection
+            .map(|error| format!("the cluster rejected it: {} ({})", error.message, error.reason));
         let servers = self.streams.report().into_iter().map(|failure| failure.to_string());
         Vec::from_iter(rejection.into_iter().chain(servers)).join("; ")
     }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftlock_proto::limits::{
-    KEEP_MAX, KEEP_MIN, LOCK_DELAY_MAX, METADATA_BYTES_MAX, NAME_BYTES_MAX, NAMES_MAX, OWNER_BYTES_MAX,
-    REASON_BYTES_MAX, TTL_MAX, TTL_MIN,
+    KEEP_MAX, KEEP_MIN, LOCK_DELAY_MAX, METADATA_BYTES_MAX, NAME_BYTES_MAX, NAMES_MAX,
+    OWNER_BYTES_MAX, REASON_BYTES_MAX, TTL_MAX, TTL_MIN,
 };
 
 use crate::error::Error;
@@ -27,7 +27,9 @@ pub(crate) fn names(names: &[String]) -> Result<(), Error> {
 
 pub(crate) fn prefix(prefix: &str) -> Result<(), Error> {
     let bytes = prefix.len();
-    check(bytes <= NAME_BYTES_MAX, || format!("prefix must be at most {NAME_BYTES_MAX} bytes, got {bytes}"))
+    check(bytes <= NAME_BYTES_MAX, || {
+        format!("prefix must be at most {NAME_BYTES_MAX} bytes, got {bytes}")
+    })
 }
 
 pub(crate) fn owner(owner: &str) -> Result<(), Error> {
@@ -35,7 +37,9 @@ pub(crate) fn owner(owner: &str) -> Result<(), Error> {
 }
 
 pub(crate) fn ttl(ttl: Duration) -> Result<(), Error> {
-    check((TTL_MIN..=TTL_MAX).contains(&ttl), || format!("TTL must be between 1s and 24h, got {ttl:?}"))
+    check((TTL_MIN..=TTL_MAX).contains(&ttl), || {
+        format!("TTL must be between 1s and 24h, got {ttl:?}")
+    })
 }
 
 pub(crate) fn max_hold(limit: Option<Duration>) -> Result<(), Error> {
@@ -49,7 +53,9 @@ pub(crate) fn finite(duration: Duration) -> Option<Duration> {
 }
 
 pub(crate) fn terms(LeaseTerms { ttl, lock_delay }: LeaseTerms) -> Result<(), Error> {
-    check(lock_delay <= LOCK_DELAY_MAX, || format!("lock delay must be at most 60s, got {lock_delay:?}"))?;
+    check(lock_delay <= LOCK_DELAY_MAX, || {
+        format!("lock delay must be at most 60s, got {lock_delay:?}")
+    })?;
     self::ttl(ttl)?;
     let both = ttl + lock_delay;
     check(both <= TTL_MAX, || format!("TTL plus lock delay must be at most 24h, got {both:?}"))
@@ -58,7 +64,9 @@ pub(crate) fn terms(LeaseTerms { ttl, lock_delay }: LeaseTerms) -> Result<(), Er
 /// Validates how long a lock stays marked done. Public for the Python package; not part of the stable API.
 pub fn keep(keep: Duration) -> Result<(), Error> {
     let is_valid = (KEEP_MIN..=KEEP_MAX).contains(&keep);
-    check(is_valid, || format!("retention period (keep) must be between 1s and 366 days, got {keep:?}"))
+    check(is_valid, || {
+        format!("retention period (keep) must be between 1s and 366 days, got {keep:?}")
+    })
 }
 
 pub(crate) fn schedule(schedule: Schedule) -> Result<(), Error> {
@@ -67,7 +75,9 @@ pub(crate) fn schedule(schedule: Schedule) -> Result<(), Error> {
         format!("period must be between 1s and 366 days, got {period:?}")
     })?;
     check((1..period.as_millis()).contains(&gap.as_millis()), || {
-        format!("minimum gap must be at least 1ms and less than the period ({period:?}), got {gap:?}")
+        format!(
+            "minimum gap must be at least 1ms and less than the period ({period:?}), got {gap:?}"
+        )
     })
 }
 
@@ -102,7 +112,9 @@ fn text(what: &str, text: &str, bytes_max: usize) -> Result<(), Error> {
         format!("{what} must be between 1 and {bytes_max} bytes, got {bytes}")
     })?;
     match text.chars().find(|&c| is_forbidden(c)) {
-        Some(c) => Err(Error::InvalidArgument(format!("{what} must not contain U+{:04X}", u32::from(c)))),
+        Some(c) => {
+            Err(Error::InvalidArgument(format!("{what} must not contain U+{:04X}", u32::from(c))))
+        }
         None => Ok(()),
     }
 }
@@ -132,8 +144,8 @@ mod tests {
         let long = "x".repeat(513);
         let wide = "ü".repeat(257);
         for bad in [
-            "", "a\nb", "\0", "\u{7f}", "\u{85}", "\u{2028}", "\u{202e}", "\u{fffe}", "\u{fdd0}", &long,
-            &wide,
+            "", "a\nb", "\0", "\u{7f}", "\u{85}", "\u{2028}", "\u{202e}", "\u{fffe}", "\u{fdd0}",
+            &long, &wide,
         ] {
             assert!(names(&[bad.to_owned()]).is_err(), "{bad:?}");
         }

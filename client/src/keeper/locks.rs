@@ -35,12 +35,18 @@ impl Keeper {
     ) {
         // An exiting process sends nothing, and acts as if the lock were held elsewhere.
         let (wait, is_exiting) = (wanted.wait, self.exit_stage.is_some());
-        self.begin(now, request, CallState::Acquiring { slot: Slot::NONE, wanted, position: None, reply });
+        self.begin(
+            now,
+            request,
+            CallState::Acquiring { slot: Slot::NONE, wanted, position: None, reply },
+        );
         match wait {
             Some(Duration::ZERO) if is_exiting => {
                 self.not_acquired(request, LockContention::default(), Vec::new())
             }
-            Some(Duration::ZERO) => self.set_timer(request, now.at + self.connect_timeout, Timer::Limit),
+            Some(Duration::ZERO) => {
+                self.set_timer(request, now.at + self.connect_timeout, Timer::Limit)
+            }
             // The wait includes the time to reach a server.
             Some(wait) => self.set_timer(request, now.at + wait, Timer::WaitEnd),
             None if is_exiting || self.streams.reached_any => {}
@@ -53,7 +59,9 @@ impl Keeper {
 
     /// Adds an acquire to a session, which is created if necessary. Also resubmits an acquire whose session or response was lost.
     fn submit(&mut self, now: Now, request: AcquireId) {
-        let Some(Call { state: CallState::Acquiring { wanted, .. }, .. }) = self.calls.get(&request) else {
+        let Some(Call { state: CallState::Acquiring { wanted, .. }, .. }) =
+            self.calls.get(&request)
+        else {
             return;
         };
         let chosen = self.slot_for(wanted.kind, wanted.terms);
@@ -77,9 +85,11 @@ impl Keeper {
             return slot;
         }
         let slot = self.next_slot();
-        let (secret, owner, clock) = (self.streams.random.secret(), self.owner.clone(), self.clock.clone());
+        let (secret, owner, clock) =
+            (self.streams.random.secret(), self.owner.clone(), self.clock.clone());
         let endpoints = self.streams.endpoints.len() as u32;
-        self.sessions.insert(slot, ClientSession::new(kind, terms, secret, owner, clock, endpoints));
+        self.sessions
+            .insert(slot, ClientSession::new(kind, terms, secret, owner, clock, endpoints));
         if kind == LeaseUse::Shared {
             self.shared.insert(terms, slot);
         }
@@ -114,7 +124,9 @@ impl Keeper {
         };
         self.begin_limited(now, request, CallState::Updating { slot, reply });
         match update {
-            HoldUpdate::Annotate(metadata) => self.session(slot).tickets.annotate(guard, request, metadata),
+            HoldUpdate::Annotate(metadata) => {
+                self.session(slot).tickets.annotate(guard, request, metadata)
+            }
             HoldUpdate::Extend(ttl) => {
                 if self.session(slot).extend(now, request, ttl) {
                     // Later locks must not inherit the longer TTL.
@@ -172,8 +184,10 @@ impl Keeper {
                 self.logged_outage = Some(since);
                 let holders = || self.sessions.iter().filter(|session| session.holds_locks());
                 let locks: usize = holders().map(|session| session.tickets.held()).sum();
-                let left = holders().filter_map(|session| session.remaining(now)).min().map(HumanDuration);
-                let why: Vec<String> = self.streams.report().iter().map(ToString::to_string).collect();
+                let left =
+                    holders().filter_map(|session| session.remaining(now)).min().map(HumanDuration);
+                let why: Vec<String> =
+                    self.streams.report().iter().map(ToString::to_string).collect();
                 log!(
                     self.reporter.log,
                     WARN,
@@ -204,7 +218,9 @@ impl Keeper {
                 }
                 Effect::Confirmed => self.confirmed(slot, request),
                 Effect::Queued { position } => self.queued(request, position),
-                Effect::NotAcquired(contention) => self.not_acquired(request, contention, Vec::new()),
+                Effect::NotAcquired(contention) => {
+                    self.not_acquired(request, contention, Vec::new())
+                }
                 Effect::Over => self.over(request),
                 Effect::Failed(error) => self.respond(request, Err(error.into())),
                 Effect::Lost(reason) => self.lose_lock(request, reason),
@@ -236,7 +252,9 @@ impl Keeper {
         unconfirmed: Option<BootTime>,
     ) {
         let lease = self.sessions.get(slot).and_then(|session| session.cell());
-        let Some(lease) = lease.filter(|lease| lease.remaining().is_some()).cloned() else { return };
+        let Some(lease) = lease.filter(|lease| lease.remaining().is_some()).cloned() else {
+            return;
+        };
         self.clear_timers(request);
         let Some(call) = self.calls.get_mut(&request) else { return };
         let CallState::Acquiring { wanted, .. } = &call.state else { return };
@@ -244,13 +262,17 @@ impl Keeper {
         let cell = Arc::new(GuardCell::new(lock, token, lease, now.boot, unconfirmed, delay));
         self.reporter.acquired(&cell, now.at - call.started);
         if let Some(limit) = cell.lock.max_hold {
-            self.sessions.get_mut(slot).expect("the session exists").limit_hold(now.boot.plus(limit));
+            self.sessions
+                .get_mut(slot)
+                .expect("the session exists")
+                .limit_hold(now.boot.plus(limit));
         }
         let holding = CallState::Holding { slot, cell: cell.clone() };
         if let CallState::Acquiring { reply, .. } = std::mem::replace(&mut call.state, holding) {
             let endpoint = self.streams.current.as_ref().map(|stream| stream.endpoint.clone());
             // If the caller has dropped its future, the drop has posted `KeeperCommand::End`, so the lock does not leak.
-            let _ = reply.send(Ok(Acquired { cell, attempts, endpoint: endpoint.unwrap_or_default() }));
+            let _ =
+                reply.send(Ok(Acquired { cell, attempts, endpoint: endpoint.unwrap_or_default() }));
         }
     }
 
@@ -263,11 +285,23 @@ impl Keeper {
     ) {
         let now = self.now();
         let started = self.calls.get(&request).map_or(now.at, |call| call.started);
-        let Some(CallState::Acquiring { wanted, position, reply, .. }) = self.finish(request) else { return };
+        let Some(CallState::Acquiring { wanted, position, reply, .. }) = self.finish(request)
+        else {
+            return;
+        };
         // A request with a zero wait timeout never queued, so do not report its round trip as waiting time.
-        let waited = if wanted.wait == Some(Duration::ZERO) { Duration::ZERO } else { now.at - started };
+        let waited =
+            if wanted.wait == Some(Duration::ZERO) { Duration::ZERO } else { now.at - started };
         let error = match contention {
-            LockContention { done: Some(metadata), name, owner, token, remaining, last_run, .. } => {
+            LockContention {
+                done: Some(metadata),
+                name,
+                owner,
+                token,
+                remaining,
+                last_run,
+                ..
+            } => {
                 let remaining = remaining.unwrap_or_default();
                 Error::Done(Box::new(Done { name, owner, token, remaining, metadata, last_run }))
             }
@@ -324,7 +358,16 @@ impl Keeper {
             && cell.revocation().is_none()
         {
             let (name, token, by, reason) = (cell.name(), cell.token.get(), &why.by, &why.reason);
-            log!(self.reporter.log, WARN, [name, by, reason], name, token, by, reason, "lock revoked");
+            log!(
+                self.reporter.log,
+                WARN,
+                [name, by, reason],
+                name,
+                token,
+                by,
+                reason,
+                "lock revoked"
+            );
             cell.revoke(ends, why);
         }
     }
@@ -336,7 +379,8 @@ impl Keeper {
         if let Some(cell) = session.cell() {
             cell.end();
         }
-        let why = if session.holds_locks() { self.why_expired(Some(&session)) } else { String::new() };
+        let why =
+            if session.holds_locks() { self.why_expired(Some(&session)) } else { String::new() };
         let mut lost = BTreeMap::new();
         for request in session.tickets.requests() {
             match self.calls.get(&request).map(|call| &call.state) {
@@ -345,8 +389,12 @@ impl Keeper {
                     continue;
                 }
                 Some(CallState::Holding { cell, .. }) => {
-                    let loss =
-                        self.reporter.apply_unlogged(self.turn, cell, HoldEvent::Settled(reason), &why);
+                    let loss = self.reporter.apply_unlogged(
+                        self.turn,
+                        cell,
+                        HoldEvent::Settled(reason),
+                        &why,
+                    );
                     lost.extend(loss.report.map(|cause| (cell.token, (cell.clone(), cause))));
                 }
                 _ => {}

@@ -55,13 +55,35 @@ use streams::{Need, ServerStreams};
 
 /// Events from the keeper's tasks.
 enum KeeperEvent {
-    LookedUp { name: String, found: Result<Vec<String>, ServerFailure> },
-    Connected { attempt: u64, result: Result<Box<AcceptedStream>, ServerFailure> },
-    Received { stream: Attachment, result: Result<Vec<ServerEvent>, ServerFailure> },
-    Probed { stream: Attachment, health: Health },
-    StandbyReady { id: u64, target: ConnectTarget, conn: Conn },
-    StandbyGone { id: u64 },
-    ReadResult { stream: Attachment, request: AcquireId, result: Result<QueryResponse, CallFailure> },
+    LookedUp {
+        name: String,
+        found: Result<Vec<String>, ServerFailure>,
+    },
+    Connected {
+        attempt: u64,
+        result: Result<Box<AcceptedStream>, ServerFailure>,
+    },
+    Received {
+        stream: Attachment,
+        result: Result<Vec<ServerEvent>, ServerFailure>,
+    },
+    Probed {
+        stream: Attachment,
+        health: Health,
+    },
+    StandbyReady {
+        id: u64,
+        target: ConnectTarget,
+        conn: Conn,
+    },
+    StandbyGone {
+        id: u64,
+    },
+    ReadResult {
+        stream: Attachment,
+        request: AcquireId,
+        result: Result<QueryResponse, CallFailure>,
+    },
 }
 
 /// Capacity of the channel from the tasks to the keeper. It is full only while the keeper is busy, and then the tasks wait.
@@ -155,8 +177,9 @@ impl Keeper {
         let mut random = Random::new(environment.seed)?;
         // Start at a random endpoint, so that clients with the same endpoint list spread across the servers.
         let start = random.below(config.endpoints.len());
-        let is_address =
-            |endpoint: &String| environment.resolve.is_none() || endpoint.parse::<SocketAddr>().is_ok();
+        let is_address = |endpoint: &String| {
+            environment.resolve.is_none() || endpoint.parse::<SocketAddr>().is_ok()
+        };
         let (addresses, names) = config.endpoints.into_iter().partition(is_address);
         let endpoints = EndpointRotation::new(addresses, names, start);
         let (sender, keeper_events) = mpsc::channel(KEEPER_EVENTS_MAX);
@@ -172,7 +195,13 @@ impl Keeper {
             turn: BootTime::ZERO,
             clock: environment.clock,
             reporter,
-            streams: ServerStreams::new(network, sender, config.connect_timeout, endpoints, log.clone()),
+            streams: ServerStreams::new(
+                network,
+                sender,
+                config.connect_timeout,
+                endpoints,
+                log.clone(),
+            ),
             sessions: Sessions::default(),
             shared: BTreeMap::new(),
             by_id: BTreeMap::new(),
@@ -236,8 +265,11 @@ impl Keeper {
     /// Handles the commands that callers have posted, possibly lingering for more. See [`LINGER_EVENTS_MIN`].
     fn take_commands(&mut self) {
         let now = self.now();
-        let yields_max =
-            if std::mem::take(&mut self.new_responses) < LINGER_EVENTS_MIN { 0 } else { LINGER_YIELDS_MAX };
+        let yields_max = if std::mem::take(&mut self.new_responses) < LINGER_EVENTS_MIN {
+            0
+        } else {
+            LINGER_YIELDS_MAX
+        };
         let (mut taken, mut yields) = (0, 0);
         while taken < BURST {
             match self.commands.try_recv() {
@@ -245,7 +277,11 @@ impl Keeper {
                     self.on_command(now, command);
                     (taken, yields) = (taken + 1, 0);
                 }
-                Err(_) if yields < yields_max && taken < BATCH_FULL_AT && now.at.elapsed() < LINGER_MAX => {
+                Err(_)
+                    if yields < yields_max
+                        && taken < BATCH_FULL_AT
+                        && now.at.elapsed() < LINGER_MAX =>
+                {
                     yields += 1;
                     std::thread::yield_now();
                 }
@@ -266,9 +302,12 @@ impl Keeper {
         let now = self.now();
         let need = self.need_of_stream(now);
         let streams = self.streams.wakes_at(need);
-        let probe = self.streams.current.as_ref().filter(|_| need.stream).map(|stream| &stream.probe);
-        let may_wait = || self.calls.len() > CALLS_SCANNED_MAX || self.calls.values().any(Call::is_pending);
-        let probe = probe.filter(|probe| !probe.is_at_rest() || may_wait()).and_then(Probe::wakes_at);
+        let probe =
+            self.streams.current.as_ref().filter(|_| need.stream).map(|stream| &stream.probe);
+        let may_wait =
+            || self.calls.len() > CALLS_SCANNED_MAX || self.calls.values().any(Call::is_pending);
+        let probe =
+            probe.filter(|probe| !probe.is_at_rest() || may_wait()).and_then(Probe::wakes_at);
         let all = [
             self.sessions.wakes_at(),
             self.timers.first(),
@@ -285,7 +324,8 @@ impl Keeper {
     /// Summarizes whether, and how urgently, the sessions and calls need a stream.
     fn need(&self, now: Now) -> Need {
         let held = self.sessions.iter().filter(|session| session.holds_locks());
-        let held = held.filter_map(|session| Some((session.remaining(now)?, session.attach_limit(now))));
+        let held =
+            held.filter_map(|session| Some((session.remaining(now)?, session.attach_limit(now))));
         Need {
             held: held.min(),
             lease: self.sessions.iter().filter_map(|session| session.remaining(now)).min(),
@@ -298,7 +338,8 @@ impl Keeper {
     /// A cheaper `need` that leaves out the lease times. They matter only when a connection attempt starts or completes.
     fn need_of_stream(&self, now: Now) -> Need {
         let sessions = !self.sessions.is_empty();
-        let stream = (sessions || self.calls.values().any(Call::needs_stream)) && !self.is_paused(now);
+        let stream =
+            (sessions || self.calls.values().any(Call::needs_stream)) && !self.is_paused(now);
         Need {
             now: now.at,
             stream,
@@ -358,7 +399,8 @@ impl Keeper {
 
     /// Fails over to the next endpoint if the response to a renewal, open or resume is overdue.
     fn leave_silent_stream(&mut self, now: Now) {
-        let is_overdue = |sessions: &Sessions| sessions.any_awake(|session| session.has_timed_out(now));
+        let is_overdue =
+            |sessions: &Sessions| sessions.any_awake(|session| session.has_timed_out(now));
         if is_overdue(&self.sessions) {
             self.wait_longer_if_idle(now);
         }
@@ -439,9 +481,20 @@ impl Keeper {
         for (ttl, sessions) in due {
             for sessions in sessions.chunks(RENEWED_TOGETHER) {
                 let count = sessions.len();
-                log!(self.reporter.log, TRACE, [], number = number.0, sessions = count, "renewal queued");
+                log!(
+                    self.reporter.log,
+                    TRACE,
+                    [],
+                    number = number.0,
+                    sessions = count,
+                    "renewal queued"
+                );
                 let (sessions, ttl_ms) = (sessions.to_vec(), ttl.map_or(0, millis));
-                self.streams.push(Op::Renew(v1::RenewSessions { sessions, number: number.0, ttl_ms }));
+                self.streams.push(Op::Renew(v1::RenewSessions {
+                    sessions,
+                    number: number.0,
+                    ttl_ms,
+                }));
             }
         }
     }
@@ -456,7 +509,9 @@ impl Keeper {
             if is_paused {
                 session.skip_attach_timer(now);
             }
-            if let Some(attachment) = attachment.filter(|_| !is_paused && session.wants_attachment(now)) {
+            if let Some(attachment) =
+                attachment.filter(|_| !is_paused && session.wants_attachment(now))
+            {
                 self.last_key += 1;
                 self.last_number += 1;
                 let (key, number) = (Key(self.last_key), Number(self.last_number));
@@ -520,9 +575,16 @@ impl Keeper {
                 }
             }
             KeeperEvent::Probed { stream, health } => self.streams.probed(stream, health, now.at),
-            KeeperEvent::StandbyReady { id, target, conn } => self.streams.standby.ready(id, target, conn),
+            KeeperEvent::StandbyReady { id, target, conn } => {
+                self.streams.standby.ready(id, target, conn)
+            }
             KeeperEvent::StandbyGone { id } => {
-                self.streams.standby.gone(id, now.at, self.streams.spread, &mut self.streams.random);
+                self.streams.standby.gone(
+                    id,
+                    now.at,
+                    self.streams.spread,
+                    &mut self.streams.random,
+                );
             }
             KeeperEvent::ReadResult { stream, request, result } => {
                 self.read_completed(now, stream, request, result)
@@ -534,7 +596,13 @@ impl Keeper {
     ///
     /// After a failover, most events from the previous stream are ignored, because the resume reports the current state. Lost
     /// sessions and renewals still count. So must revocations, or a renewal that follows one would extend the revoked lock.
-    fn on_event(&mut self, now: Now, stream: Attachment, event: ServerEvent, effects: &mut Effects) {
+    fn on_event(
+        &mut self,
+        now: Now,
+        stream: Attachment,
+        event: ServerEvent,
+        effects: &mut Effects,
+    ) {
         match event {
             ServerEvent::Spread(spread) => self.note_spread_hint(spread),
             ServerEvent::Renewed { sessions, number } => {
@@ -553,7 +621,9 @@ impl Keeper {
                 }
             }
             ServerEvent::Lost { session, key } => {
-                let Some(&slot) = self.by_id.get(&session).or(self.by_key.get(&key)) else { return };
+                let Some(&slot) = self.by_id.get(&session).or(self.by_key.get(&key)) else {
+                    return;
+                };
                 if self.session(slot).is_closing() {
                     self.end_session(slot, Ok(()));
                 } else {
@@ -595,7 +665,9 @@ impl Keeper {
                     self.leave_stream(now, ServerFailure::new(reason));
                 }
             }
-            ServerEvent::Failed { key, session, error } => self.not_proposed(now, key, session, error),
+            ServerEvent::Failed { key, session, error } => {
+                self.not_proposed(now, key, session, error)
+            }
             ServerEvent::Draining => {
                 self.streams.drain(self.need(now));
                 self.pause_if_idle(now);

@@ -77,7 +77,11 @@ impl Probe {
 
     /// Returns the step that is due, if any. `is_waiting` reports whether any caller is waiting for the server. That check may be
     /// slow, so it runs at most once per second.
-    pub(super) fn due(&mut self, now: Instant, is_waiting: impl FnOnce() -> bool) -> Option<ProbeStep> {
+    pub(super) fn due(
+        &mut self,
+        now: Instant,
+        is_waiting: impl FnOnce() -> bool,
+    ) -> Option<ProbeStep> {
         self.wakes_at().filter(|at| *at <= now)?;
         if self.running.is_some() {
             return Some(ProbeStep::Suspect);

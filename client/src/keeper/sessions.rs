@@ -108,7 +108,8 @@ impl Sessions {
 
     /// The time of the next alarm or the next check of the lease clock, whichever is earlier.
     pub(super) fn wakes_at(&self) -> Option<Instant> {
-        let check = self.all_awake_at.filter(|_| !self.is_empty()).map(|at| at + CLOCK_CHECK_INTERVAL);
+        let check =
+            self.all_awake_at.filter(|_| !self.is_empty()).map(|at| at + CLOCK_CHECK_INTERVAL);
         self.alarms.first().map(|(at, _)| *at).into_iter().chain(check).min()
     }
 }
@@ -128,7 +129,8 @@ mod tests {
         let start = Instant::now();
         let now = |ms| Now { boot: BootTime::read(&clock), at: start + Duration::from_millis(ms) };
         let terms = Duration::from_secs(30).into();
-        let session = || ClientSession::new(LeaseUse::Manual, terms, [7; 16], "me".into(), clock.clone(), 1);
+        let session =
+            || ClientSession::new(LeaseUse::Manual, terms, [7; 16], "me".into(), clock.clone(), 1);
         let mut sessions = Sessions::default();
         (1..=1_000).for_each(|slot| sessions.insert(Slot(slot), session()));
         sessions.wake_due(now(0));

@@ -39,7 +39,9 @@ impl Keeper {
 
     /// How long this client can safely wait for a busy cluster, or zero if the client is not idle. Scans all calls and sessions.
     pub(super) fn slack(&self, now: Now) -> Duration {
-        if self.streams.spread < Duration::from_millis(1) || self.calls.values().any(Call::is_pending) {
+        if self.streams.spread < Duration::from_millis(1)
+            || self.calls.values().any(Call::is_pending)
+        {
             return Duration::ZERO;
         }
         let spare = self.sessions.iter().map(|session| match session.remaining(now) {
@@ -59,9 +61,8 @@ impl Keeper {
         }
         let (spread, random) = (self.streams.spread, self.streams.random.around(slack / 2, 1.0));
         let pauses = self.sessions.iter().map(|session| match session.until_renewal(now) {
-            Some(until) => {
-                until.mul_f64(spread.div_duration_f64(session.renewal_interval()).min(PAUSE_SHARE_MAX))
-            }
+            Some(until) => until
+                .mul_f64(spread.div_duration_f64(session.renewal_interval()).min(PAUSE_SHARE_MAX)),
             None => random,
         });
         self.paused_until = pauses.min().map(|pause| now.at + pause.min(slack));
@@ -73,8 +74,8 @@ impl Keeper {
     /// Clears a pause that has elapsed. If the application needs the cluster or a lease is running low, cancels the pause early
     /// and stops giving slow connection attempts extra time.
     pub(super) fn end_delays_if_due(&mut self, now: Now) {
-        let is_urgent =
-            (self.paused_until.is_some() || self.streams.has_extended_attempt()) && self.slack(now).is_zero();
+        let is_urgent = (self.paused_until.is_some() || self.streams.has_extended_attempt())
+            && self.slack(now).is_zero();
         if is_urgent {
             self.streams.cancel_extensions(now.at);
         }

@@ -257,7 +257,8 @@ impl ServerStreams {
         if is_due && self.wants_standby(need) {
             let in_use = self.current.as_ref().map_or("", |stream| &*stream.endpoint);
             if let Some(target) = self.endpoints.choose_standby(in_use) {
-                let (connector, keeper_events) = (self.connector.clone(), self.keeper_events.clone());
+                let (connector, keeper_events) =
+                    (self.connector.clone(), self.keeper_events.clone());
                 self.standby.dial(connector, target, self.connect_timeout, keeper_events);
             }
         }
@@ -279,8 +280,9 @@ impl ServerStreams {
         });
         let needs_lookup = || self.endpoints.is_empty() && self.lookups.is_idle();
         // While an idle client is giving an attempt extra time, it starts no other attempt, even if the old stream closes.
-        let is_extended =
-            |attempt: &ConnectAttempt| attempt.patience.is_some() && attempt.usual_patience.is_some();
+        let is_extended = |attempt: &ConnectAttempt| {
+            attempt.patience.is_some() && attempt.usual_patience.is_some()
+        };
         need.stream
             && leaves
             && !self.attempts.iter().any(is_extended)
@@ -296,8 +298,8 @@ impl ServerStreams {
         let leader_to_try = self.current.as_mut().and_then(|stream| stream.leader_to_try.take());
         let is_optional = leader_to_try.is_some();
         let avoid = self.avoided();
-        let chosen =
-            leader_to_try.or_else(|| self.endpoints.choose(avoid.as_deref(), self.standby.address()));
+        let chosen = leader_to_try
+            .or_else(|| self.endpoints.choose(avoid.as_deref(), self.standby.address()));
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
@@ -320,7 +322,9 @@ impl ServerStreams {
                 };
                 transport::open(conn).await.map(Box::new)
             };
-            let result = timeout(limit, opening).await.unwrap_or_else(|_| Err(ServerFailure::silence(limit)));
+            let result = timeout(limit, opening)
+                .await
+                .unwrap_or_else(|_| Err(ServerFailure::silence(limit)));
             KeeperEvent::Connected { attempt: id, result }
         });
         let (started, patience) = (need.now, Some(patience));
@@ -351,7 +355,8 @@ impl ServerStreams {
 
     /// Lets the endpoints of overdue attempts be dialed again. The oldest overdue attempt of each endpoint keeps running.
     fn fail_overdue_attempts(&mut self, need: Need) {
-        let is_due = |attempt: &ConnectAttempt| attempt.overdue_at().is_some_and(|at| at <= need.now);
+        let is_due =
+            |attempt: &ConnectAttempt| attempt.overdue_at().is_some_and(|at| at <= need.now);
         while let Some(index) = self.attempts.iter().position(is_due) {
             let mut attempt = self.attempts.remove(index);
             self.endpoints.set_dialing(&attempt.target, false);
@@ -394,7 +399,12 @@ impl ServerStreams {
     }
 
     /// Handles the result of a DNS lookup. New addresses are tried immediately, unless an attempt is in progress.
-    pub(super) fn looked_up(&mut self, name: &str, found: Result<Vec<String>, ServerFailure>, need: Need) {
+    pub(super) fn looked_up(
+        &mut self,
+        name: &str,
+        found: Result<Vec<String>, ServerFailure>,
+        need: Need,
+    ) {
         self.lookups.completed(name, need.now);
         let found = found.map(|mut addresses| {
             // Clients should not all start with the same address.
@@ -429,7 +439,9 @@ impl ServerStreams {
         result: Result<Box<AcceptedStream>, ServerFailure>,
         need: Need,
     ) -> bool {
-        let Some(index) = self.attempts.iter().position(|known| known.id == attempt) else { return false };
+        let Some(index) = self.attempts.iter().position(|known| known.id == attempt) else {
+            return false;
+        };
         let ConnectAttempt { target, is_optional, patience, .. } = self.attempts.remove(index);
         if patience.is_some() {
             self.endpoints.set_dialing(&target, false);
@@ -525,7 +537,9 @@ impl ServerStreams {
             loop {
                 let result = inbound.next().await;
                 let is_end = result.is_err();
-                if keeper_events.send(KeeperEvent::Received { stream: id, result }).await.is_err() || is_end {
+                if keeper_events.send(KeeperEvent::Received { stream: id, result }).await.is_err()
+                    || is_end
+                {
                     return;
                 }
             }
@@ -631,7 +645,12 @@ impl ServerStreams {
     }
 
     /// Asks for a new connection. The keeper decides when to call `start_replacement`.
-    pub(super) fn request_replacement(&mut self, cause: Cause, failure: ServerFailure, now: Instant) {
+    pub(super) fn request_replacement(
+        &mut self,
+        cause: Cause,
+        failure: ServerFailure,
+        now: Instant,
+    ) {
         if let Some(stream) = &self.current {
             self.replacement.request(cause, failure, now - stream.since);
         }
@@ -681,9 +700,12 @@ impl ServerStreams {
     /// connections until its health checks pass.
     pub(super) fn return_to(&mut self, id: Attachment, now: Instant) -> bool {
         let has_none = self.current.is_none();
-        let Some(stream) = self.retired.take_if(|stream| has_none && stream.id == id) else { return false };
+        let Some(stream) = self.retired.take_if(|stream| has_none && stream.id == id) else {
+            return false;
+        };
         let probe = Probe::new(now);
-        self.current = Some(OpenStream { since: now, draining: false, served: false, probe, ..stream });
+        self.current =
+            Some(OpenStream { since: now, draining: false, served: false, probe, ..stream });
         self.replacement.finish();
         self.abort_attempts();
         true

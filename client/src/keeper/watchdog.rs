@@ -32,8 +32,9 @@ impl LeaseWatchdog {
     pub(crate) fn start() -> io::Result<LeaseWatchdog> {
         let inbox = Arc::new(Mutex::new(Some(Vec::new())));
         let shared = inbox.clone();
-        let thread =
-            std::thread::Builder::new().name("raftlock-watchdog".into()).spawn(move || run(&shared))?;
+        let thread = std::thread::Builder::new()
+            .name("raftlock-watchdog".into())
+            .spawn(move || run(&shared))?;
         Ok(LeaseWatchdog(WatchdogHandle { inbox, thread: thread.thread().clone() }))
     }
 

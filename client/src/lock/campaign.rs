@@ -26,7 +26,9 @@ impl LockBuilder {
         let mut attempt = self.clone();
         loop {
             let error = match attempt.await {
-                Err(error) if error.is_out_of_capacity() && wait_left() != Some(Duration::ZERO) => error,
+                Err(error) if error.is_out_of_capacity() && wait_left() != Some(Duration::ZERO) => {
+                    error
+                }
                 outcome => return outcome,
             };
             if reported.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {

@@ -47,7 +47,8 @@ pub(super) async fn unless_stopped<T>(
     if stops.iter().flatten().any(CancellationToken::is_cancelled) {
         return Err(Error::Stopped);
     }
-    let [own, signal] = stops.map(|stop| OptionFuture::from(stop.map(CancellationToken::cancelled_owned)));
+    let [own, signal] =
+        stops.map(|stop| OptionFuture::from(stop.map(CancellationToken::cancelled_owned)));
     tokio::select! {
         biased;
         outcome = waiting => outcome,

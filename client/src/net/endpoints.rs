@@ -16,7 +16,8 @@
 use crate::error::{EndpointFailure, Error, ServerFailure};
 use crate::system::environment::{ConnectTarget, is_missed};
 
-const REPLACED_HINT: &str = "if the cluster was replaced, update the endpoints and restart this client";
+const REPLACED_HINT: &str =
+    "if the cluster was replaced, update the endpoints and restart this client";
 
 #[derive(Debug)]
 pub(crate) struct EndpointRotation {
@@ -69,12 +70,17 @@ pub(crate) enum Reached {
 impl EndpointRotation {
     /// `addresses` are dialed directly, whereas `names` are resolved first. There must be at least one endpoint, and no
     /// duplicates. `start` is the index of the first endpoint to try.
-    pub(crate) fn new(addresses: Vec<String>, mut names: Vec<String>, start: usize) -> EndpointRotation {
+    pub(crate) fn new(
+        addresses: Vec<String>,
+        mut names: Vec<String>,
+        start: usize,
+    ) -> EndpointRotation {
         if !names.is_empty() {
             let first = start % names.len();
             names.rotate_left(first);
         }
-        let known = addresses.iter().map(|address| EndpointRecord::new(ConnectTarget::named(address)));
+        let known =
+            addresses.iter().map(|address| EndpointRecord::new(ConnectTarget::named(address)));
         let unknown = ServerFailure::new("DNS lookup has not completed");
         let named = |name| Name { name, failure: Some(unknown.clone()) };
         EndpointRotation {
@@ -125,14 +131,16 @@ impl EndpointRotation {
 
     /// Whether an endpoint other than `avoid` is untried in this round.
     pub(crate) fn has_untried(&self, avoid: Option<&str>) -> bool {
-        let is_open =
-            |known: &EndpointRecord| known.is_untried() && avoid != Some(known.target.address.as_str());
+        let is_open = |known: &EndpointRecord| {
+            known.is_untried() && avoid != Some(known.target.address.as_str())
+        };
         self.hint.is_some() || self.known.iter().any(is_open)
     }
 
     /// Whether an endpoint other than `avoid` can be dialed, in this round or the next.
     pub(crate) fn has_idle(&self, avoid: Option<&str>) -> bool {
-        let is_idle = |known: &EndpointRecord| !known.dialing && avoid != Some(known.target.address.as_str());
+        let is_idle =
+            |known: &EndpointRecord| !known.dialing && avoid != Some(known.target.address.as_str());
         self.hint.is_some() || self.known.iter().any(is_idle)
     }
 
@@ -148,7 +156,11 @@ impl EndpointRotation {
     }
 
     /// Stores the result of a lookup, and removes addresses that the name no longer has. Returns whether any address is new.
-    pub(crate) fn looked_up(&mut self, name: &str, found: Result<Vec<String>, ServerFailure>) -> bool {
+    pub(crate) fn looked_up(
+        &mut self,
+        name: &str,
+        found: Result<Vec<String>, ServerFailure>,
+    ) -> bool {
         let Some(of_name) = self.names.iter_mut().find(|known| known.name == name) else {
             return false;
         };
@@ -160,12 +172,14 @@ impl EndpointRotation {
             }
         };
         of_name.failure = None;
-        self.known.retain(|known| known.target.name != name || addresses.contains(&known.target.address));
+        self.known
+            .retain(|known| known.target.name != name || addresses.contains(&known.target.address));
         let before = self.known.len();
         for address in addresses {
             // Names that resolve to the same address count as one endpoint.
             if !self.known.iter().any(|known| known.target.address == address) {
-                self.known.push(EndpointRecord::new(ConnectTarget { name: name.to_owned(), address }));
+                self.known
+                    .push(EndpointRecord::new(ConnectTarget { name: name.to_owned(), address }));
             }
         }
         self.known.len() > before
@@ -173,7 +187,11 @@ impl EndpointRotation {
 
     /// Returns the next endpoint to connect to, and marks it as tried. `avoid` is the endpoint that the client is failing over
     /// from, and `prefer` is an endpoint with an open connection. Returns `None` if only `avoid` is available.
-    pub(crate) fn choose(&mut self, avoid: Option<&str>, prefer: Option<&str>) -> Option<ConnectTarget> {
+    pub(crate) fn choose(
+        &mut self,
+        avoid: Option<&str>,
+        prefer: Option<&str>,
+    ) -> Option<ConnectTarget> {
         let wanted = |target: &ConnectTarget| avoid != Some(target.address.as_str());
         if let Some(target) = self.hint.take().filter(wanted) {
             self.at(&target).into_iter().for_each(|known| known.tried = true);
@@ -183,7 +201,8 @@ impl EndpointRotation {
             self.begin_round();
         }
         let open = |known: &EndpointRecord| known.is_untried() && wanted(&known.target);
-        let preferred = |known: &EndpointRecord| open(known) && prefer == Some(known.target.address.as_str());
+        let preferred =
+            |known: &EndpointRecord| open(known) && prefer == Some(known.target.address.as_str());
         let preferred = self.known.iter().position(preferred);
         let in_turn = || (0..self.known.len()).map(|i| (self.next + i) % self.known.len());
         let index = preferred.or_else(|| in_turn().find(|&i| open(&self.known[i])))?;
@@ -305,7 +324,9 @@ impl EndpointRotation {
 
     /// Records that the endpoint in use has failed, so that the other endpoints are tried first.
     pub(crate) fn lost(&mut self, target: &ConnectTarget, failure: &ServerFailure) {
-        if let Some(index) = self.known.iter().position(|known| known.target.address == target.address) {
+        if let Some(index) =
+            self.known.iter().position(|known| known.target.address == target.address)
+        {
             self.next = (index + 1) % self.known.len();
             self.known[index].failure = Some(failure.clone());
         }
@@ -319,15 +340,16 @@ impl EndpointRotation {
     /// Whether an endpoint asked this client to retry later, for example because the server does not yet have the key to verify
     /// the client's JWT.
     pub(crate) fn is_asked_to_retry(&self) -> bool {
-        self.known
-            .iter()
-            .any(|known| known.failure.as_ref().is_some_and(|failure| failure.retry_after.is_some()))
+        self.known.iter().any(|known| {
+            known.failure.as_ref().is_some_and(|failure| failure.retry_after.is_some())
+        })
     }
 
     /// Whether every endpoint has rejected this client.
     pub(crate) fn is_rejected_by_all(&self) -> bool {
-        let rejects =
-            |known: &EndpointRecord| known.failure.as_ref().is_some_and(|failure| failure.is_rejection);
+        let rejects = |known: &EndpointRecord| {
+            known.failure.as_ref().is_some_and(|failure| failure.is_rejection)
+        };
         !self.known.is_empty()
             && self.known.iter().all(rejects)
             && self.names.iter().all(|name| name.failure.is_none())
@@ -337,7 +359,8 @@ impl EndpointRotation {
     pub(crate) fn report(&self, in_use: Option<&str>) -> Vec<EndpointFailure> {
         let known = self.known.iter().map(|known| EndpointFailure {
             endpoint: known.target.name.clone(),
-            address: Some(known.target.address.clone()).filter(|address| *address != known.target.name),
+            address: Some(known.target.address.clone())
+                .filter(|address| *address != known.target.name),
             reason: match &known.failure {
                 _ if in_use == Some(known.target.address.as_str()) => {
                     // The tests of released SDKs match this text.
@@ -386,7 +409,8 @@ mod tests {
     }
 
     fn fail(endpoints: &mut EndpointRotation, address: &str, leader: Option<&str>) -> bool {
-        let failure = ServerFailure { leader: leader.map(str::to_owned), ..ServerFailure::new("down") };
+        let failure =
+            ServerFailure { leader: leader.map(str::to_owned), ..ServerFailure::new("down") };
         endpoints.failed(&ConnectTarget::named(address), &failure, None)
     }
 
@@ -434,7 +458,8 @@ mod tests {
         let mut ask = || {
             let target = e.choose(Some("a"), None).unwrap();
             // Both endpoints report the avoided endpoint as the leader. That hint is ignored.
-            let failure = ServerFailure { leader: Some("a".into()), ..ServerFailure::new("not the leader") };
+            let failure =
+                ServerFailure { leader: Some("a".into()), ..ServerFailure::new("not the leader") };
             let is_over = e.failed(&target, &failure, Some("a"));
             (target.address, is_over)
         };
@@ -482,7 +507,10 @@ mod tests {
             e.reached(&b, Some("C2"), false),
             Reached::Foreign { reason: reason.clone(), should_warn: true }
         );
-        assert_eq!(e.reached(&b, Some("C2"), false), Reached::Foreign { reason, should_warn: false });
+        assert_eq!(
+            e.reached(&b, Some("C2"), false),
+            Reached::Foreign { reason, should_warn: false }
+        );
         assert!(matches!(e.reached(&a, None, false), Reached::Foreign { .. }));
         assert_eq!(e.reached(&a, Some("C1"), false), Reached::Ours);
     }
@@ -506,7 +534,10 @@ mod tests {
         assert!(!switches(&a, "C2", true) && !switches(&b, "C2", true));
         assert!(!switches(&c, "C3", true), "the servers disagree");
         assert!(!switches(&c, "C2", false), "a session is still alive");
-        assert!(!switches(&ConnectTarget::named("x"), "C2", true), "the endpoint is not configured");
+        assert!(
+            !switches(&ConnectTarget::named("x"), "C2", true),
+            "the endpoint is not configured"
+        );
         assert!(switches(&b, "C2", true));
         assert_eq!(e.cluster.as_deref(), Some("C2"));
     }
@@ -526,7 +557,10 @@ mod tests {
             for (address, failure) in others {
                 e.failed(&ConnectTarget::named(address), failure, None);
             }
-            matches!(e.reached(&ConnectTarget::named("a"), Some("C2"), true), Reached::Changed { .. })
+            matches!(
+                e.reached(&ConnectTarget::named("a"), Some("C2"), true),
+                Reached::Changed { .. }
+            )
         };
         assert!(switches(&["a"], &[]));
         assert!(!switches(&["a", "b"], &[down("b")]), "b may still be in the old cluster");
@@ -540,8 +574,8 @@ mod tests {
 
         let mut e = EndpointRotation::new(Vec::new(), vec!["localhost:1".into()], 0);
         e.looked_up("localhost:1", Ok(vec!["[::1]:1".into(), "127.0.0.1:1".into()]));
-        let [v6, v4] =
-            ["[::1]:1", "127.0.0.1:1"].map(|address| e.find(address).expect("known").target.clone());
+        let [v6, v4] = ["[::1]:1", "127.0.0.1:1"]
+            .map(|address| e.find(address).expect("known").target.clone());
         e.reached(&v4, Some("C1"), true);
         e.failed(&v6, &ServerFailure::new("refused"), None);
         assert!(
@@ -575,6 +609,9 @@ mod tests {
         let mut e = endpoints(&["a", "b", "c"]);
         fail(&mut e, "a", None);
         let report: Vec<String> = e.report(Some("c")).iter().map(ToString::to_string).collect();
-        assert_eq!(report, ["a: down", "b: not tried yet", "c: connected, but the cluster gave no answer"]);
+        assert_eq!(
+            report,
+            ["a: down", "b: not tried yet", "c: connected, but the cluster gave no answer"]
+        );
     }
 }

@@ -73,9 +73,13 @@ mod tests {
     fn pauses_grow_to_a_limit_and_start_again_after_success() {
         let mut random = Random::new(Some(1)).unwrap();
         let mut retry = Retry::new();
-        let pauses: Vec<Duration> = (0..20).map(|_| retry.pause(&mut random, None, None, false)).collect();
+        let pauses: Vec<Duration> =
+            (0..20).map(|_| retry.pause(&mut random, None, None, false)).collect();
         assert!(pauses[0] <= PAUSE_FIRST.mul_f64(1.5), "{pauses:?}");
-        assert!(pauses[19] >= PAUSE_MAX.mul_f64(0.5) && pauses[19] <= PAUSE_MAX.mul_f64(1.5), "{pauses:?}");
+        assert!(
+            pauses[19] >= PAUSE_MAX.mul_f64(0.5) && pauses[19] <= PAUSE_MAX.mul_f64(1.5),
+            "{pauses:?}"
+        );
         retry.reset();
         assert!(retry.pause(&mut random, None, None, false) <= PAUSE_FIRST.mul_f64(1.5));
     }

@@ -72,7 +72,9 @@ impl TlsFiles {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             // Windows editors prepend a byte order mark, which would hide the first PEM block.
             read => read
-                .map(|pem| Some(pem.strip_prefix(BYTE_ORDER_MARK).map(<[u8]>::to_vec).unwrap_or(pem)))
+                .map(|pem| {
+                    Some(pem.strip_prefix(BYTE_ORDER_MARK).map(<[u8]>::to_vec).unwrap_or(pem))
+                })
                 .map_err(|error| wrong(name, error)),
         };
         Ok(TlsFiles {
@@ -92,10 +94,13 @@ impl TlsFiles {
             ("crl.pem", &self.revoked, &before.revoked),
         ];
         match files.into_iter().find(|(_, now, before)| now.is_none() && before.is_some()) {
-            Some((name @ "crl.pem", ..)) => Err(wrong(name, "file was removed; restart to run without it")),
-            Some((name, ..)) => {
-                Err(wrong(name, "file was removed; restore it. Only a client can restart without it"))
+            Some((name @ "crl.pem", ..)) => {
+                Err(wrong(name, "file was removed; restart to run without it"))
             }
+            Some((name, ..)) => Err(wrong(
+                name,
+                "file was removed; restore it. Only a client can restart without it",
+            )),
             None => Ok(()),
         }
     }
@@ -121,7 +126,8 @@ impl TlsFiles {
     pub fn server_verifier(&self) -> io::Result<Arc<WebPkiServerVerifier>> {
         let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?, provider());
         // A CRL covers only one CA, so accept certificates from CAs that have no CRL.
-        let verifier = verifier.with_crls(self.revocation_lists()?).allow_unknown_revocation_status();
+        let verifier =
+            verifier.with_crls(self.revocation_lists()?).allow_unknown_revocation_status();
         verifier.build().map_err(|error| wrong("ca.crt or crl.pem", error))
     }
 
@@ -129,7 +135,8 @@ impl TlsFiles {
     pub fn client_verifier(&self, needed: bool) -> io::Result<Arc<dyn ClientCertVerifier>> {
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
         let verifier = if needed { verifier } else { verifier.allow_unauthenticated() };
-        let verifier = verifier.with_crls(self.revocation_lists()?).allow_unknown_revocation_status();
+        let verifier =
+            verifier.with_crls(self.revocation_lists()?).allow_unknown_revocation_status();
         verifier.build().map_err(|error| wrong("ca.crt or crl.pem", error))
     }
 
@@ -142,10 +149,14 @@ impl TlsFiles {
             (Some(chain), Some(key)) => {
                 // Both encrypted key formats (PKCS #8 and legacy PEM) have this word in their first or second line.
                 let has_password = key.windows(9).any(|word| word == b"ENCRYPTED");
-                let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match has_password {
-                    true => wrong("tls.key", "key is encrypted; decrypt it with `openssl pkey -in tls.key`"),
-                    false => unreadable("tls.key", &error),
-                })?;
+                let key =
+                    PrivateKeyDer::from_pem_slice(key).map_err(|error| match has_password {
+                        true => wrong(
+                            "tls.key",
+                            "key is encrypted; decrypt it with `openssl pkey -in tls.key`",
+                        ),
+                        false => unreadable("tls.key", &error),
+                    })?;
                 Ok(Some((items("tls.crt", chain)?, key)))
             }
         }
@@ -159,8 +170,11 @@ impl TlsFiles {
         let mut config = match self.identity()? {
             None => config.with_no_client_auth(),
             Some((chain, key)) => {
-                let checked =
-                    self.client_verifier(true)?.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
+                let checked = self.client_verifier(true)?.verify_client_cert(
+                    &chain[0],
+                    &chain[1..],
+                    UnixTime::now(),
+                );
                 match checked {
                     // An unknown issuer is allowed, because the servers may trust a client CA that is not in our `ca.crt`.
                     Ok(_) | Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
@@ -177,16 +191,20 @@ impl TlsFiles {
 
 /// Whether a client certificate is signed by one of the CAs in `ca`. Both arguments are PEM-encoded.
 pub fn is_signed_by(certificate: &str, ca: &str) -> io::Result<bool> {
-    let files = TlsFiles { ca: ca.into(), system_roots: Vec::new(), chain: None, key: None, revoked: None };
+    let files =
+        TlsFiles { ca: ca.into(), system_roots: Vec::new(), chain: None, key: None, revoked: None };
     let chain: Vec<CertificateDer<'static>> = items("tls.crt", certificate.as_bytes())?;
-    Ok(files.client_verifier(true)?.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).is_ok())
+    Ok(files
+        .client_verifier(true)?
+        .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
+        .is_ok())
 }
 
 /// Parses all PEM blocks of type `T`, skipping other types. Fails if there are none.
 fn items<T: PemObject>(file: &str, pem: &[u8]) -> io::Result<Vec<T>> {
     let items: Result<Vec<T>, _> = T::pem_slice_iter(pem).collect();
-    let items =
-        items.and_then(|items| if items.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(items) });
+    let items = items
+        .and_then(|items| if items.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(items) });
     items.map_err(|error| unreadable(file, &error))
 }
 
@@ -252,10 +270,19 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         make: impl Fn(&TlsFiles) -> io::Result<Arc<C>> + Send + Sync + 'static,
     ) -> io::Result<Arc<TlsDirectory<C>>> {
         let loaded = TlsFiles::read(path).and_then(|files| {
-            Ok(Loaded { config: make(&files)?, files, next_read: Some(Instant::now()), rejection: None })
+            Ok(Loaded {
+                config: make(&files)?,
+                files,
+                next_read: Some(Instant::now()),
+                rejection: None,
+            })
         });
         let loaded = loaded.map_err(|error| wrong(&path.display().to_string(), error))?;
-        Ok(Arc::new(TlsDirectory { path: path.to_owned(), make: Box::new(make), loaded: Mutex::new(loaded) }))
+        Ok(Arc::new(TlsDirectory {
+            path: path.to_owned(),
+            make: Box::new(make),
+            loaded: Mutex::new(loaded),
+        }))
     }
 
     /// Returns the configuration for a new connection, first reloading the files if `READ_INTERVAL` has elapsed. Inconsistent
@@ -346,7 +373,9 @@ fn server_name(endpoint: &str) -> io::Result<ServerName<'static>> {
     let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let name = ServerName::try_from(host.to_owned());
-    name.map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "host name is not a valid TLS server name"))
+    name.map_err(|_| {
+        io::Error::new(io::ErrorKind::InvalidInput, "host name is not a valid TLS server name")
+    })
 }
 
 /// Performs the client side of the handshake. If the server rejects our certificate, the error appears only on the first read.
@@ -405,7 +434,9 @@ fn rejection(alert: AlertDescription) -> Option<&'static str> {
         }
         AlertDescription::CertificateRevoked => Some("revoked"),
         AlertDescription::UnsupportedCertificate => Some("not valid for client authentication"),
-        AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => Some("bad certificate"),
+        AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
+            Some("bad certificate")
+        }
         AlertDescription::DecryptError => Some("signed by a different CA with the same name"),
         _ => None,
     }
@@ -426,12 +457,17 @@ fn fault(error: &CertificateError) -> String {
         CertificateError::NotValidForNameContext { expected, presented } => {
             // Each presented name is the `Debug` output of an enum, such as `DnsName("n1")`.
             let name = |text: &str| {
-                text.split(['(', ')', '"']).filter(|part| !part.is_empty()).nth(1).map(str::to_owned)
+                text.split(['(', ')', '"'])
+                    .filter(|part| !part.is_empty())
+                    .nth(1)
+                    .map(str::to_owned)
             };
             let presented: Vec<String> = presented.iter().filter_map(|text| name(text)).collect();
             format!("is not valid for {}, only for {}", expected.to_str(), presented.join(", "))
         }
-        CertificateError::InvalidPurposeContext { required, .. } => format!("is not valid for {required}"),
+        CertificateError::InvalidPurposeContext { required, .. } => {
+            format!("is not valid for {required}")
+        }
         CertificateError::Other(why) => format!("is invalid: {why}"),
         other => format!("is invalid: {other}"),
     }

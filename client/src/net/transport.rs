@@ -28,7 +28,9 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::error::{CallFailure, ServerFailure, innermost_text, is_transport_error};
-use crate::info::{FencingToken, Holder, LockInfo, LockPage, LockSummary, Mode, Revocation, Waiter};
+use crate::info::{
+    FencingToken, Holder, LockInfo, LockPage, LockSummary, Mode, Revocation, Waiter,
+};
 use crate::net::tls;
 use crate::net::wire::{self, ServerEvent};
 use crate::system::auth_token::AuthToken;
@@ -58,7 +60,8 @@ pub(crate) struct Conn {
 
 impl Conn {
     fn client(&self) -> RaftLockClient<ServerChannel> {
-        RaftLockClient::new(self.channel.clone()).max_decoding_message_size(2 * SESSION_RESPONSE_BYTES_MAX)
+        RaftLockClient::new(self.channel.clone())
+            .max_decoding_message_size(2 * SESSION_RESPONSE_BYTES_MAX)
     }
 }
 
@@ -88,15 +91,22 @@ impl Connector {
     pub(crate) async fn connect(&self, target: &ConnectTarget) -> Result<Conn, ServerFailure> {
         let authorization = Authorization::new(self.auth_token.as_ref(), &target.address).await;
         let authorization = authorization.map_err(ServerFailure::from_connecting)?;
-        let connection = (self.dial)(target.clone()).await.map_err(ServerFailure::from_connecting)?;
+        let connection =
+            (self.dial)(target.clone()).await.map_err(ServerFailure::from_connecting)?;
         let greeted = greet(connection, &target.name, PING_INTERVAL, PING_TIMEOUT).await;
         let (channel, closed) = greeted.map_err(ServerFailure::from_connecting)?;
-        Ok(Conn { channel: InterceptedService::new(channel.clone(), authorization), bare: channel, closed })
+        Ok(Conn {
+            channel: InterceptedService::new(channel.clone(), authorization),
+            bare: channel,
+            closed,
+        })
     }
 
     /// Updates an idle connection's auth token, which may have expired. Keeps the old auth token if the file is unreadable.
     pub(crate) async fn refresh_token(&self, mut conn: Conn, target: &ConnectTarget) -> Conn {
-        if let Ok(authorization) = Authorization::new(self.auth_token.as_ref(), &target.address).await {
+        if let Ok(authorization) =
+            Authorization::new(self.auth_token.as_ref(), &target.address).await
+        {
             conn.channel = InterceptedService::new(conn.bare.clone(), authorization);
         }
         conn
@@ -171,7 +181,11 @@ async fn greet(
     let mut connection = Some(TokioIo::new(tokio::io::join(reads, writes)));
     // tonic calls the connector again after the connection closes. That call fails, so tonic never reconnects by itself.
     let connector = tower::service_fn(move |_: http::Uri| {
-        ready(connection.take().ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "disconnected")))
+        ready(
+            connection
+                .take()
+                .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "disconnected")),
+        )
     });
     let channel = endpoint.connect_with_connector(connector).await;
     match greeting.await {
@@ -265,7 +279,9 @@ pub(crate) async fn check_health(channel: ServerChannel) -> Health {
     match HealthClient::new(channel).check(HealthCheckRequest::default()).await {
         Ok(response) if response.get_ref().status() == ServingStatus::Serving => Health::Serving,
         Ok(_) => Health::NotServing,
-        Err(status) if is_transport_error(&status) => Health::Unknown(ServerFailure::from_status(status)),
+        Err(status) if is_transport_error(&status) => {
+            Health::Unknown(ServerFailure::from_status(status))
+        }
         Err(status) if status.code() == Code::Unavailable => Health::NotServing,
         // Any other error may just come from a proxy that does not forward health checks.
         Err(_) => Health::Serving,
@@ -278,7 +294,9 @@ pub(crate) async fn open(conn: Conn) -> Result<AcceptedStream, ServerFailure> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_MESSAGES);
     let response = conn.client().session(ReceiverStream::new(requests)).await;
     let response = response.map_err(ServerFailure::from_status)?;
-    if !text(response.metadata(), "content-type").is_some_and(|kind| kind.starts_with("application/grpc")) {
+    if !text(response.metadata(), "content-type")
+        .is_some_and(|kind| kind.starts_with("application/grpc"))
+    {
         return Err(ServerFailure::new(
             "the response is not gRPC; this may be a proxy with no healthy server or without HTTP/2",
         ));
@@ -347,8 +365,10 @@ async fn watch(
 ) -> Result<Infallible, CallFailure> {
     let silence = |_| CallFailure::Again(ServerFailure::silence(WATCH_SILENCE_MAX));
     let asked = client.watch(v1::WatchRequest { what: Some(what) });
-    let response =
-        timeout(WATCH_SILENCE_MAX, asked).await.map_err(silence)?.map_err(CallFailure::from_status)?;
+    let response = timeout(WATCH_SILENCE_MAX, asked)
+        .await
+        .map_err(silence)?
+        .map_err(CallFailure::from_status)?;
     check_cluster(response.metadata(), cluster)?;
     let (mut messages, mut begins) = (response.into_inner(), true);
     loop {
@@ -365,17 +385,24 @@ async fn watch(
 fn check_cluster(metadata: &MetadataMap, cluster: &str) -> Result<(), CallFailure> {
     match text(metadata, CLUSTER_ID_KEY) {
         Some(own) if own == cluster => Ok(()),
-        _ => Err(CallFailure::Again(ServerFailure::new("the response came from a different cluster"))),
+        _ => Err(CallFailure::Again(ServerFailure::new(
+            "the response came from a different cluster",
+        ))),
     }
 }
 
 /// Executes a query. A response from another cluster counts as a failure.
-pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<QueryResponse, CallFailure> {
+pub(crate) async fn read(
+    conn: Conn,
+    cluster: String,
+    query: Query,
+) -> Result<QueryResponse, CallFailure> {
     let mut client = conn.client();
     let (metadata, response) = match query {
         Query::Lock { name, token } => {
             let fencing_token = token.map_or(0, FencingToken::get);
-            let request = v1::GetLockRequest { resource_id: name, fencing_token, ..Default::default() };
+            let request =
+                v1::GetLockRequest { resource_id: name, fencing_token, ..Default::default() };
             let response = client.get_lock(request).await;
             let (metadata, mut all, _) = response.map_err(CallFailure::from_status)?.into_parts();
             while let Some(rest) = all.rest() {
@@ -387,8 +414,12 @@ pub(crate) async fn read(conn: Conn, cluster: String, query: Query) -> Result<Qu
             (metadata, QueryResponse::Lock(lock_info(all)))
         }
         Query::Page { prefix, size, from } => {
-            let request =
-                v1::ListLocksRequest { prefix, page_size: size, page_token: from, ..Default::default() };
+            let request = v1::ListLocksRequest {
+                prefix,
+                page_size: size,
+                page_token: from,
+                ..Default::default()
+            };
             let response = client.list_locks(request).await;
             let (metadata, message, _) = response.map_err(CallFailure::from_status)?.into_parts();
             (metadata, QueryResponse::Page(lock_page(message)))
@@ -476,14 +507,19 @@ mod tests {
         assert!(check_greeting(&[0, 0, 18, 4, 0, 0, 0, 0, 0]).is_ok());
         assert!(check_greeting(&[0]).is_ok(), "a single byte is enough");
         let error_for = |greeting: &[u8]| check_greeting(greeting).unwrap_err().to_string();
-        assert!(error_for(b"SSH-2.0-OpenSSH_9.2\r\n").ends_with(r#"received "SSH-2.0-OpenSSH_9.2""#));
+        assert!(
+            error_for(b"SSH-2.0-OpenSSH_9.2\r\n").ends_with(r#"received "SSH-2.0-OpenSSH_9.2""#)
+        );
         assert!(
             error_for(b"HTTP/1.1 400 Bad Request\r\nServer: x")
                 .ends_with(r#"received "HTTP/1.1 400 Bad Request""#)
         );
         assert!(error_for(b"HTTP/1.1 400 Bad Request\r\n").contains("a proxy without HTTP/2"));
         assert!(error_for(b"").contains("load balancer"));
-        assert!(error_for(b"\x1b[2J").ends_with(r#"received "\u{1b}[2J""#), "control characters are escaped");
+        assert!(
+            error_for(b"\x1b[2J").ends_with(r#"received "\u{1b}[2J""#),
+            "control characters are escaped"
+        );
         assert!(error_for(&[21, 3, 1, 0, 2, 2, 70]).contains("TLS"));
     }
 }

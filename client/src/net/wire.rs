@@ -62,7 +62,13 @@ pub(crate) struct LockArguments {
 impl LockArguments {
     /// Builds the acquire operation. Call this again for every retry, because for a periodic job the operation contains the time
     /// since the run started.
-    pub(crate) fn acquire(&self, session: SessionId, ticket: Ticket, wait: WaitLimit, acked: Ticket) -> Op {
+    pub(crate) fn acquire(
+        &self,
+        session: SessionId,
+        ticket: Ticket,
+        wait: WaitLimit,
+        acked: Ticket,
+    ) -> Op {
         let (mode, permits, capacity) = match self.mode {
             Mode::Exclusive => (v1::Mode::Exclusive, 0, 0),
             Mode::Shared => (v1::Mode::Shared, 0, 0),
@@ -256,14 +262,20 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
     use v1::session_event::Event as Wire;
     use v1::session_lost::Reason;
     Some(match event.event? {
-        Wire::Opened(m) => {
-            ServerEvent::Opened { key: Key(m.key), session: SessionId(m.session), number: Number(m.number) }
-        }
+        Wire::Opened(m) => ServerEvent::Opened {
+            key: Key(m.key),
+            session: SessionId(m.session),
+            number: Number(m.number),
+        },
         Wire::Resumed(m) => ServerEvent::Resumed {
             key: Key(m.key),
             more: m.more,
             part: Resumed {
-                held: m.held.iter().map(|h| (Ticket(h.ticket), FencingToken::from(h.token))).collect(),
+                held: m
+                    .held
+                    .iter()
+                    .map(|h| (Ticket(h.ticket), FencingToken::from(h.token)))
+                    .collect(),
                 queued: m.queued.iter().map(|q| (Ticket(q.ticket), q.place)).collect(),
                 finished: m.finished.into_iter().map(Ticket).collect(),
                 acked: Ticket(m.acked),
@@ -290,9 +302,11 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
             Reason::Superseded if m.key != 0 => ServerEvent::Superseded { key: Key(m.key) },
             Reason::Superseded | Reason::Unspecified => return None,
         },
-        Wire::Error(m) => {
-            ServerEvent::Failed { key: Key(m.key), session: SessionId(m.session), error: op_error(m.error?) }
-        }
+        Wire::Error(m) => ServerEvent::Failed {
+            key: Key(m.key),
+            session: SessionId(m.session),
+            error: op_error(m.error?),
+        },
         Wire::Draining(_) => ServerEvent::Draining,
         Wire::Moved(_) => ServerEvent::Moved,
         Wire::Spread(m) => ServerEvent::Spread(Duration::from_millis(m.spread_ms)),
@@ -304,7 +318,9 @@ fn outcome(outcome: v1::ticket_outcome::Outcome) -> Result<TicketResponse, Revoc
     use v1::finished::How;
     use v1::ticket_outcome::Outcome as Wire;
     Ok(match outcome {
-        Wire::Granted(m) if m.unheard_ms == 0 => TicketResponse::Granted(FencingToken::from(m.token)),
+        Wire::Granted(m) if m.unheard_ms == 0 => {
+            TicketResponse::Granted(FencingToken::from(m.token))
+        }
         Wire::Granted(m) => TicketResponse::GrantedUnconfirmed(UnconfirmedGrant {
             token: FencingToken::from(m.token),
             renewal: Number(m.renewal),
@@ -372,7 +388,11 @@ mod tests {
         }
         let (mut messages, mut tickets) = (0, Vec::new());
         while let Some(message) = queue.message() {
-            assert!(message.encoded_len() <= SESSION_REQUEST_BYTES_MAX, "{}", message.encoded_len());
+            assert!(
+                message.encoded_len() <= SESSION_REQUEST_BYTES_MAX,
+                "{}",
+                message.encoded_len()
+            );
             messages += 1;
             for op in message.ops {
                 match op.op {
@@ -393,8 +413,9 @@ mod tests {
             ..LockArguments::default()
         };
         // Tiny keys with empty values have the highest encoding overhead.
-        lock.metadata =
-            (0..limits::METADATA_BYTES_MAX / 2).map(|i| (format!("{i:02}"), String::new())).collect();
+        lock.metadata = (0..limits::METADATA_BYTES_MAX / 2)
+            .map(|i| (format!("{i:02}"), String::new()))
+            .collect();
         let ticket = Ticket(u64::MAX);
         let mut queue = SendQueue::default();
         queue.push(lock.acquire(SessionId(u64::MAX), ticket, Some(Duration::MAX), ticket));

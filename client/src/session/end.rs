@@ -92,14 +92,22 @@ impl ClientSession {
         if self.is_overdue() && self.holds_locks() {
             return None;
         }
-        let ends = self.lease.free_at().filter(|_| self.id.is_some() && !self.tickets.is_empty())?;
+        let ends =
+            self.lease.free_at().filter(|_| self.id.is_some() && !self.tickets.is_empty())?;
         let terms = LeaseTerms { ttl: self.lease.ttl, lock_delay: self.lease.lock_delay };
         Some(ClientSession {
             id: self.id,
             closing: CloseState::Wanted,
             close_at: Some(now.at + now.boot.until(ends)),
             exists_until: Some(now.at + LEFT_BEHIND_LIMIT),
-            ..ClientSession::new(self.kind, terms, self.secret, self.owner, self.clock, self.endpoints)
+            ..ClientSession::new(
+                self.kind,
+                terms,
+                self.secret,
+                self.owner,
+                self.clock,
+                self.endpoints,
+            )
         })
     }
 

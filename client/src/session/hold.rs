@@ -86,7 +86,8 @@ pub(crate) const REPORTED: u16 = 1 << 9;
 
 impl HoldState {
     pub(crate) fn new(has_lock_delay: bool, is_election: bool) -> HoldState {
-        let flags = (u16::from(has_lock_delay) * HAS_LOCK_DELAY) | (u16::from(is_election) * ELECTION);
+        let flags =
+            (u16::from(has_lock_delay) * HAS_LOCK_DELAY) | (u16::from(is_election) * ELECTION);
         HoldState { flags, ..HoldState::default() }
     }
 
@@ -120,7 +121,8 @@ impl HoldState {
             }
             HoldEvent::WorkEnded | HoldEvent::WorkCanceled | HoldEvent::WorkPanicked => {
                 // A leader that stops hands over immediately.
-                if event == HoldEvent::WorkCanceled && self.is(HAS_LOCK_DELAY) && !self.is(ELECTION) {
+                if event == HoldEvent::WorkCanceled && self.is(HAS_LOCK_DELAY) && !self.is(ELECTION)
+                {
                     self.flags |= DELAY_OWED;
                 }
                 if event != HoldEvent::WorkEnded && self.is(CLOSING) {
@@ -134,7 +136,9 @@ impl HoldState {
             HoldEvent::CallbackReturned if self.running > 0 || self.is(DELAY_OWED) => {
                 action = self.drop_guard()
             }
-            HoldEvent::CallbackReturned | HoldEvent::Release => action = self.release(HoldAction::Release),
+            HoldEvent::CallbackReturned | HoldEvent::Release => {
+                action = self.release(HoldAction::Release)
+            }
             HoldEvent::Finish => action = self.release(HoldAction::MarkDone),
             HoldEvent::Lost(reason) => _ = self.end_with(reason),
             // If the holder was just in time, its release is on the way to the keeper.
@@ -147,7 +151,8 @@ impl HoldState {
             HoldEvent::Close => {
                 self.flags |= CLOSING;
                 // A callback keeps its lock after its work, because a done mark may follow.
-                action = (self.running == 0 && !self.is(SCOPED)).then(|| self.give_up(ClientClosed));
+                action =
+                    (self.running == 0 && !self.is(SCOPED)).then(|| self.give_up(ClientClosed));
             }
             // A release can reveal a loss that the holder had not noticed.
             HoldEvent::Settled(outcome) if self.end == Some(Released) => report = Some(outcome),

@@ -244,7 +244,8 @@ impl Deadline {
                 return Some(Duration::from_nanos(deadline - now));
             }
             // If another thread has moved the deadline since the load, check again.
-            if self.0.compare_exchange(deadline, OVER, Ordering::AcqRel, Ordering::Acquire).is_ok() {
+            if self.0.compare_exchange(deadline, OVER, Ordering::AcqRel, Ordering::Acquire).is_ok()
+            {
                 return None;
             }
         }
@@ -364,7 +365,10 @@ mod tests {
             // If the same renewal is queued twice, the lease counts from the first time.
             (&[(1, 1_000), (1, 4_000)], &[(1, 4_005, until(10_900))]),
             // A response that arrives after a newer response is ignored.
-            (&[(1, 0), (2, 3_000)], &[(2, 3_005, until(12_900)), (1, 3_006, RenewalResponse::Known)]),
+            (
+                &[(1, 0), (2, 3_000)],
+                &[(2, 3_005, until(12_900)), (1, 3_006, RenewalResponse::Known)],
+            ),
             // A response to a renewal that was never queued is ignored.
             (&[(1, 0)], &[(7, 5, RenewalResponse::Known)]),
             // A response that arrives at or after the deadline cannot save the lease.
@@ -374,7 +378,11 @@ mod tests {
         for (queued, responses) in cases {
             let mut lease = lease(10_000, queued);
             for &(number, now, want) in responses {
-                assert_eq!(lease.on_response(Number(number), at(now)), want, "{queued:?} {responses:?}");
+                assert_eq!(
+                    lease.on_response(Number(number), at(now)),
+                    want,
+                    "{queued:?} {responses:?}"
+                );
             }
         }
     }
@@ -408,7 +416,8 @@ mod tests {
     #[test]
     fn the_renewal_timeout_is_a_ninth_of_the_ttl_capped_by_the_remaining_lease() {
         let ms = Duration::from_millis;
-        let limit = |ttl, left: Option<u64>, endpoints| response_limit(ms(ttl), left.map(ms), endpoints);
+        let limit =
+            |ttl, left: Option<u64>, endpoints| response_limit(ms(ttl), left.map(ms), endpoints);
         assert_eq!(limit(9_000, None, 3), ms(1_000));
         assert_eq!(limit(9_000, Some(5_910), 3), ms(1_000));
         assert_eq!(limit(600, None, 3), ms(100));

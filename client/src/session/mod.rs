@@ -26,9 +26,12 @@ use crate::net::wire::{
     TicketResponse, WaitLimit, millis,
 };
 use crate::session::lease::{
-    BootTime, Lease, LeaseCell, LeaseTerms, Now, RESPONSE_LIMIT_MAX, RenewalResponse, response_limit,
+    BootTime, Lease, LeaseCell, LeaseTerms, Now, RESPONSE_LIMIT_MAX, RenewalResponse,
+    response_limit,
 };
-use crate::session::tickets::{AcquireId, BUSY_LIMIT, Effect, Effects, LockEnd, RETRY_PAUSE, Tickets};
+use crate::session::tickets::{
+    AcquireId, BUSY_LIMIT, Effect, Effects, LockEnd, RETRY_PAUSE, Tickets,
+};
 use crate::system::environment::LeaseClock;
 use end::HoldLimit;
 
@@ -243,7 +246,13 @@ impl ClientSession {
     // ------------------------------------------------------------------------------------------- attachment
 
     /// Starts attaching the session to a stream. Returns the open or resume, which must be sent first.
-    pub(crate) fn attach(&mut self, now: Now, key: Key, number: Number, attachment: Attachment) -> Op {
+    pub(crate) fn attach(
+        &mut self,
+        now: Now,
+        key: Key,
+        number: Number,
+        attachment: Attachment,
+    ) -> Op {
         let limit = self.attach_limit(now);
         self.expect_response(now, limit);
         self.attach_at = None;
@@ -258,7 +267,13 @@ impl ClientSession {
                 self.tickets.resuming();
                 let attachment = attachment.0;
                 let (key, session) = (key.0, session.0);
-                Op::Resume(v1::ResumeSession { key, session, secret, attachment, ..Default::default() })
+                Op::Resume(v1::ResumeSession {
+                    key,
+                    session,
+                    secret,
+                    attachment,
+                    ..Default::default()
+                })
             }
             None => {
                 self.lease.queue(number, now.boot);
@@ -316,7 +331,12 @@ impl ClientSession {
         self.stage == Stage::Detached && self.attach_at.is_none_or(|at| at <= now.at)
     }
 
-    pub(crate) fn opened(&mut self, now: Now, session: SessionId, number: Number) -> Result<(), Over> {
+    pub(crate) fn opened(
+        &mut self,
+        now: Now,
+        session: SessionId,
+        number: Number,
+    ) -> Result<(), Over> {
         self.id = Some(session);
         self.stage = Stage::Attached;
         self.note_response();
@@ -434,7 +454,12 @@ impl ClientSession {
     }
 
     /// Handles the response that the cluster has applied all renewals up to `number`. It may arrive on any stream.
-    pub(crate) fn renewed(&mut self, now: Now, number: Number, effects: &mut Effects) -> Result<(), Over> {
+    pub(crate) fn renewed(
+        &mut self,
+        now: Now,
+        number: Number,
+        effects: &mut Effects,
+    ) -> Result<(), Over> {
         match self.lease.on_response(number, now.boot) {
             RenewalResponse::Late => return Err(Over),
             RenewalResponse::Known => return Ok(()),
@@ -460,8 +485,9 @@ impl ClientSession {
             self.owes_renewal = false;
             self.set_at_risk(false);
         }
-        let completed =
-            self.extends.extract_if(.., |(_, queued)| queued.is_some_and(|queued| queued <= number));
+        let completed = self
+            .extends
+            .extract_if(.., |(_, queued)| queued.is_some_and(|queued| queued <= number));
         effects.extend(completed.map(|(request, _)| (request, Effect::Done)));
         Ok(())
     }
@@ -510,7 +536,8 @@ impl ClientSession {
 
     /// Marks the lease as at risk if a renewal is due but cannot be sent.
     pub(crate) fn note_risk(&self, now: Now) {
-        if !self.is_attached() && self.is_renewed() && self.renew_at.is_some_and(|at| at <= now.at) {
+        if !self.is_attached() && self.is_renewed() && self.renew_at.is_some_and(|at| at <= now.at)
+        {
             self.set_at_risk(true);
         }
     }
@@ -571,7 +598,9 @@ impl ClientSession {
         match self.closing {
             CloseState::No => self.tickets.take_ops(session, now.at, ops),
             // Postpone the close. It would free a lock that is still being marked done, or a lost lock that may still be in use.
-            CloseState::Wanted if self.must_stay_open() => self.tickets.take_ops(session, now.at, ops),
+            CloseState::Wanted if self.must_stay_open() => {
+                self.tickets.take_ops(session, now.at, ops)
+            }
             CloseState::Wanted if self.close_at.is_none_or(|at| at <= now.at) => {
                 // Send the releases first, so that they can still get responses.
                 self.tickets.take_ops(session, now.at, ops);
@@ -593,7 +622,9 @@ impl ClientSession {
             self.remaining(now).map(|remaining| now.at + remaining),
             self.tickets.ends_at().map(|until| now.at + now.boot.until(until)),
             self.hold_ends_at().map(|until| now.at + now.boot.until(until)),
-            self.tickets.wakes_at().filter(|_| is_attached && (!is_closing || self.must_stay_open())),
+            self.tickets
+                .wakes_at()
+                .filter(|_| is_attached && (!is_closing || self.must_stay_open())),
             // A detached session cannot renew, so this timer fires only once, to mark the lease as at risk.
             self.renew_at
                 .filter(|&at| if is_attached { !is_closing } else { at > now.at })

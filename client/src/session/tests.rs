@@ -25,8 +25,14 @@ impl Rig {
             let boot = boot.clone();
             Arc::new(move || *boot.lock().unwrap())
         };
-        let session =
-            ClientSession::new(kind, Duration::from_secs(ttl).into(), [7; 16], "me".into(), clock, 2);
+        let session = ClientSession::new(
+            kind,
+            Duration::from_secs(ttl).into(),
+            [7; 16],
+            "me".into(),
+            clock,
+            2,
+        );
         Rig { session, boot, started: Instant::now(), number: 0 }
     }
 
@@ -475,7 +481,12 @@ fn a_waiter_renews_every_three_seconds_despite_a_long_ttl() {
     rig.opened(1).unwrap();
     rig.pass(10_000);
     assert!(!rig.session.wants_renewal(rig.now()));
-    rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Queued { position: 1 }, &mut Vec::new());
+    rig.session.outcome(
+        rig.now(),
+        Ticket(1),
+        TicketResponse::Queued { position: 1 },
+        &mut Vec::new(),
+    );
     rig.pass(2_999);
     assert!(!rig.session.wants_renewal(rig.now()));
     rig.pass(1);
@@ -497,7 +508,12 @@ fn a_grant_to_a_waiter_is_not_confirmed_by_an_earlier_renewal() {
         rig.session.acquire(rig.now(), AcquireId(1), Arc::default(), None);
         rig.attach();
         rig.opened(1).unwrap();
-        rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Queued { position: 1 }, &mut Vec::new());
+        rig.session.outcome(
+            rig.now(),
+            Ticket(1),
+            TicketResponse::Queued { position: 1 },
+            &mut Vec::new(),
+        );
         rig.pass(3_000);
         let renewal = rig.renew();
         let grant = UnconfirmedGrant {
@@ -505,10 +521,18 @@ fn a_grant_to_a_waiter_is_not_confirmed_by_an_earlier_renewal() {
             renewal: Number(renewal),
             lasts: Duration::from_secs(10),
         };
-        rig.session.outcome(rig.now(), Ticket(1), TicketResponse::GrantedUnconfirmed(grant), &mut Vec::new());
+        rig.session.outcome(
+            rig.now(),
+            Ticket(1),
+            TicketResponse::GrantedUnconfirmed(grant),
+            &mut Vec::new(),
+        );
         rig.renewed(renewal).unwrap();
         rig.pass(500);
-        assert!(rig.session.wants_renewal(rig.now()), "{kind:?}: no renewal has confirmed the grant yet");
+        assert!(
+            rig.session.wants_renewal(rig.now()),
+            "{kind:?}: no renewal has confirmed the grant yet"
+        );
         let renewal = rig.renew();
         rig.renewed(renewal).unwrap();
         rig.pass(10_000);

@@ -38,8 +38,8 @@ use tokio::time::Instant;
 use crate::error::LostReason;
 use crate::info::FencingToken;
 use crate::net::wire::{
-    LockArguments, Number, OpError, Resumed, SessionId, Ticket, TicketResponse, UnconfirmedGrant, WaitLimit,
-    millis,
+    LockArguments, Number, OpError, Resumed, SessionId, Ticket, TicketResponse, UnconfirmedGrant,
+    WaitLimit, millis,
 };
 use crate::session::lease::{BootTime, Lease, Now};
 pub(crate) use effect::{Effect, Effects};
@@ -212,7 +212,8 @@ impl Tickets {
         let ticket = Ticket(self.last.0 + 1);
         self.last = ticket;
         let (lock, asked) = (Some(lock), Some(now));
-        let entry = PendingTicket { request: Some(request), lock, wait, asked, ..Default::default() };
+        let entry =
+            PendingTicket { request: Some(request), lock, wait, asked, ..Default::default() };
         self.entries.insert(ticket, entry);
         self.by_request.insert(request, ticket);
         self.unsent.insert(ticket);
@@ -225,7 +226,9 @@ impl Tickets {
 
     /// Releases the lock and marks it done for the retention period `keep`.
     pub(crate) fn finish(&mut self, request: AcquireId, keep: Duration) {
-        if let Some(entry) = self.by_request.get(&request).and_then(|ticket| self.entries.get_mut(ticket)) {
+        if let Some(entry) =
+            self.by_request.get(&request).and_then(|ticket| self.entries.get_mut(ticket))
+        {
             entry.keep = Some(keep);
             // The mark carries the metadata, so the release follows the response to the last update.
             if entry.update.is_some() {
@@ -372,9 +375,11 @@ impl Tickets {
         };
         let effect = match (entry.phase, outcome) {
             (Phase::Asking, TicketResponse::Error(error)) if error.is_busy() => {
-                let backoff = RETRY_PAUSE * 2u32.pow(entry.sent.saturating_sub(1).min(BUSY_DOUBLINGS_MAX));
+                let backoff =
+                    RETRY_PAUSE * 2u32.pow(entry.sent.saturating_sub(1).min(BUSY_DOUBLINGS_MAX));
                 entry.unacked_sends = 0;
-                self.later.insert((now.at + backoff.max(error.retry_after.unwrap_or_default()), ticket));
+                self.later
+                    .insert((now.at + backoff.max(error.retry_after.unwrap_or_default()), ticket));
                 return self.await_response(ticket, None);
             }
             (_, TicketResponse::Error(error)) if error.is_transient() => {
@@ -413,7 +418,9 @@ impl Tickets {
                     let renewed = lease.queued_at(grant.renewal);
                     return self.granted_unconfirmed(ticket, grant, renewed, now.boot, effects);
                 }
-                TicketResponse::Queued { position } => return self.queued(ticket, position, effects),
+                TicketResponse::Queued { position } => {
+                    return self.queued(ticket, position, effects);
+                }
                 TicketResponse::NotAcquired(contention) => Effect::NotAcquired(contention),
                 TicketResponse::Finished
                 | TicketResponse::Forgotten
@@ -484,7 +491,9 @@ impl Tickets {
             (Phase::Releasing(_), TicketResponse::Finished) => Effect::Done,
             (Phase::Releasing(_), TicketResponse::Forgotten) => entry.unknown_release_effect(),
             // The lock cannot be marked done. Report the error to the caller, and release the lock without a mark.
-            (Phase::Releasing(token), TicketResponse::Error(error)) if entry.keep.take().is_some() => {
+            (Phase::Releasing(token), TicketResponse::Error(error))
+                if entry.keep.take().is_some() =>
+            {
                 effects.extend(entry.request.map(|request| (request, Effect::Failed(error))));
                 return self.enter(ticket, Phase::Releasing(token));
             }
@@ -519,7 +528,9 @@ impl Tickets {
                 // The grant may be provisional, with a deadline that this client does not know. Retrying the acquire confirms the
                 // grant, or reveals that it has expired.
                 (Phase::Asking | Phase::Queued, _) if is_held => self.enter(ticket, Phase::Asking),
-                (Phase::Asking | Phase::Queued, Some(&position)) => self.queued(ticket, position, effects),
+                (Phase::Asking | Phase::Queued, Some(&position)) => {
+                    self.queued(ticket, position, effects)
+                }
                 // The cluster had queued this request, so its absence from the response means that it has completed.
                 (Phase::Queued, None) => self.end(ticket, Effect::Over, effects),
                 (Phase::Asking, None) if is_over(ticket) => self.end(ticket, Effect::Over, effects),
@@ -529,11 +540,15 @@ impl Tickets {
                         self.unsent.insert(ticket);
                     }
                 }
-                (Phase::Held(_), _) => self.end(ticket, Effect::Lost(LostReason::NotHolder), effects),
+                (Phase::Held(_), _) => {
+                    self.end(ticket, Effect::Lost(LostReason::NotHolder), effects)
+                }
                 (Phase::Releasing(_), _) if entry.settled && !is_held => {
                     self.end(ticket, entry.unknown_release_effect(), effects);
                 }
-                (Phase::Canceling, None) if is_over(ticket) && !is_held => drop(self.remove(ticket)),
+                (Phase::Canceling, None) if is_over(ticket) && !is_held => {
+                    drop(self.remove(ticket))
+                }
 
                 (Phase::Asking | Phase::Releasing(_) | Phase::Canceling, _) => {
                     self.unsent.insert(ticket);
@@ -567,7 +582,9 @@ impl Tickets {
     fn queued(&mut self, ticket: Ticket, position: u32, effects: &mut Effects) {
         self.on_response(ticket);
         self.set_phase(ticket, Phase::Queued);
-        effects.extend(self.entries[&ticket].request.map(|request| (request, Effect::Queued { position })));
+        effects.extend(
+            self.entries[&ticket].request.map(|request| (request, Effect::Queued { position })),
+        );
     }
 
     /// Records that the acquire has received a response.

@@ -47,17 +47,22 @@ impl AuthToken {
             TokenSource::Text(token) => token.to_string(),
             TokenSource::File(path) => {
                 let file = path.clone();
-                let read =
-                    crate::system::blocking::run(move || crate::system::small_file::read_to_string(&file))
-                        .await?;
+                let read = crate::system::blocking::run(move || {
+                    crate::system::small_file::read_to_string(&file)
+                })
+                .await?;
                 // Omit the path, which may be an auth token that was set there by mistake.
-                read.map_err(|error| io::Error::other(format!("cannot read auth token file: {error}")))?
+                read.map_err(|error| {
+                    io::Error::other(format!("cannot read auth token file: {error}"))
+                })?
             }
         };
         let token = token.trim_start_matches('\u{feff}').trim();
         if token.len() > TOKEN_BYTES_MAX {
-            let text =
-                format!("the auth token is too long: {} bytes do not fit in a request header", token.len());
+            let text = format!(
+                "the auth token is too long: {} bytes do not fit in a request header",
+                token.len()
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         Ok(format!("Bearer {token}"))

@@ -12,14 +12,18 @@ use tokio::sync::{Semaphore, oneshot};
 static THREADS: Semaphore = Semaphore::const_new(512);
 
 /// Runs `work` on a new thread. If the future is dropped, the work continues.
-pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    let permit =
-        THREADS.try_acquire().map_err(|_| io::Error::other("too many lookups and file reads hang"))?;
+pub(crate) async fn run<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let permit = THREADS
+        .try_acquire()
+        .map_err(|_| io::Error::other("too many lookups and file reads hang"))?;
     let (sender, result) = oneshot::channel();
     let thread = std::thread::Builder::new().name("raftlock-io".into()).spawn(move || {
         let _permit = permit;
         let _ = sender.send(work());
     });
-    thread.map_err(|error| io::Error::new(error.kind(), format!("cannot start a thread: {error}")))?;
+    thread
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot start a thread: {error}")))?;
     result.await.map_err(io::Error::other)
 }

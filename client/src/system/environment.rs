@@ -45,7 +45,8 @@ impl ConnectTarget {
 }
 
 /// Opens a byte stream to the target's address.
-pub type Dial = Arc<dyn Fn(ConnectTarget) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync>;
+pub type Dial =
+    Arc<dyn Fn(ConnectTarget) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync>;
 
 /// Resolves `host:port` to a list of `ip:port` addresses.
 pub type Resolve = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<String>>> + Send + Sync>;
@@ -93,7 +94,9 @@ impl ClientEnvironment {
 
 impl fmt::Debug for ClientEnvironment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientEnvironment").field("seed", &self.seed.is_some()).finish_non_exhaustive()
+        f.debug_struct("ClientEnvironment")
+            .field("seed", &self.seed.is_some())
+            .finish_non_exhaustive()
     }
 }
 
@@ -234,9 +237,11 @@ pub(crate) fn start(
             // failed, and tokio panics when a runtime is dropped in async code.
             let (started, is_started) = std::sync::mpsc::sync_channel(1);
             std::thread::Builder::new().name("raftlock-keeper".into()).spawn(move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
-                let _ =
-                    started.send(runtime.as_ref().map(drop).map_err(|error| io::Error::from(error.kind())));
+                let runtime =
+                    tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
+                let _ = started.send(
+                    runtime.as_ref().map(drop).map_err(|error| io::Error::from(error.kind())),
+                );
                 if let Ok(runtime) = runtime {
                     runtime.block_on(keeper);
                 }

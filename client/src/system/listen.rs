@@ -12,14 +12,18 @@ const BACKLOG: u32 = 4_096;
 /// Listens on the first of `addresses` that works. `[::]` means every IPv6 and IPv4 address, whatever the system's default is, and
 /// also works on a host without IPv6.
 pub fn listen(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
-    let mut listener = Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no addresses"));
+    let mut listener =
+        Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no addresses"));
     for address in addresses {
         listener = listener.or_else(|_| listen_on(*address, TcpSocket::new_v6));
     }
     listener
 }
 
-fn listen_on(mut address: SocketAddr, new_v6: fn() -> io::Result<TcpSocket>) -> io::Result<TcpListener> {
+fn listen_on(
+    mut address: SocketAddr,
+    new_v6: fn() -> io::Result<TcpSocket>,
+) -> io::Result<TcpListener> {
     let socket = match address.is_ipv6().then(new_v6) {
         None => TcpSocket::new_v4()?,
         Some(Ok(socket)) => {
@@ -39,8 +43,9 @@ fn listen_on(mut address: SocketAddr, new_v6: fn() -> io::Result<TcpSocket>) -> 
     socket.set_keepalive(true)?;
     // The default of two hours is too long for a NAT, which forgets an idle connection after a few minutes.
     #[cfg(unix)]
-    SockRef::from(&socket)
-        .set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(std::time::Duration::from_secs(60)))?;
+    SockRef::from(&socket).set_tcp_keepalive(
+        &socket2::TcpKeepalive::new().with_time(std::time::Duration::from_secs(60)),
+    )?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }

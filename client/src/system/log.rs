@@ -59,7 +59,10 @@ impl Log {
                 if lines.is_empty()
                     && let dropped @ 1.. = counts.dropped.swap(0, Ordering::Relaxed)
                 {
-                    tracing::warn!(dropped, "dropped log lines, because the subscriber is too slow");
+                    tracing::warn!(
+                        dropped,
+                        "dropped log lines, because the subscriber is too slow"
+                    );
                 }
                 counts.unwritten.fetch_sub(1, Ordering::Release);
             }

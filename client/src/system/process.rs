@@ -42,7 +42,8 @@ struct Page(&'static AtomicU64);
 impl Page {
     fn map() -> Option<Page> {
         const LEN: usize = size_of::<AtomicU64>();
-        let (access, kind) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let (access, kind) =
+            (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         // SAFETY: a new anonymous mapping, placed by the kernel, touches no memory that is in use.
         let at = unsafe { libc::mmap(std::ptr::null_mut(), LEN, access, kind, -1, 0) };
         if at == libc::MAP_FAILED {
@@ -87,7 +88,8 @@ mod tests {
         // SAFETY: the child only accesses memory and then exits, without running the parent's destructors or exit handlers.
         let child = unsafe { libc::fork() };
         if child == 0 {
-            let is_another = ProcessId::current() != parent && ProcessId::current() == ProcessId::current();
+            let is_another =
+                ProcessId::current() != parent && ProcessId::current() == ProcessId::current();
             // SAFETY: as above.
             unsafe { libc::_exit(i32::from(!is_another)) };
         }

@@ -91,7 +91,8 @@ fn read(counts: ClockChoice) -> [Duration; 2] {
 /// Reads the system's only monotonic clock, which is never slewed and includes time spent suspended.
 #[cfg(not(unix))]
 fn read(_: ClockChoice) -> [Duration; 2] {
-    static START: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
+    static START: std::sync::LazyLock<std::time::Instant> =
+        std::sync::LazyLock::new(std::time::Instant::now);
     [START.elapsed(); 2]
 }
 
@@ -136,7 +137,8 @@ mod tests {
             ("machine suspended", |second| if second == 7 { 100.0 } else { 1.0 }),
         ];
         for (what, slewed) in cases {
-            let (least, most) = (counted(ClockChoice::AtLeast, slewed), counted(ClockChoice::AtMost, slewed));
+            let (least, most) =
+                (counted(ClockChoice::AtLeast, slewed), counted(ClockChoice::AtMost, slewed));
             assert!(least >= minute, "{what}: a holder counted {least:?}");
             assert!(most <= minute, "{what}: the cluster counted {most:?}");
         }

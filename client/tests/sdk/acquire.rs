@@ -80,7 +80,8 @@ async fn a_granted_lock_is_released_if_its_future_is_dropped_unpolled() {
 async fn an_acquire_that_is_polled_after_its_lease_expired_waits_for_a_new_grant() {
     let (_net, mut server, client) = pair().await;
     let ask = |wait| {
-        let mut waiting = client.lock("k").ttl(s(2.0)).auto_renew(false).wait(s(wait)).into_future();
+        let mut waiting =
+            client.lock("k").ttl(s(2.0)).auto_renew(false).wait(s(wait)).into_future();
         assert!((&mut waiting).now_or_never().is_none());
         waiting
     };
@@ -97,7 +98,9 @@ async fn an_acquire_that_is_polled_after_its_lease_expired_waits_for_a_new_grant
     assert!((&mut waiting).now_or_never().is_none(), "the acquire is still pending");
     stream.open(2).await;
     match stream.acquire().await.wait {
-        Some(v1::acquire::Wait::WaitMs(left)) => assert!((57_000..58_100).contains(&left), "{left} ms"),
+        Some(v1::acquire::Wait::WaitMs(left)) => {
+            assert!((57_000..58_100).contains(&left), "{left} ms")
+        }
         other => panic!("{other:?}"),
     }
     stream.granted(2, 1, 7).await;
@@ -264,7 +267,10 @@ async fn an_unresponsive_server_causes_unavailable_rather_than_a_wait_timeout() 
     stream.acquire().await;
     let error = waiting.await.unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(error.to_string().contains("a:1: connected, but the cluster gave no answer"), "{error}");
+    assert!(
+        error.to_string().contains("a:1: connected, but the cluster gave no answer"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -305,7 +311,8 @@ async fn operations_rejected_by_a_busy_cluster_are_retried() {
     let waiting = tokio::spawn(client.lock("k").into_future());
     let mut stream = server.stream().await;
     let Some(Op::Open(open)) = stream.op().await else { panic!("expected an open") };
-    let error = v1::OpError { reason: "QUEUE_BUSY".into(), retry_after_ms: 300, ..Default::default() };
+    let error =
+        v1::OpError { reason: "QUEUE_BUSY".into(), retry_after_ms: 300, ..Default::default() };
     let busy = v1::SessionError { key: open.key, session: 0, error: Some(error.clone()) };
     stream.send(v1::session_event::Event::Error(busy)).await;
     let rejected = Instant::now();
@@ -377,7 +384,10 @@ async fn a_rate_limited_acquire_retries_until_its_timeout_and_then_reports_the_l
         stream.outcome(1, 1, Outcome::Error(rate_limited.clone())).await;
     }
     let error = waiting.await.unwrap().unwrap_err();
-    assert_eq!((error.kind(), error.to_string()), (ErrorKind::LimitReached, rate_limited.message.clone()));
+    assert_eq!(
+        (error.kind(), error.to_string()),
+        (ErrorKind::LimitReached, rate_limited.message.clone())
+    );
     assert!(started.elapsed() >= s(2.0) && started.elapsed() < s(2.6), "{:?}", started.elapsed());
     assert_eq!(stream.cancel().await.ticket, 1);
 
@@ -427,7 +437,10 @@ async fn lock_all_sends_one_request_and_returns_one_guard() {
     let mut stream = server.stream().await;
     stream.open(1).await;
     let acquire = stream.acquire().await;
-    assert_eq!((acquire.names, acquire.mode), (vec!["a".to_owned(), "b".into()], v1::Mode::Shared.into()));
+    assert_eq!(
+        (acquire.names, acquire.mode),
+        (vec!["a".to_owned(), "b".into()], v1::Mode::Shared.into())
+    );
     stream.granted(1, 1, 5).await;
     let guard = waiting.await.unwrap().unwrap();
     assert_eq!((guard.name(), guard.names()), ("a", &["a".to_owned(), "b".into()][..]));

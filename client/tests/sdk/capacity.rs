@@ -21,7 +21,8 @@ async fn lead_retries_until_a_full_quota_has_room() {
     let (warnings, _collecting) = Warnings::collect();
 
     let make_room = async {
-        eventually("the candidate logs why", async || (warnings.count(RETRYING) > 0).then_some(())).await;
+        eventually("the candidate logs why", async || (warnings.count(RETRYING) > 0).then_some(()))
+            .await;
         other.release().await.unwrap();
     };
     let leading = async { client.lock("k").lead(async |_| 7).await.unwrap() };

@@ -51,7 +51,10 @@ async fn a_revoked_lock_expires_with_its_current_lease() {
     stream.renews = true;
     assert_eq!(stream.release().await.token, 5);
     let after = queued.elapsed();
-    assert!(after >= s(9.0) && after < s(9.1), "others could get it {after:?} after the last renewal");
+    assert!(
+        after >= s(9.0) && after < s(9.1),
+        "others could get it {after:?} after the last renewal"
+    );
     assert_eq!((guard.lost().await, guard.is_held()), (LostReason::Revoked, false));
 }
 
@@ -138,7 +141,12 @@ async fn a_revoke_call_is_retried_until_it_succeeds() {
     let (_net, mut server, client) = pair().await;
     let _stream = open_stream(&mut server, &client).await;
     let response = v1::RevokeResponse { success: true, ends_in_ms: 7_000, ..Default::default() };
-    server.responses.lock().unwrap().revoked.extend([Err(Status::unavailable("an election")), Ok(response)]);
+    server
+        .responses
+        .lock()
+        .unwrap()
+        .revoked
+        .extend([Err(Status::unavailable("an election")), Ok(response)]);
     assert_eq!(client.revoke("k", FencingToken::from(5), "stuck").await.unwrap(), s(7.0));
     let sent = std::mem::take(&mut server.responses.lock().unwrap().revocations);
     assert_eq!((sent.len(), &sent[0]), (2, &sent[1]));
@@ -197,8 +205,13 @@ async fn finish_reads_the_lock_if_its_response_was_lost() {
             net.set("a:1", State::Up);
             let mut next = server.stream().await;
             let key = next.resume().await.key;
-            next.send(Event::Resumed(v1::SessionResumed { key, session: 1, acked: 2, ..Default::default() }))
-                .await;
+            next.send(Event::Resumed(v1::SessionResumed {
+                key,
+                session: 1,
+                acked: 2,
+                ..Default::default()
+            }))
+            .await;
             assert_eq!(finishing.await.unwrap().is_ok(), is_done, "after a resume");
         } else {
             let forgotten = v1::Finished { how: v1::finished::How::Forgotten.into() };
@@ -259,7 +272,9 @@ async fn once_runs_the_work_unless_the_lock_is_marked_done() {
 #[tokio::test(start_paused = true)]
 async fn once_requires_a_single_exclusive_lock() {
     let (_net, _server, client) = pair().await;
-    for lock in [client.lock("k").shared(), client.lock("k").permits(1, 2), client.lock_all(["a", "b"])] {
+    for lock in
+        [client.lock("k").shared(), client.lock("k").permits(1, 2), client.lock_all(["a", "b"])]
+    {
         let rejected = lock.once::<(), Error>(s(60.0), async |_| panic!("it must not run")).await;
         assert!(matches!(rejected, Err(Error::InvalidArgument(_))), "{rejected:?}");
     }
@@ -272,7 +287,10 @@ async fn once_retries_the_done_mark_until_it_is_confirmed_or_the_lease_expires()
         let (_net, mut server, client) = pair().await;
         let mut stream = open_stream(&mut server, &client).await;
         let started = Instant::now();
-        let ran = tokio::spawn(async move { client.once("k", s(60.0), async |_| Ok::<_, Error>(7)).await });
+        let ran =
+            tokio::spawn(
+                async move { client.once("k", s(60.0), async |_| Ok::<_, Error>(7)).await },
+            );
         stream.open(1).await;
         stream.acquire().await;
         stream.granted(1, 1, 5).await;
@@ -290,7 +308,11 @@ async fn once_retries_the_done_mark_until_it_is_confirmed_or_the_lease_expires()
             assert_eq!(ran.await.unwrap().unwrap(), Some(7));
         } else {
             let error = ran.await.unwrap().unwrap_err();
-            assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::MayRunAgain, false), "{error}");
+            assert_eq!(
+                (error.kind(), error.is_retryable()),
+                (ErrorKind::MayRunAgain, false),
+                "{error}"
+            );
             assert!((29..36).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
         }
     }
@@ -401,7 +423,10 @@ async fn stopping_cancels_a_waiting_candidate_but_lets_the_leader_finish() {
     assert!(!leading.is_finished());
     assert_eq!(stream.release().await.token, 5);
     assert_eq!(leading.await.unwrap().unwrap(), "all is written");
-    assert_eq!(client.lock("c").until(stop).acquire().await.unwrap_err().kind(), ErrorKind::Stopped);
+    assert_eq!(
+        client.lock("c").until(stop).acquire().await.unwrap_err().kind(),
+        ErrorKind::Stopped
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -414,7 +439,9 @@ async fn a_lock_delay_makes_the_lease_longer_only_for_the_cluster() {
     stream.acquire().await;
     stream.outcome(1, 1, Outcome::Queued(v1::Queued { place: 1 })).await;
     // A grant to a waiter is provisional. It lasts only `unheard_ms`, which does not include the lock delay.
-    stream.outcome(1, 1, Outcome::Granted(v1::Granted { token: 5, renewal: 1, unheard_ms: 10_000 })).await;
+    stream
+        .outcome(1, 1, Outcome::Granted(v1::Granted { token: 5, renewal: 1, unheard_ms: 10_000 }))
+        .await;
     assert_eq!(stream.acquire().await.ticket, 1, "the client retries to get the full lease");
     assert!(!waiting.is_finished());
     stream.granted(1, 1, 5).await;

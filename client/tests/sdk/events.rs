@@ -14,7 +14,8 @@ use crate::support::*;
 /// Creates a client whose event queue the test reads directly, because a hook's thread would not follow tokio's paused clock.
 async fn observed() -> (Node, Script, Client, EventReceiver) {
     let (net, (sender, events)) = (Net::default(), raftlock::event_queue(EventFilter::All));
-    let (mut server, client) = (net.server("a:1"), net.builder("a:1").event_queue(sender).lazy().unwrap());
+    let (mut server, client) =
+        (net.server("a:1"), net.builder("a:1").event_queue(sender).lazy().unwrap());
     let stream = open_stream(&mut server, &client).await;
     (server, stream, client, events)
 }
@@ -108,7 +109,8 @@ async fn each_grant_has_one_final_event_even_if_a_lock_delay_is_owed() {
         for delay in [0.0, 60.0] {
             let (sender, events) = mpsc::channel();
             let hook = move |event: &LockEvent| sender.send(event.kind()).unwrap();
-            let client = Client::builder().endpoints(cluster.endpoints()).on_event(hook).lazy().unwrap();
+            let client =
+                Client::builder().endpoints(cluster.endpoints()).on_event(hook).lazy().unwrap();
             let lock = client.lock(format!("{end}-{delay}")).ttl(s(600.0)).lock_delay(s(delay));
             let work = async |guard: &raftlock::LockGuard| {
                 cancel_work(guard);
@@ -124,9 +126,13 @@ async fn each_grant_has_one_final_event_even_if_a_lock_delay_is_owed() {
             }
             client.close().await;
             drop(client);
-            let kinds =
-                std::iter::from_fn(|| events.recv_timeout(PATIENCE).ok()).filter(|kind| *kind != "failover");
-            assert_eq!(Vec::from_iter(kinds), ["acquired", "released"], "{end}, with a delay of {delay} s");
+            let kinds = std::iter::from_fn(|| events.recv_timeout(PATIENCE).ok())
+                .filter(|kind| *kind != "failover");
+            assert_eq!(
+                Vec::from_iter(kinds),
+                ["acquired", "released"],
+                "{end}, with a delay of {delay} s"
+            );
         }
     }
 }
@@ -135,8 +141,10 @@ async fn each_grant_has_one_final_event_even_if_a_lock_delay_is_owed() {
 async fn a_hook_can_close_its_client() {
     // `close` normally waits up to a second for the hook to finish. Called from the hook, it must skip that wait, which could
     // only time out. One fast attempt proves that it does, so retry in case the machine is slow.
-    eventually("`close` returns promptly", async || (close_from_the_hook().await < s(1.0)).then_some(()))
-        .await;
+    eventually("`close` returns promptly", async || {
+        (close_from_the_hook().await < s(1.0)).then_some(())
+    })
+    .await;
 }
 
 /// Returns how long `close` took.

@@ -53,7 +53,9 @@ async fn a_job_is_due_based_on_its_last_start_even_if_its_done_mark_has_not_expi
         assert_eq!(client.every(name, hour, succeed).await.unwrap().is_some(), runs, "{name}");
         assert_eq!(warnings.count("job skipped"), warned, "{name}");
     }
-    let Err(Error::Done(done)) = client.lock("old").scheduled(hour, s(0.0)).await else { panic!("not done") };
+    let Err(Error::Done(done)) = client.lock("old").scheduled(hour, s(0.0)).await else {
+        panic!("not done")
+    };
     assert!(done.last_run.is_some_and(|ago| (s(1_900.0)..s(2_100.0)).contains(&ago)), "{done:?}");
     cluster.end().await;
 }
@@ -70,7 +72,11 @@ async fn a_resent_acquire_carries_the_current_age_of_its_run() {
     let sent = first.schedule.unwrap();
     assert_eq!((sent.period_ms, sent.min_gap_ms, sent.elapsed_ms / 1_000), (60_000, 40_000, 7));
 
-    let busy = v1::OpError { reason: reason::QUEUE_BUSY.into(), retry_after_ms: 1_000, ..Default::default() };
+    let busy = v1::OpError {
+        reason: reason::QUEUE_BUSY.into(),
+        retry_after_ms: 1_000,
+        ..Default::default()
+    };
     stream.outcome(1, 1, Outcome::Error(busy)).await;
     let again = stream.acquire().await;
     assert_eq!((again.ticket, again.schedule.unwrap().elapsed_ms / 1_000), (first.ticket, 8));
@@ -81,7 +87,9 @@ async fn the_done_mark_lasts_for_the_rest_of_the_minimum_gap_and_a_full_quota_is
     let (_net, mut server, client) = pair().await;
     let mut stream = open_stream(&mut server, &client).await;
     let every = |client: raftlock::Client| {
-        tokio::spawn(async move { client.every("k", s(60.0), async |guard| succeed(guard).await).await })
+        tokio::spawn(
+            async move { client.every("k", s(60.0), async |guard| succeed(guard).await).await },
+        )
     };
     let ran = every(client.clone());
     stream.open(1).await;

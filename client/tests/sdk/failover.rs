@@ -115,7 +115,12 @@ async fn an_open_whose_response_was_lost_is_retried_with_the_same_secret() {
     assert_eq!(first.secret, second.secret);
     assert!(second.number > first.number);
     // The response acknowledges the first open, so the lease counts from when that open was sent.
-    next.send(Event::Opened(v1::SessionOpened { key: second.key, session: 1, number: first.number })).await;
+    next.send(Event::Opened(v1::SessionOpened {
+        key: second.key,
+        session: 1,
+        number: first.number,
+    }))
+    .await;
     next.renews = false;
     next.acquire().await;
     next.granted(1, 1, 5).await;
@@ -271,7 +276,11 @@ async fn a_renewal_timeout_moves_the_session_to_the_next_server() {
     let queued = Instant::now();
     let mut next = b.stream().await;
     next.renews = false;
-    assert!(queued.elapsed() >= s(1.0) && queued.elapsed() < s(1.05), "TTL/9, not {:?}", queued.elapsed());
+    assert!(
+        queued.elapsed() >= s(1.0) && queued.elapsed() < s(1.05),
+        "TTL/9, not {:?}",
+        queued.elapsed()
+    );
     assert_eq!(guard.state(), GuardState::AtRisk);
     next.resumed(1, &[(1, 5)], &[]).await;
     // The cluster had not applied the renewal, so the client immediately renews again, with a new number.
@@ -287,7 +296,8 @@ async fn a_renewal_timeout_moves_the_session_to_the_next_server() {
 async fn every_server_is_tried_before_the_lease_expires() {
     let net = Net::default();
     let mut a = net.server("a:1");
-    let black_hole: Vec<Node> = ["b:1", "c:1", "d:1", "e:1", "f:1"].map(|address| net.server(address)).into();
+    let black_hole: Vec<Node> =
+        ["b:1", "c:1", "d:1", "e:1", "f:1"].map(|address| net.server(address)).into();
     black_hole.iter().for_each(|server| server.set(State::Down));
     let client = net.client("a:1,b:1,c:1,d:1,e:1,f:1");
     let mut stream = open_stream(&mut a, &client).await;
@@ -297,8 +307,11 @@ async fn every_server_is_tried_before_the_lease_expires() {
     stream.renews = false;
     let lost = guard.lost().await;
     assert_eq!(lost, LostReason::Expired);
-    let tried: Vec<usize> =
-        black_hole.iter().zip(before).map(|(server, before)| net.dials(&server.address) - before).collect();
+    let tried: Vec<usize> = black_hole
+        .iter()
+        .zip(before)
+        .map(|(server, before)| net.dials(&server.address) - before)
+        .collect();
     assert!(tried.iter().all(|&dials| dials > 0), "{tried:?}");
 }
 
@@ -376,7 +389,8 @@ async fn moved_and_draining_events_on_the_previous_stream_are_ignored() {
     stream.send(Event::Draining(v1::Draining {})).await;
     settle().await;
     let held = vec![v1::HeldTicket { ticket: 1, token: 5 }];
-    let response = v1::SessionResumed { key: resume.key, session: 1, held, number: 1, ..Default::default() };
+    let response =
+        v1::SessionResumed { key: resume.key, session: 1, held, number: 1, ..Default::default() };
     next.send(Event::Resumed(response)).await;
     assert!(next.is_quiet_for(s(3.0)).await);
     assert!(guard.is_held() && !a.has_stream());
@@ -456,7 +470,8 @@ async fn a_superseded_resume_is_retried_on_a_new_stream() {
 #[tokio::test(start_paused = true)]
 async fn a_server_of_another_cluster_is_skipped() {
     let net = Net::default();
-    let (mut a, stranger, mut c) = (net.server("a:1"), net.server_of("b:1", "cluster-2"), net.server("c:1"));
+    let (mut a, stranger, mut c) =
+        (net.server("a:1"), net.server_of("b:1", "cluster-2"), net.server("c:1"));
     stranger.set(State::Down);
     c.set(State::Down);
     let client = net.client("a:1,b:1,c:1");
@@ -467,7 +482,10 @@ async fn a_server_of_another_cluster_is_skipped() {
     drop(stream);
     tokio::time::sleep(s(1.0)).await;
     let error = client.get("k").await.unwrap_err().to_string();
-    assert!(error.contains("b:1: belongs to cluster cluster-2, not to cluster-1; skipped"), "{error}");
+    assert!(
+        error.contains("b:1: belongs to cluster cluster-2, not to cluster-1; skipped"),
+        "{error}"
+    );
     c.set(State::Up);
     let mut next = c.stream().await;
     next.resumed(1, &[(1, 5)], &[]).await;
@@ -488,7 +506,10 @@ async fn the_client_switches_to_a_newly_bootstrapped_cluster_once_its_sessions_e
     let (_a, _b) = (net.server_of("a:1", "cluster-2"), net.server_of("b:1", "cluster-2"));
     let error = client.get("k").await.unwrap_err().to_string();
     assert!(guard.is_held());
-    assert!(error.contains("a:1: belongs to cluster cluster-2, not to cluster-1; skipped"), "{error}");
+    assert!(
+        error.contains("a:1: belongs to cluster cluster-2, not to cluster-1; skipped"),
+        "{error}"
+    );
     assert_eq!((guard.lost().await, warned()), (LostReason::Expired, 0));
     client.get("k").await.unwrap();
     assert_eq!(warned(), 1);
@@ -506,7 +527,8 @@ async fn the_client_follows_a_leader_hint() {
     let _guard = stream.grant(&client, "k", s(9.0), 5).await;
     let metadata = [("leader_endpoint".to_owned(), "x:1".to_owned())];
     let details = ErrorDetails::with_error_info("NOT_LEADER", "raftlock", metadata);
-    let status = tonic::Status::with_error_details(tonic::Code::Unavailable, "not the leader", details);
+    let status =
+        tonic::Status::with_error_details(tonic::Code::Unavailable, "not the leader", details);
     for server in [&a, &b, &first] {
         server.set(State::Up);
         server.reject(Some(status.clone()));
@@ -545,7 +567,11 @@ async fn a_holder_fails_over_from_a_server_that_cannot_reach_the_leader() {
     let rejecting = tokio::spawn(async move {
         while let Some(op) = lost.op().await {
             let Op::Resume(resume) = op else { panic!("expected a resume: {op:?}") };
-            let error = v1::OpError { reason: "NOT_LEADER".into(), retry_after_ms: 50, ..Default::default() };
+            let error = v1::OpError {
+                reason: "NOT_LEADER".into(),
+                retry_after_ms: 50,
+                ..Default::default()
+            };
             let rejection = v1::SessionError { key: resume.key, session: 1, error: Some(error) };
             lost.send(Event::Error(rejection)).await;
         }
@@ -565,7 +591,8 @@ async fn a_pending_ttl_increase_does_not_delay_failover_past_the_current_lease()
     let (_net, _a, mut b, client, mut stream) = two().await;
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     stream.renews = false;
-    let asked = tokio::join!(tokio::time::timeout(s(0.5), guard.extend(s(3_600.0))), stream.renew()).1;
+    let asked =
+        tokio::join!(tokio::time::timeout(s(0.5), guard.extend(s(3_600.0))), stream.renew()).1;
     assert_eq!(asked.ttl_ms, 3_600_000);
     let queued = Instant::now();
     let mut next = b.stream().await;
@@ -620,7 +647,11 @@ async fn a_lost_request_is_detected_by_a_resume_and_resent() {
     let swallowed = Instant::now();
     // The server responds to all renewals, but not to this acquire.
     stream.resumed(1, &[(1, 5)], &[]).await;
-    assert!(swallowed.elapsed() >= s(2.0) && swallowed.elapsed() < s(2.1), "{:?}", swallowed.elapsed());
+    assert!(
+        swallowed.elapsed() >= s(2.0) && swallowed.elapsed() < s(2.1),
+        "{:?}",
+        swallowed.elapsed()
+    );
     assert_eq!(stream.acquire().await, first, "a retry is identical to the original request");
     // This time the cluster executes the acquire, but the response is lost.
     stream.resumed(1, &[(1, 5), (2, 6)], &[]).await;
@@ -672,8 +703,9 @@ async fn attempts(
     time: f64,
     mut handle: impl AsyncFnMut(Script),
 ) -> usize {
-    let dials =
-        |servers: &[&mut Node]| servers.iter().map(|server| net.dials(&server.address)).sum::<usize>();
+    let dials = |servers: &[&mut Node]| {
+        servers.iter().map(|server| net.dials(&server.address)).sum::<usize>()
+    };
     let (before, until, mut streams) = (dials(servers), Instant::now() + s(time), 0);
     while Instant::now() < until {
         for server in servers.iter_mut() {
@@ -701,7 +733,11 @@ async fn a_draining_server_without_a_healthy_alternative_causes_no_busy_loop() {
     b.set(State::Up);
     let metadata = [("leader_endpoint".to_owned(), "a:1".to_owned())];
     let details = ErrorDetails::with_error_info("NOT_LEADER", "raftlock", metadata);
-    b.reject(Some(tonic::Status::with_error_details(tonic::Code::Unavailable, "not the leader", details)));
+    b.reject(Some(tonic::Status::with_error_details(
+        tonic::Code::Unavailable,
+        "not the leader",
+        details,
+    )));
     let before = net.dials("b:1") + net.dials("c:1");
     for _ in 0..10 {
         stream.send(Event::Draining(v1::Draining {})).await;

@@ -379,7 +379,9 @@ async fn a_release_fails_if_the_cluster_reports_that_the_client_is_not_the_holde
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
     let releasing = tokio::spawn(guard.release());
     stream.release().await;
-    stream.outcome(1, 1, raftlock_proto::v1::ticket_outcome::Outcome::NotHolder(Default::default())).await;
+    stream
+        .outcome(1, 1, raftlock_proto::v1::ticket_outcome::Outcome::NotHolder(Default::default()))
+        .await;
     let error = releasing.await.unwrap().unwrap_err();
     assert!(matches!(error, Error::Lost(LostReason::NotHolder)), "{error}");
 }
@@ -411,7 +413,8 @@ fn suspendable() -> (Node, Client, Arc<AtomicU64>) {
     let slept = Arc::new(AtomicU64::new(0));
     let mut environment = net.environment().0;
     let (running, asleep) = (environment.clock.clone(), slept.clone());
-    environment.clock = Arc::new(move || running() + Duration::from_secs(asleep.load(Ordering::Relaxed)));
+    environment.clock =
+        Arc::new(move || running() + Duration::from_secs(asleep.load(Ordering::Relaxed)));
     let client = Client::builder().endpoints("a:1").environment(environment).lazy().unwrap();
     (server, client, slept)
 }

@@ -52,8 +52,11 @@ async fn release_or_finish_after_the_limit_frees_the_lock_and_reports_the_loss()
         let (_net, mut server, client) = pair().await;
         let mut stream = open_stream(&mut server, &client).await;
         let guard = overdue(&mut stream, client.lock("k")).await;
-        let ending =
-            if marks_done { tokio::spawn(guard.finish(s(60.0))) } else { tokio::spawn(guard.release()) };
+        let ending = if marks_done {
+            tokio::spawn(guard.finish(s(60.0)))
+        } else {
+            tokio::spawn(guard.release())
+        };
         assert_eq!(stream.release().await.keep_ms, 0);
         assert!(!ending.is_finished());
         stream.finished(1, 1).await;
@@ -105,9 +108,15 @@ async fn aborted_work_leaves_its_lease_to_expire() {
         grant(&mut stream, 1).await;
         stream.renews = false;
         if call == "lead" {
-            assert!(matches!(stream.op().await, Some(Op::Open(_))), "`lead` must not release first");
+            assert!(
+                matches!(stream.op().await, Some(Op::Open(_))),
+                "`lead` must not release first"
+            );
         } else {
-            assert!(matches!(working.await.unwrap(), Err(Error::Lost(LostReason::MaxHold))), "{call}");
+            assert!(
+                matches!(working.await.unwrap(), Err(Error::Lost(LostReason::MaxHold))),
+                "{call}"
+            );
             client.close().await;
             stream.ends().await;
         }

@@ -47,7 +47,10 @@ async fn the_default_connect_timeout_excludes_the_first_lookup() {
     }
     let (net, began) = (Net::default(), Instant::now());
     let error = with_slow_dns(&net, 1e6).connect().await.unwrap_err();
-    assert!(began.elapsed() < s(36.0) && error.to_string().contains("DNS lookup timed out"), "{error}");
+    assert!(
+        began.elapsed() < s(36.0) && error.to_string().contains("DNS lookup timed out"),
+        "{error}"
+    );
 
     let began = Instant::now();
     let error = with_slow_dns(&net, 5.1).connect_timeout(s(2.0)).connect().await.unwrap_err();
@@ -64,7 +67,8 @@ async fn a_lock_is_acquired_after_a_slow_lookup_and_kept_when_dns_hangs() {
         let net = Net::default();
         let mut server = net.server("a:1");
         let request = with_slow_dns(&net, 5.1).lazy().unwrap().lock("k");
-        let acquiring = tokio::spawn(wait.map_or(request.clone(), |wait| request.wait(wait)).into_future());
+        let acquiring =
+            tokio::spawn(wait.map_or(request.clone(), |wait| request.wait(wait)).into_future());
         let mut stream = server.stream().await;
         stream.open(1).await;
         stream.acquire().await;
@@ -123,7 +127,11 @@ async fn a_black_holed_endpoint_does_not_delay_retries_of_the_others() {
         electing.reject(None);
         let recovered = Instant::now();
         connecting.await.unwrap().unwrap();
-        assert!(recovered.elapsed() < s(0.8), "{:?} after an outage of {outage} s", recovered.elapsed());
+        assert!(
+            recovered.elapsed() < s(0.8),
+            "{:?} after an outage of {outage} s",
+            recovered.elapsed()
+        );
     }
 }
 
@@ -276,5 +284,8 @@ async fn mean_time_to_reconnect(others: State) -> f64 {
 async fn black_holed_servers_do_not_prolong_the_backoff() {
     let refusing = mean_time_to_reconnect(State::Down).await;
     let black_holed = mean_time_to_reconnect(State::BlackHole).await;
-    assert!(black_holed < refusing * 1.25, "{black_holed} s, but {refusing} s with refused connections");
+    assert!(
+        black_holed < refusing * 1.25,
+        "{black_holed} s, but {refusing} s with refused connections"
+    );
 }

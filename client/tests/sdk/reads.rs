@@ -60,7 +60,8 @@ async fn a_listing_gathers_all_pages() {
         let page = v1::ListLocksResponse { locks: vec![lock], next_page_token: next.into() };
         server.responses.lock().unwrap().pages.push_back(Ok(page));
     }
-    let names: Vec<String> = client.list("").await.unwrap().into_iter().map(|lock| lock.name).collect();
+    let names: Vec<String> =
+        client.list("").await.unwrap().into_iter().map(|lock| lock.name).collect();
     assert_eq!(names, ["a", "b", "c"]);
     let page = client.list_page("", None, 10).await.unwrap();
     assert!(page.locks.is_empty() && page.next.is_none());
@@ -79,10 +80,18 @@ async fn a_read_retries_transient_errors_on_another_server_and_returns_permanent
     assert!(started.elapsed() < s(2.0));
     assert!(a.has_stream() && b.has_stream(), "both servers were tried");
     for server in [&a, &b] {
-        server.responses.lock().unwrap().locks.push_back(Err(Status::invalid_argument("name too odd")));
+        server
+            .responses
+            .lock()
+            .unwrap()
+            .locks
+            .push_back(Err(Status::invalid_argument("name too odd")));
     }
     let error = client.get("k").await.unwrap_err();
-    assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::InvalidArgument, "name too odd"));
+    assert_eq!(
+        (error.kind(), error.to_string().as_str()),
+        (ErrorKind::InvalidArgument, "name too odd")
+    );
 }
 
 #[tokio::test(start_paused = true)]

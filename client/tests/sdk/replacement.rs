@@ -45,7 +45,8 @@ impl Setup {
         });
 
         let (sender, events) = raftlock::event_queue(EventFilter::All);
-        let client = net.builder(endpoints).environment(environment).event_queue(sender).lazy().unwrap();
+        let client =
+            net.builder(endpoints).environment(environment).event_queue(sender).lazy().unwrap();
         Setup { servers, proxy, client, events }
     }
 
@@ -242,7 +243,10 @@ async fn a_watch_leaves_a_server_that_is_behind_even_if_the_others_are_slow_to_c
         assert_eq!(setup.next_watch().await.0, other);
         assert!(ended.elapsed() < s(1.0), "{:?}", ended.elapsed());
 
-        assert_eq!(setup.failovers().await, ["server unavailable: too far behind the leader (NOT_SERVING)"]);
+        assert_eq!(
+            setup.failovers().await,
+            ["server unavailable: too far behind the leader (NOT_SERVING)"]
+        );
         assert!(guard.is_none_or(|guard| guard.is_held()));
     }
 }

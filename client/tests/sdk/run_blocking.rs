@@ -18,7 +18,8 @@ async fn a_job_keeps_its_lock_until_its_thread_returns() {
     let rival = cluster.connect().await;
     for end in ["cancel", "close", "return from main"] {
         let client = Client::connect(cluster.endpoints()).await.unwrap();
-        let ((began, has_begun), (finish, may_finish)) = (oneshot::channel(), mpsc::channel::<()>());
+        let ((began, has_begun), (finish, may_finish)) =
+            (oneshot::channel(), mpsc::channel::<()>());
         let work = move |stop| {
             began.send(stop).unwrap();
             let _ = may_finish.recv();
@@ -42,7 +43,9 @@ async fn a_job_keeps_its_lock_until_its_thread_returns() {
         assert!(matches!(rival.lock(end).wait(s(0.5)).await, Err(Error::WaitTimeout(_))), "{end}");
         assert!(!main.is_finished());
         drop((finish, exit));
-        drop(soon("the lock is free, without a done mark", rival.lock(end).acquire()).await.unwrap());
+        drop(
+            soon("the lock is free, without a done mark", rival.lock(end).acquire()).await.unwrap(),
+        );
     }
 }
 
@@ -79,8 +82,10 @@ async fn a_panic_reaches_the_caller_and_releases_the_lock() {
 #[test]
 fn no_runtime_is_needed() {
     let stub = Stub::new();
-    let mut job = Box::pin(stub.client().lock("k").with_lock(async |guard| guard.run_blocking(|_| 7).await));
-    let output = std::iter::repeat_with(std::thread::yield_now).find_map(|()| (&mut job).now_or_never());
+    let mut job =
+        Box::pin(stub.client().lock("k").with_lock(async |guard| guard.run_blocking(|_| 7).await));
+    let output =
+        std::iter::repeat_with(std::thread::yield_now).find_map(|()| (&mut job).now_or_never());
     assert_eq!(output.unwrap().unwrap().unwrap(), 7);
     assert!(!stub.is_held("k"));
 }
@@ -91,7 +96,8 @@ async fn the_work_runs_in_the_callers_span() {
     let guard = stub.client().lock("k").await.unwrap();
     let _default = tracing::dispatcher::set_default(&subscriber);
     let span = tracing::info_span!("import");
-    let work = move |_| tracing::dispatcher::with_default(&subscriber, || tracing::Span::current().id());
+    let work =
+        move |_| tracing::dispatcher::with_default(&subscriber, || tracing::Span::current().id());
     let seen = guard.run_blocking(work).instrument(span.clone()).await.unwrap();
     assert_eq!(seen, Some(span.id().unwrap()));
 }
@@ -100,10 +106,12 @@ async fn the_work_runs_in_the_callers_span() {
 fn a_pool_that_cannot_start_a_thread_causes_an_error_and_keeps_no_lock() {
     let stub = Stub::new();
     // No address space has room for this stack.
-    Builder::new_current_thread().thread_stack_size(usize::MAX / 2).build().unwrap().block_on(async {
-        let guard = stub.client().lock("k").await.unwrap();
-        assert!(matches!(guard.run_blocking(|_| ()).await, Err(Error::System(_))));
-        drop(guard);
-        assert!(!stub.is_held("k"));
-    });
+    Builder::new_current_thread().thread_stack_size(usize::MAX / 2).build().unwrap().block_on(
+        async {
+            let guard = stub.client().lock("k").await.unwrap();
+            assert!(matches!(guard.run_blocking(|_| ()).await, Err(Error::System(_))));
+            drop(guard);
+            assert!(!stub.is_held("k"));
+        },
+    );
 }

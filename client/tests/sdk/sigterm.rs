@@ -14,7 +14,8 @@ async fn after_sigterm_new_acquires_fail_and_a_done_mark_is_retried_through_an_o
     let mut cluster = Cluster::start(1).await;
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "sigterm::job", "--ignored", "--nocapture"]).stdout(Stdio::piped());
-    let mut child = command.env_clear().env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).spawn().unwrap();
+    let mut child =
+        command.env_clear().env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.ends_with("working")));
     cluster.kill(0).await;
@@ -26,7 +27,10 @@ async fn after_sigterm_new_acquires_fail_and_a_done_mark_is_retried_through_an_o
     tokio::time::sleep(s(2.0)).await;
     cluster.restart(0).await;
     wait::eventually("the process exits", async || child.try_wait().unwrap()).await;
-    assert!(matches!(cluster.connect().await.lock("job").wait(PATIENCE).await, Err(Error::Done(_))));
+    assert!(matches!(
+        cluster.connect().await.lock("job").wait(PATIENCE).await,
+        Err(Error::Done(_))
+    ));
 }
 
 #[tokio::test]

@@ -69,7 +69,8 @@ async fn a_release_cancels_the_reconnect_delay() {
 /// Also detects a busy loop in the client, which would keep tokio's paused clock from advancing and hang the test.
 #[tokio::test(start_paused = true)]
 async fn a_resume_that_becomes_due_during_the_reconnect_delay_is_deferred() {
-    let Holder { mut stream, second, guard, client: _client, first: _first, .. } = holder(30.0).await;
+    let Holder { mut stream, second, guard, client: _client, first: _first, .. } =
+        holder(30.0).await;
     second.set(State::Down);
     stream.send(Event::Draining(v1::Draining {})).await;
     stream.error(1, 0, raftlock_proto::reason::NOT_ATTACHED).await;
@@ -98,7 +99,8 @@ async fn no_standby_connection_is_opened_while_the_fleet_resumes() {
 
 #[tokio::test(start_paused = true)]
 async fn leaving_a_draining_server_needs_no_new_connection() {
-    let Holder { net, mut stream, mut second, guard, client: _client, first: _first } = holder(30.0).await;
+    let Holder { net, mut stream, mut second, guard, client: _client, first: _first } =
+        holder(30.0).await;
     let dials = || net.dials("a:1") + net.dials("b:1");
     let with_standby = dials();
     stream.send(Event::Draining(v1::Draining {})).await;
@@ -150,7 +152,8 @@ async fn an_unresponsive_standby_connection_is_replaced_in_time() {
 
 #[tokio::test(start_paused = true)]
 async fn a_holder_with_a_short_lease_reconnects_immediately() {
-    let Holder { first, mut second, stream, guard: _guard, client: _client, .. } = holder(5.0).await;
+    let Holder { first, mut second, stream, guard: _guard, client: _client, .. } =
+        holder(5.0).await;
     first.set(State::Down);
     drop(stream);
     let failed = Instant::now();
@@ -160,7 +163,8 @@ async fn a_holder_with_a_short_lease_reconnects_immediately() {
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_holder_tolerates_a_slow_renewal_but_still_fails_over_in_time() {
-    let Holder { net, mut second, mut stream, guard, client: _client, first: _first } = holder(30.0).await;
+    let Holder { net, mut second, mut stream, guard, client: _client, first: _first } =
+        holder(30.0).await;
     stream.renews = false;
     stream.renew().await;
     let dials = net.dials("a:1");

@@ -9,7 +9,8 @@ use raftlock_testing::wait::until;
 fn cluster() -> (Net, Table, Client) {
     let (net, table) = (Net::default(), Table::default());
     table.serve(&net, "a:1");
-    let client = Client::builder().endpoints("a:1").environment(net.threaded_environment()).lazy().unwrap();
+    let client =
+        Client::builder().endpoints("a:1").environment(net.threaded_environment()).lazy().unwrap();
     (net, table, client)
 }
 
@@ -49,8 +50,9 @@ fn a_panic_releases_the_lock() {
     let working = {
         let client = client.clone();
         std::thread::spawn(move || {
-            app()
-                .block_on(client.with_lock("k", async |_| std::panic::resume_unwind(Box::new("work failed"))))
+            app().block_on(
+                client.with_lock("k", async |_| std::panic::resume_unwind(Box::new("work failed"))),
+            )
         })
     };
     assert!(working.join().is_err());
@@ -117,8 +119,8 @@ fn a_forked_child_holds_no_locks_and_cannot_use_the_client() {
     let child = unsafe { libc::fork() };
     if child == 0 {
         let asked = block_on(client.lock("l").into_future());
-        let is_right =
-            !guard.is_held() && asked.is_err_and(|error| error.kind() == raftlock::ErrorKind::Forked);
+        let is_right = !guard.is_held()
+            && asked.is_err_and(|error| error.kind() == raftlock::ErrorKind::Forked);
         // SAFETY: `_exit` terminates the child immediately.
         unsafe { libc::_exit(if is_right { 0 } else { 1 }) }
     }

@@ -107,7 +107,9 @@ async fn a_watch_is_a_stream_that_ends_after_its_error() {
     let watch = client.watch_all("k");
     let (_, sender) = server.watch().await;
     sender.send(states(&[("k1", 5), ("k2", 6)], true)).await.unwrap();
-    let states = tokio::spawn(watch.map(|state| state.map(|lock| lock.name).map_err(|e| e.kind())).collect());
+    let states = tokio::spawn(
+        watch.map(|state| state.map(|lock| lock.name).map_err(|e| e.kind())).collect(),
+    );
     settle().await;
     client.close().await;
     let states: Vec<_> = states.await.unwrap();

@@ -157,7 +157,11 @@ async fn only_a_callback_that_does_not_return_signals_the_work_that_it_leaves_be
         let mut stream = open_stream(&mut server, &client).await;
         let (sender, left) = tokio::sync::oneshot::channel();
         let block = client.lock("k").ttl(s(9.0)).with_lock(async move |guard| {
-            let _ = sender.send((guard.begin_work().unwrap(), guard.cancellation_token(), guard.lost()));
+            let _ = sender.send((
+                guard.begin_work().unwrap(),
+                guard.cancellation_token(),
+                guard.lost(),
+            ));
             match end {
                 "returns" => {}
                 "panics" => panic!("a bad payment"),
@@ -207,7 +211,9 @@ async fn a_panic_skips_the_lock_delay_only_for_the_work_that_panicked() {
         let (_net, mut server, client) = pair().await;
         let mut stream = open_stream(&mut server, &client).await;
         let guard = with_delay(&mut stream, &client).await;
-        let work = async |panics: bool| if panics { panic!("a bad payment") } else { pending::<()>().await };
+        let work = async |panics: bool| {
+            if panics { panic!("a bad payment") } else { pending::<()>().await }
+        };
         let batch = async move { tokio::join!(guard.run(work(is_own)), work(!is_own)) };
         tokio::spawn(batch).await.unwrap_err();
         let started = Instant::now();
@@ -226,7 +232,10 @@ async fn a_done_mark_waits_for_metadata_updates_that_were_not_awaited() {
     tokio::spawn(async move { client.close().await });
     for step in ["1", "2"] {
         let op = stream.op().await;
-        assert!(matches!(&op, Some(Op::Annotate(update)) if update.metadata["step"] == step), "{op:?}");
+        assert!(
+            matches!(&op, Some(Op::Annotate(update)) if update.metadata["step"] == step),
+            "{op:?}"
+        );
         stream.granted(1, 1, 5).await;
     }
     assert_eq!(stream.release().await.keep_ms, 60_000);

@@ -41,7 +41,9 @@ async fn charge(State(service): State<Service>, Path(payment): Path<i64>) -> (St
         Ok(Payment::Declined) => (StatusCode::PAYMENT_REQUIRED, "declined".into()),
         Ok(Payment::Already(state)) => (StatusCode::CONFLICT, format!("already {state}")),
         Ok(Payment::NotFound) => (StatusCode::NOT_FOUND, "no such payment".into()),
-        Ok(Payment::TooOld) => (StatusCode::INTERNAL_SERVER_ERROR, "outcome unknown: do not retry".into()),
+        Ok(Payment::TooOld) => {
+            (StatusCode::INTERNAL_SERVER_ERROR, "outcome unknown: do not retry".into())
+        }
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("retry later: {error}")),
     }
 }
@@ -62,7 +64,8 @@ async fn main() -> Result<()> {
     let database = PgPool::connect(&std::env::var("DATABASE_URL").context("DATABASE_URL")?).await?;
     let locks = ClientBuilder::from_env()?.lazy()?; // lets the service start while RaftLock is down
     let service = Service { locks, provider: Provider(database.clone()), database };
-    let app = Router::new().route("/payments/{id}/charge", post(charge)).with_state(service.clone());
+    let app =
+        Router::new().route("/payments/{id}/charge", post(charge)).with_state(service.clone());
 
     let stop = CancellationToken::new();
     let mut sigterm = signal(SignalKind::terminate())?;

@@ -61,11 +61,19 @@ impl Service {
 
         // Each of these errors leaves the payment `charging`: the outcome is unknown.
         let charge = guard.run(timeout(PROVIDER_TIMEOUT, self.provider.charge(&key, cents)));
-        let response = charge.await.context("the lock was lost")?.context("the provider timed out")?;
+        let response =
+            charge.await.context("the lock was lost")?.context("the provider timed out")?;
         let is_approved = response.context("the provider failed")?;
 
         let state = if is_approved { "charged" } else { "declined" };
-        if query(RECORD).bind(id).bind(token).bind(state).fetch_all(&self.database).await?.is_empty() {
+        if query(RECORD)
+            .bind(id)
+            .bind(token)
+            .bind(state)
+            .fetch_all(&self.database)
+            .await?
+            .is_empty()
+        {
             return self.final_state(id).await;
         }
         Ok(if is_approved { Payment::Charged } else { Payment::Declined })

@@ -22,8 +22,7 @@ impl Provider {
     }
 
     async fn execute(&self, key: &str, cents: i64) -> Result<()> {
-        let call =
-            "INSERT INTO provider VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET calls = provider.calls + 1";
+        let call = "INSERT INTO provider VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET calls = provider.calls + 1";
         sqlx::query(call).bind(key).bind(cents).execute(&self.0).await?;
         Ok(())
     }

@@ -21,16 +21,24 @@ impl Service {
         let settled = election.lead(async |term| {
             let token = i64::from(term.token());
             while !stop.is_cancelled() {
-                let Some((id, cents)) = timeout(DATABASE_TIMEOUT, self.claim_settlement(token)).await??
+                let Some((id, cents)) =
+                    timeout(DATABASE_TIMEOUT, self.claim_settlement(token)).await??
                 else {
                     sleep(Duration::from_millis(200)).await;
                     continue;
                 };
-                timeout(PROVIDER_TIMEOUT, self.provider.pay_out(&format!("settlement:{id}"), cents))
-                    .await??;
-                let record = "UPDATE settlements SET ended = clock_timestamp() WHERE id = $1 AND token = $2";
-                timeout(DATABASE_TIMEOUT, query(record).bind(id).bind(token).execute(&self.database))
-                    .await??;
+                timeout(
+                    PROVIDER_TIMEOUT,
+                    self.provider.pay_out(&format!("settlement:{id}"), cents),
+                )
+                .await??;
+                let record =
+                    "UPDATE settlements SET ended = clock_timestamp() WHERE id = $1 AND token = $2";
+                timeout(
+                    DATABASE_TIMEOUT,
+                    query(record).bind(id).bind(token).execute(&self.database),
+                )
+                .await??;
             }
             Ok(())
         });
@@ -44,7 +52,9 @@ impl Service {
     async fn claim_settlement(&self, token: i64) -> Result<Option<(i64, i64)>> {
         let mut transaction = self.database.begin().await?;
         // Otherwise a leader that pauses in this transaction would block its successor.
-        query("SET LOCAL idle_in_transaction_session_timeout = '10s'").execute(&mut *transaction).await?;
+        query("SET LOCAL idle_in_transaction_session_timeout = '10s'")
+            .execute(&mut *transaction)
+            .await?;
         let fence = "INSERT INTO fences VALUES ('settlement', $1)
                      ON CONFLICT (resource) DO UPDATE SET token = $1 WHERE fences.token <= $1";
         let fenced = query(fence).bind(token).execute(&mut *transaction).await?;
@@ -55,10 +65,11 @@ impl Service {
         let resume = query_as(resume).bind(token).bind(RETRY_WINDOW);
         let id = match resume.fetch_optional(&mut *transaction).await? {
             Some((id, true)) => id,
-            Some((id, false)) => bail!("settlement {id} is too old to retry: look it up at the provider"),
+            Some((id, false)) => {
+                bail!("settlement {id} is too old to retry: look it up at the provider")
+            }
             None => {
-                let begin =
-                    "INSERT INTO settlements (token, began) VALUES ($1, clock_timestamp()) RETURNING id";
+                let begin = "INSERT INTO settlements (token, began) VALUES ($1, clock_timestamp()) RETURNING id";
                 let id: i64 = query_scalar(begin).bind(token).fetch_one(&mut *transaction).await?;
                 let assign = "UPDATE ledger SET settlement = $1 WHERE settlement IS NULL";
                 query(assign).bind(id).execute(&mut *transaction).await?;

@@ -40,15 +40,20 @@ impl Drop for Service {
 }
 
 async fn until(database: &PgPool, condition: &str) {
-    let is_true = async || sqlx::query_scalar::<_, bool>(condition).fetch_one(database).await.expect("read");
+    let is_true =
+        async || sqlx::query_scalar::<_, bool>(condition).fetch_one(database).await.expect("read");
     raftlock_testing::wait::eventually(condition, async || is_true().await.then_some(())).await;
 }
 
 #[tokio::test]
 async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
-    let database =
-        PgPool::connect(&std::env::var("DATABASE_URL").expect("a database")).await.expect("it responds");
-    sqlx::raw_sql(include_str!("../tables.sql")).execute(&database).await.expect("the database is empty");
+    let database = PgPool::connect(&std::env::var("DATABASE_URL").expect("a database"))
+        .await
+        .expect("it responds");
+    sqlx::raw_sql(include_str!("../tables.sql"))
+        .execute(&database)
+        .await
+        .expect("the database is empty");
     sqlx::query("INSERT INTO payments SELECT generate_series(1, 22), 500")
         .execute(&database)
         .await
@@ -77,7 +82,8 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
     sqlx::query(in_flight).execute(&mut *delay).await.expect("done");
     let revoke = async {
         until(&database, "SELECT state = 'charging' FROM payments WHERE id = 21").await;
-        let mut raftlock = Command::new(std::env::var("RAFTLOCK_PROGRAM").unwrap_or("raftlock".into()));
+        let mut raftlock =
+            Command::new(std::env::var("RAFTLOCK_PROGRAM").unwrap_or("raftlock".into()));
         raftlock.args(["revoke", "payment:21", "--now", "--endpoints", &locks.endpoints()]);
         assert!(raftlock.status().expect("it starts").success());
     };
@@ -91,7 +97,10 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
     // A holder that has not noticed its successor's claim records nothing.
     sqlx::query("INSERT INTO payments VALUES (23, 500)").execute(&database).await.expect("done");
     let mut delay = database.begin().await.expect("a transaction");
-    sqlx::query("INSERT INTO provider VALUES ('payment:23', 500)").execute(&mut *delay).await.expect("done");
+    sqlx::query("INSERT INTO provider VALUES ('payment:23', 500)")
+        .execute(&mut *delay)
+        .await
+        .expect("done");
     let overtake = async {
         until(&database, "SELECT state = 'charging' FROM payments WHERE id = 23").await;
         sqlx::query("UPDATE payments SET token = token + 1 WHERE id = 23")
@@ -103,10 +112,15 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
     assert_eq!(tokio::join!(services[2].charge(23), overtake).0.expect("it responds"), 503);
 
     until(&database, "SELECT count(settlement) = 23 FROM ledger").await;
-    until(&database, "SELECT sum(cents) = 0 AND count(*) FILTER (WHERE cents > 0) = 23 FROM provider").await;
+    until(
+        &database,
+        "SELECT sum(cents) = 0 AND count(*) FILTER (WHERE cents > 0) = 23 FROM provider",
+    )
+    .await;
     until(&database, "SELECT count(*) = 20 FROM provider WHERE cents > 0 AND calls = 1").await;
 
-    let forgotten = "INSERT INTO payments VALUES (24, 500, 'charging', 0, now() - interval '6 hours')";
+    let forgotten =
+        "INSERT INTO payments VALUES (24, 500, 'charging', 0, now() - interval '6 hours')";
     sqlx::query(forgotten).execute(&database).await.expect("done");
     assert_eq!(services[0].charge(24).await.expect("it responds"), 500);
 

@@ -66,7 +66,8 @@ impl Lab {
 
     /// Frees the lock under its holder, and returns that holder's fencing token.
     async fn revoke(&self) -> i64 {
-        let held = async || Some(i64::from(self.locks.get("payment:1").await.ok()?.holder()?.token));
+        let held =
+            async || Some(i64::from(self.locks.get("payment:1").await.ok()?.holder()?.token));
         let token = eventually("the lock is held", held).await;
         let request = RevokeRequest {
             resource_id: "payment:1".into(),
@@ -80,7 +81,8 @@ impl Lab {
     }
 
     async fn outcome(&self) -> String {
-        let (books, charges) = (books(&*self.db.lock().await), self.provider.charges.lock().await.len());
+        let (books, charges) =
+            (books(&*self.db.lock().await), self.provider.charges.lock().await.len());
         format!("{books}, charges={charges}, calls={}", *self.provider.calls.borrow())
     }
 }
@@ -172,7 +174,8 @@ async fn a_payment_cannot_be_canceled_once_the_provider_may_have_charged_it() {
 #[tokio::test]
 async fn a_failure_before_the_ledger_entry_records_nothing() {
     let lab = Lab::start().await;
-    let crash = "CREATE TRIGGER crash BEFORE INSERT ON ledger BEGIN SELECT RAISE(FAIL, 'crash'); END";
+    let crash =
+        "CREATE TRIGGER crash BEFORE INSERT ON ledger BEGIN SELECT RAISE(FAIL, 'crash'); END";
     lab.db.lock().await.execute_batch(crash).unwrap();
     lab.pay().await.expect_err("the ledger entry fails");
     lab.db.lock().await.execute_batch("DROP TRIGGER crash").unwrap();
@@ -225,8 +228,7 @@ async fn a_retried_or_stale_transfer_moves_no_money() {
     }
     lab.db.lock().await.execute("UPDATE accounts SET token = ?1 WHERE id = 2", [i64::MAX]).unwrap();
     transfer(&lab.locks, &lab.db, "second", (1, 2), 100).await.expect_err("the token is stale");
-    let stored =
-        "SELECT group_concat(balance) || ' ' || (SELECT group_concat(id) FROM transfers) FROM accounts";
+    let stored = "SELECT group_concat(balance) || ' ' || (SELECT group_concat(id) FROM transfers) FROM accounts";
     let stored: String = lab.db.lock().await.query_row(stored, [], |row| row.get(0)).unwrap();
     assert_eq!(stored, "800,100 first");
 }
@@ -260,7 +262,10 @@ async fn an_invalid_transfer_moves_no_money() {
 async fn a_missing_payment_and_an_old_one_have_their_own_errors() {
     let lab = Lab::start().await;
     for (setup, error) in [
-        ("UPDATE payments SET state = 'charging', began = unixepoch() - 6 * 3600", Rejected::TooOld),
+        (
+            "UPDATE payments SET state = 'charging', began = unixepoch() - 6 * 3600",
+            Rejected::TooOld,
+        ),
         ("DELETE FROM payments", Rejected::NoSuchPayment),
     ] {
         lab.db.lock().await.execute_batch(setup).unwrap();

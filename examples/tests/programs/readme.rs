@@ -20,7 +20,11 @@ const COMPILED: [&str; 2] = [include_str!("../../first_lock.rs"), include_str!("
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
-async fn campaign<F>(client: &Client, my_addr: &str, run_scheduler: impl Fn(FencingToken) -> F) -> Outcome
+async fn campaign<F>(
+    client: &Client,
+    my_addr: &str,
+    run_scheduler: impl Fn(FencingToken) -> F,
+) -> Outcome
 where
     F: Future<Output = ()>,
 {
@@ -52,7 +56,10 @@ async fn report(client: &Client, send_report: impl AsyncFn(FencingToken) -> Outc
 /// The fenced code blocks in a Markdown page that are tagged with `language`.
 fn blocks(page: &str, language: &str) -> Vec<String> {
     let parts = page.split("```").skip(1).step_by(2);
-    parts.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).map(unindented).collect()
+    parts
+        .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
+        .map(unindented)
+        .collect()
 }
 
 fn unindented(code: &str) -> String {
@@ -98,8 +105,9 @@ async fn the_per_row_fencing_sql_rejects_an_earlier_holder() {
     let statements = &blocks(FENCING, "sql")[0];
     let (column, update) = statements.split_once("\n\n").expect("two statements");
     database.execute_batch(column).expect("it is SQL");
-    let write =
-        |token: FencingToken| database.execute(update, (i64::from(token), "text", 42)).expect("it is SQL");
+    let write = |token: FencingToken| {
+        database.execute(update, (i64::from(token), "text", 42)).expect("it is SQL")
+    };
     assert_eq!(write(late), 1);
     assert_eq!(write(early), 0, "a later holder has already written");
     cluster.end().await;

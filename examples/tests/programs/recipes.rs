@@ -17,17 +17,20 @@ fn on_one_line(code: &str) -> String {
 }
 
 fn handles_money(code: &str) -> bool {
-    let is_money =
-        |word: &str| ["pay", "charge", "charged", "charging", "cents", "ledger", "balance"].contains(&word);
+    let is_money = |word: &str| {
+        ["pay", "charge", "charged", "charging", "cents", "ledger", "balance"].contains(&word)
+    };
     code.to_lowercase().split(|c: char| !c.is_alphabetic()).any(is_money)
 }
 
 #[test]
 fn all_payment_code_in_the_manual_is_an_excerpt_of_a_recipe() {
-    let sources = Vec::from_iter(RECIPES.iter().chain([&TABLES]).map(|path| on_one_line(&read(path))));
+    let sources =
+        Vec::from_iter(RECIPES.iter().chain([&TABLES]).map(|path| on_one_line(&read(path))));
     let mut excerpts = 0;
     for (path, page) in text_files("").iter().filter(|(path, _)| path.ends_with(".md")) {
-        let blocks = page.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
+        let blocks =
+            page.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
         for (_, code) in blocks.filter(|(_, code)| handles_money(code)) {
             let is_excerpt = sources.iter().any(|source| source.contains(&on_one_line(code)));
             assert!(is_excerpt, "{path} has payment code that is in no recipe:\n{code}");

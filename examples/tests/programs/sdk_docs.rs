@@ -11,11 +11,14 @@ fn read(file: &str) -> String {
 
 /// The source files of the modules that `lib.rs` exports, or re-exports items from.
 fn exported_files(lib: &str) -> BTreeSet<String> {
-    let exported = lib.lines().zip(lib.lines().skip(1)).filter(|(above, _)| *above != "#[doc(hidden)]");
-    let paths =
-        exported.filter_map(|(_, line)| line.strip_prefix("pub use ").or(line.strip_prefix("pub mod ")));
+    let exported =
+        lib.lines().zip(lib.lines().skip(1)).filter(|(above, _)| *above != "#[doc(hidden)]");
+    let paths = exported
+        .filter_map(|(_, line)| line.strip_prefix("pub use ").or(line.strip_prefix("pub mod ")));
     let modules = paths.map(|path| {
-        path.rsplit_once("::").map_or(path.trim_end_matches(';'), |(module, _)| module).replace("::", "/")
+        path.rsplit_once("::")
+            .map_or(path.trim_end_matches(';'), |(module, _)| module)
+            .replace("::", "/")
     });
     modules
         .filter(|module| !module.starts_with("tokio_util"))
@@ -34,12 +37,16 @@ fn problems(text: &str) -> Vec<String> {
             above.extend([line, "\n"]);
             continue;
         }
-        let blocks = above.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
+        let blocks =
+            above.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
         let examples: Vec<(&str, &str)> =
             blocks.filter(|(tag, _)| !["text", "toml", "sh"].contains(tag)).collect();
         for (tag, code) in &examples {
             if !["", "rust", "standalone_crate"].contains(tag) || !code.contains("assert") {
-                problems.push(format!("{}: the example must run, and assert something: {line}", at + 1));
+                problems.push(format!(
+                    "{}: the example must run, and assert something: {line}",
+                    at + 1
+                ));
             }
         }
         if examples.is_empty() && needs_example(&lines[at..]) && !above.contains("#[doc(hidden)]") {
@@ -53,9 +60,11 @@ fn problems(text: &str) -> Vec<String> {
 /// Whether these lines begin with a public type, or with a public function that returns a future.
 fn needs_example(lines: &[&str]) -> bool {
     let Some(item) = lines[0].strip_prefix("pub ") else { return false };
-    let returned = lines.iter().take_while(|line| **line != "}").find_map(|line| line.rsplit_once(") -> "));
+    let returned =
+        lines.iter().take_while(|line| **line != "}").find_map(|line| line.rsplit_once(") -> "));
     ["struct ", "enum ", "trait ", "type ", "async fn "].iter().any(|kind| item.starts_with(kind))
-        || item.starts_with("fn ") && returned.is_some_and(|(_, returned)| returned.contains("Future"))
+        || item.starts_with("fn ")
+            && returned.is_some_and(|(_, returned)| returned.contains("Future"))
 }
 
 #[test]
@@ -72,8 +81,12 @@ fn each_type_and_each_future_has_an_example_that_runs() {
 
 #[test]
 fn an_example_that_is_missing_or_does_not_run_is_detected() {
-    for item in ["pub struct A;", "pub enum A {}", "pub async fn a() {}", "pub fn a(\n) -> impl Future {\n}"]
-    {
+    for item in [
+        "pub struct A;",
+        "pub enum A {}",
+        "pub async fn a() {}",
+        "pub fn a(\n) -> impl Future {\n}",
+    ] {
         let with = |tag: &str, code: &str| {
             problems(&format!("/// ```{tag}\n/// {code}\n/// ```\n#[a]\n{item}")).len()
         };

@@ -27,7 +27,12 @@ async fn after_printing(mut child: Child, text: &'static str) -> Child {
     let read = tokio::task::spawn_blocking(move || {
         let (mut printed, mut byte) = (Vec::new(), [0]);
         while !printed.ends_with(text.as_bytes()) {
-            child.stdout.as_mut().expect("piped").read_exact(&mut byte).expect("the child is running");
+            child
+                .stdout
+                .as_mut()
+                .expect("piped")
+                .read_exact(&mut byte)
+                .expect("the child is running");
             printed.extend(byte);
         }
         child
@@ -46,11 +51,14 @@ async fn output(child: Child) -> String {
 /// The example runs three candidates in one process. After SIGTERM, neither of the waiting candidates may become the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_finishes_its_work_and_releases_the_lock() {
-    let cluster =
-        Cluster::start_with(1, |config| config.http_listen = HttpListen::At("127.0.0.1:0".to_owned())).await;
+    let cluster = Cluster::start_with(1, |config| {
+        config.http_listen = HttpListen::At("127.0.0.1:0".to_owned())
+    })
+    .await;
     let client = cluster.connect().await;
     let mut command = Command::new(built("leader_election"));
-    let child = command.arg(format!("--endpoints={}", cluster.endpoints())).stdout(Stdio::piped()).spawn();
+    let child =
+        command.arg(format!("--endpoints={}", cluster.endpoints())).stdout(Stdio::piped()).spawn();
     let child = after_printing(child.expect("it was built"), " is the leader,").await;
     let leads = async || client.get("scheduler").await.ok()?.holder().map(|leader| leader.token);
     let first = wait::eventually("one leads", leads).await;
@@ -77,7 +85,8 @@ async fn a_holder_keeps_running_but_acquires_no_further_locks() {
     let mut command = Command::new(std::env::current_exe().expect("a test has a path"));
     command.args(["--exact", "sigterm::holder", "--ignored", "--nocapture"]);
     command.env_clear().env("RAFTLOCK_ENDPOINTS", cluster.endpoints()).stdout(Stdio::piped());
-    let child = after_printing(command.spawn().expect("the test binary"), "holds the first lock").await;
+    let child =
+        after_printing(command.spawn().expect("the test binary"), "holds the first lock").await;
     terminate_twice(&child).await;
     let output = output(child).await;
     assert!(output.contains("none: true, in time: true, stopped: true"), "{output}");
@@ -96,7 +105,8 @@ async fn holder() {
     let stopped = matches!(itself, Ok(Err(Error::Stopped))) && stop.is_cancelled();
     let none = client.lock("second").try_acquire().await.expect("a response").is_none();
     let waited = client.lock("second").wait(Duration::from_millis(100)).await;
-    let in_time = matches!(waited, Err(Error::WaitTimeout(timeout)) if timeout.unreachable.is_empty());
+    let in_time =
+        matches!(waited, Err(Error::WaitTimeout(timeout)) if timeout.unreachable.is_empty());
     println!("none: {none}, in time: {in_time}, stopped: {stopped}");
     drop(first);
     std::future::pending::<()>().await;

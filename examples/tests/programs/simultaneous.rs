@@ -95,8 +95,12 @@ impl Terminals {
     /// Waits until a process reports that it holds the lock. Returns the process and its token.
     fn winner(&mut self) -> (usize, u64) {
         self.wait_for("a process acquires the lock", |line| {
-            let token =
-                line.text.split("acquired example-key with fencing token ").nth(1)?.split(' ').next()?;
+            let token = line
+                .text
+                .split("acquired example-key with fencing token ")
+                .nth(1)?
+                .split(' ')
+                .next()?;
             Some((line.who, token.parse().expect("a token is a number")))
         })
     }
@@ -180,10 +184,12 @@ fn hands_over_on_exit(how: Formation, order: [usize; 3]) {
 /// One process acquires the lock and is killed. The next waiter gets the lock when the lease expires, and not earlier.
 fn expires_after_a_kill(how: Formation) {
     let ttl = Duration::from_secs(6);
-    let mut three = Terminals::start(how, [0, 1, 2], &["--ttl=6", "--renew-after=3600", "--every=1"]);
+    let mut three =
+        Terminals::start(how, [0, 1, 2], &["--ttl=6", "--renew-after=3600", "--every=1"]);
     let (winner, token) = three.winner();
     let names = three.names.clone();
-    let others: Vec<&str> = (0..3).filter(|who| *who != winner).map(|who| names[who].as_str()).collect();
+    let others: Vec<&str> =
+        (0..3).filter(|who| *who != winner).map(|who| names[who].as_str()).collect();
     three.wait_for_waiters(winner, &others);
     three.signal(winner, libc::SIGKILL);
     let (next, higher) = three.winner();
@@ -223,10 +229,12 @@ fn a_start_time_in_the_past_means_tomorrow() {
     let address = ports.addresses[0].as_str();
     let earlier = (Local::now() - Duration::from_secs(300)).format("%T").to_string();
     let mut command = Command::new(run::built("simultaneous"));
-    let mut process = command.args([address, address, &earlier]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut process =
+        command.args([address, address, &earlier]).stdout(Stdio::piped()).spawn().unwrap();
     let lines = BufReader::new(process.stdout.take().unwrap()).lines().map_while(Result::ok);
-    let waits =
-        lines.filter_map(|line| line.split("starting in ").nth(1)?.split(' ').next()?.parse().ok()).next();
+    let waits = lines
+        .filter_map(|line| line.split("starting in ").nth(1)?.split(' ').next()?.parse().ok())
+        .next();
     process.kill().and_then(|()| process.wait()).unwrap();
     // Daylight saving time may begin or end meanwhile.
     assert!(waits.is_some_and(|seconds| (22 * 3600..25 * 3600).contains(&seconds)), "{waits:?}");

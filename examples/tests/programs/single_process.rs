@@ -32,13 +32,21 @@ fn each_payment_is_charged_once() {
 #[test]
 fn runs_finish_once_and_never_overlap_although_one_crashes_and_one_is_slow() {
     let ended = run_successfully("job_scheduler");
-    let (began, finished) = (ended.all(" is running the report of "), ended.all(" finished the report of "));
-    assert_eq!((finished.len(), finished.iter().collect::<BTreeSet<_>>().len()), (4, 4), "{}", ended.output);
+    let (began, finished) =
+        (ended.all(" is running the report of "), ended.all(" finished the report of "));
+    assert_eq!(
+        (finished.len(), finished.iter().collect::<BTreeSet<_>>().len()),
+        (4, 4),
+        "{}",
+        ended.output
+    );
     assert_eq!(began[1..], finished, "{}", ended.output);
-    let event =
-        |line: &str| ["running", "crashes", "slow", "finished"].into_iter().find(|word| line.contains(word));
+    let event = |line: &str| {
+        ["running", "crashes", "slow", "finished"].into_iter().find(|word| line.contains(word))
+    };
     let events = Vec::from_iter(ended.output.lines().filter_map(event)).join(" ");
-    let expected = format!("running crashes running slow finished{}", " running finished".repeat(3));
+    let expected =
+        format!("running crashes running slow finished{}", " running finished".repeat(3));
     assert_eq!(events, expected, "{}", ended.output);
 }
 

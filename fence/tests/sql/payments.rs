@@ -37,7 +37,8 @@ pub type Charge = fn(&mut dyn Session, payment: u64, token: u64) -> Result<bool,
 
 /// Charges a payment without checking the fencing token.
 pub fn unchecked(session: &mut dyn Session, payment: u64, token: u64) -> Result<bool, Failure> {
-    let charge = format!("UPDATE payments SET state = 'charged', token = {token} WHERE id = {payment}");
+    let charge =
+        format!("UPDATE payments SET state = 'charged', token = {token} WHERE id = {payment}");
     Ok(session.execute(&charge)? > 0)
 }
 
@@ -50,7 +51,11 @@ pub fn with_a_table(session: &mut dyn Session, payment: u64, token: u64) -> Resu
     Ok(session.execute(&raise)? > 0 && unchecked(session, payment, token)?)
 }
 
-pub fn with_a_mysql_table(session: &mut dyn Session, payment: u64, token: u64) -> Result<bool, Failure> {
+pub fn with_a_mysql_table(
+    session: &mut dyn Session,
+    payment: u64,
+    token: u64,
+) -> Result<bool, Failure> {
     session.execute(&interpolate(sql::MYSQL_RAISE, &[&resource(payment), &token.to_string()]))?;
     let highest = session.number(&interpolate(sql::MYSQL_HIGHEST, &[&resource(payment)]))?;
     Ok(highest <= token && unchecked(session, payment, token)?)
@@ -103,7 +108,9 @@ impl Database<'_> {
             thread::sleep(Duration::from_millis(random.u64(..=SLOW_MS_MAX)));
             let charged = loop {
                 match self.transaction(&mut *session, payment, token, charge) {
-                    Err(Failure::Conflict) => session.execute("ROLLBACK").expect("it can always roll back"),
+                    Err(Failure::Conflict) => {
+                        session.execute("ROLLBACK").expect("it can always roll back")
+                    }
                     charged => break charged.expect("valid statements"),
                 };
             };
@@ -151,11 +158,13 @@ impl Database<'_> {
 
     fn reset(&self) {
         let mut session = (self.connect)();
-        for statement in ["DELETE FROM fences", "DELETE FROM payments", "DELETE FROM stale_writes"] {
+        for statement in ["DELETE FROM fences", "DELETE FROM payments", "DELETE FROM stale_writes"]
+        {
             session.execute(statement).expect("an empty table");
         }
         for payment in 1..=PAYMENTS {
-            let insert = format!("INSERT INTO payments (id, state, token) VALUES ({payment}, 'open', 0)");
+            let insert =
+                format!("INSERT INTO payments (id, state, token) VALUES ({payment}, 'open', 0)");
             session.execute(&insert).expect("a payment");
         }
     }

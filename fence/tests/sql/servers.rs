@@ -23,8 +23,8 @@ struct Client {
 impl Client {
     /// Starts the client command that the environment variable `variable` specifies.
     fn start(variable: &str, options: &[&str], end: &'static str) -> Client {
-        let command =
-            std::env::var(variable).unwrap_or_else(|_| panic!("no {variable}: run tests/external/run sql"));
+        let command = std::env::var(variable)
+            .unwrap_or_else(|_| panic!("no {variable}: run tests/external/run sql"));
         let mut words = command.split_whitespace();
         let (responses, output) = pipe().expect("a pipe");
         let mut process = Command::new(words.next().expect("a command"))
@@ -55,7 +55,9 @@ impl Client {
         };
         // These SQLSTATEs require retrying the transaction: a serialization failure, and PostgreSQL's deadlock error.
         match printed.contains("ERROR") {
-            true if printed.contains("40001") || printed.contains("40P01") => Err(Failure::Conflict),
+            true if printed.contains("40001") || printed.contains("40P01") => {
+                Err(Failure::Conflict)
+            }
             true => Err(Failure::Other(format!("{statement}: {printed}"))),
             false => Ok((printed, changed)),
         }
@@ -88,7 +90,8 @@ fn connected(mut client: Client, statements: &[&str]) -> Box<dyn Session> {
     Box::new(client)
 }
 
-const PAYMENTS: &str = "CREATE TABLE payments (id bigint PRIMARY KEY, state varchar(20), token bigint)";
+const PAYMENTS: &str =
+    "CREATE TABLE payments (id bigint PRIMARY KEY, state varchar(20), token bigint)";
 const STALE_WRITES: &str = "CREATE TABLE stale_writes (token bigint)";
 
 fn psql(statements: &[&str]) -> Box<dyn Session> {
@@ -136,7 +139,8 @@ fn check_mysql(variable: &str) {
     mysql_client(variable, &["USE bank", two_resources]);
     for level in ["READ COMMITTED", "REPEATABLE READ"] {
         let set = format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}");
-        let database = Database { connect: &|| mysql_client(variable, &["USE bank", &set]), begin: "BEGIN" };
+        let database =
+            Database { connect: &|| mysql_client(variable, &["USE bank", &set]), begin: "BEGIN" };
         for charge in [with_a_column, with_a_mysql_table] {
             database.assert_rejects_stale_writes(charge);
             assert_eq!(database.accepts_stale_write_after_read(charge), Ok(false), "{level}");

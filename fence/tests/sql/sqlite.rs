@@ -46,7 +46,10 @@ fn with_payments(test: impl FnOnce(&Database)) {
     let path = dir.path().join("payments.db");
     let connection = open(&path);
     connection.pragma_update(None, "journal_mode", "wal").expect("a pragma");
-    connection.execute_batch(PAYMENTS).and_then(|()| connection.execute_batch(sql::TABLE)).expect("tables");
+    connection
+        .execute_batch(PAYMENTS)
+        .and_then(|()| connection.execute_batch(sql::TABLE))
+        .expect("tables");
     test(&Database { connect: &|| Box::new(open(&path)), begin: "BEGIN IMMEDIATE" });
 }
 

@@ -17,8 +17,8 @@ use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{
-    BatchError, BatchOperation, BatchRequest, LockRequest, LockResponse, RenewRequest, RenewResponse,
-    UnlockRequest, UnlockResponse,
+    BatchError, BatchOperation, BatchRequest, LockRequest, LockResponse, RenewRequest,
+    RenewResponse, UnlockRequest, UnlockResponse,
 };
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -69,7 +69,12 @@ macro_rules! batched_calls {
 
 impl Batcher {
     pub fn new(channel: ServerChannel, limit: Duration) -> Batcher {
-        Batcher { channel, limit, waiting: Mutex::default(), is_unsupported: AtomicBool::new(false) }
+        Batcher {
+            channel,
+            limit,
+            waiting: Mutex::default(),
+            is_unsupported: AtomicBool::new(false),
+        }
     }
 
     /// A client for the calls that are never batched.
@@ -97,13 +102,16 @@ impl Batcher {
         if is_first {
             tokio::spawn(self.clone().flush(headers.clone()));
         }
-        result.await.unwrap_or_else(|_| Some(Err(Status::unknown("the batch ended without a result"))))
+        result
+            .await
+            .unwrap_or_else(|_| Some(Err(Status::unknown("the batch ended without a result"))))
     }
 
     async fn flush(self: Arc<Self>, headers: MetadataMap) {
         // Lets the other Redis connections that are readable add their calls.
         tokio::task::yield_now().await;
-        let mut calls = self.waiting().remove(&headers.get("authorization").cloned()).unwrap_or_default();
+        let mut calls =
+            self.waiting().remove(&headers.get("authorization").cloned()).unwrap_or_default();
         calls.retain(|(_, caller)| !caller.is_closed());
         let mut batches = Vec::new();
         while !calls.is_empty() {
@@ -114,12 +122,16 @@ impl Batcher {
     }
 
     async fn send(&self, calls: Vec<Waiting>, headers: &MetadataMap) {
-        let operation = |(operation, caller)| (BatchOperation { operation: Some(operation) }, Some(caller));
+        let operation =
+            |(operation, caller)| (BatchOperation { operation: Some(operation) }, Some(caller));
         let (operations, mut callers): (Vec<_>, Vec<_>) = calls.into_iter().map(operation).unzip();
         let mut failure = None;
         if operations.len() > 1 {
-            let request =
-                Request::from_parts(headers.clone(), Extensions::new(), BatchRequest { operations });
+            let request = Request::from_parts(
+                headers.clone(),
+                Extensions::new(),
+                BatchRequest { operations },
+            );
             match self.call(request, &mut callers).await {
                 Ok(()) => return,
                 Err(BatchFailure::Unsupported) => {}
@@ -149,7 +161,8 @@ impl Batcher {
             for result in response.results {
                 let caller = callers.get_mut(result.index as usize).and_then(Option::take);
                 if let Some((caller, outcome)) = caller.zip(result.outcome) {
-                    let response = Response::from_parts(headers.clone(), outcome, Extensions::new());
+                    let response =
+                        Response::from_parts(headers.clone(), outcome, Extensions::new());
                     let _ = caller.send(Some(Ok(response)));
                 }
             }

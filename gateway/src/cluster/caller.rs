@@ -196,7 +196,10 @@ mod tests {
             let Ok(mut connection) = h2::server::handshake(socket).await else { return };
             while let Some(Ok((request, mut respond))) = connection.accept().await {
                 let is_valid = request.headers()["authorization"] == "Bearer right";
-                if is_first_leader && !is_valid && self.freezes_on_invalid_password.load(Ordering::Relaxed) {
+                if is_first_leader
+                    && !is_valid
+                    && self.freezes_on_invalid_password.load(Ordering::Relaxed)
+                {
                     self.has_frozen.store(true, Ordering::Relaxed);
                     std::future::pending::<()>().await;
                 }

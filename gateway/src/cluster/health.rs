@@ -42,8 +42,10 @@ impl Health {
         let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
         probe.take_if(|probe| probe.task.is_finished() || responded > Some(probe.since));
         if responded.is_none_or(|responded| now - responded >= waited.max(PROBE_INTERVAL)) {
-            let probe =
-                probe.get_or_insert_with(|| HealthProbe { since: now, task: self.spawn_probe(credentials) });
+            let probe = probe.get_or_insert_with(|| HealthProbe {
+                since: now,
+                task: self.spawn_probe(credentials),
+            });
             probe.since = probe.since.min(now.checked_sub(waited).unwrap_or(now));
         }
         match probe.as_ref().map(|probe| now - probe.since).filter(|silence| *silence >= PATIENCE) {

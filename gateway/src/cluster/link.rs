@@ -40,9 +40,14 @@ impl Credentials {
     pub fn password(password: &[u8]) -> Result<Credentials, Rejection> {
         let token = str::from_utf8(password).ok().map(str::trim);
         let token = token.filter(|token| (1..=TOKEN_BYTES_MAX).contains(&token.len()));
-        token.and_then(|token| header(&format!("Bearer {token}"))).map(Credentials::Client).ok_or_else(|| {
-            Rejection::NoAuth("the password must be an auth token from the servers' ACL file".to_owned())
-        })
+        token
+            .and_then(|token| header(&format!("Bearer {token}")))
+            .map(Credentials::Client)
+            .ok_or_else(|| {
+                Rejection::NoAuth(
+                    "the password must be an auth token from the servers' ACL file".to_owned(),
+                )
+            })
     }
 
     /// Invalid credentials that only a server without an ACL file accepts. Unlike a wrong auth token, they are not audit-logged.
@@ -101,7 +106,8 @@ impl Dialer {
     pub async fn dial(&self, target: &ConnectTarget) -> Result<Link, DialError> {
         let own_token = self.own_token(target).await?;
         let open = async {
-            raftlock::channel((self.environment.dial)(target.clone()).await?, target, None, PING).await
+            raftlock::channel((self.environment.dial)(target.clone()).await?, target, None, PING)
+                .await
         };
         let channel = timeout(DIAL_LIMIT, open).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let channel = channel.map_err(|error| DialError::Failed(error.to_string()))?;
@@ -115,18 +121,25 @@ impl Dialer {
             Err(Miss::Rejected(Rejection::NoAuth(_))) => Ok(link),
             Ok(_) => Err(DialError::NoAclFile),
             Err(Miss::Rejected(rejection)) => Err(DialError::Failed(rejection.to_string())),
-            Err(Miss::NotExecuted(why) | Miss::Busy(why) | Miss::Unknown(why)) => Err(DialError::Failed(why)),
+            Err(Miss::NotExecuted(why) | Miss::Busy(why) | Miss::Unknown(why)) => {
+                Err(DialError::Failed(why))
+            }
         }
     }
 
     /// The `authorization` header for the gateway's own auth token. A token file is reread on each call.
-    async fn own_token(&self, target: &ConnectTarget) -> Result<Option<AsciiMetadataValue>, DialError> {
+    async fn own_token(
+        &self,
+        target: &ConnectTarget,
+    ) -> Result<Option<AsciiMetadataValue>, DialError> {
         let Some(token) = &self.environment.auth_token else { return Ok(None) };
-        let text =
-            token.header(&target.address).await.map_err(|error| DialError::Failed(error.to_string()))?;
-        header(&text)
-            .map(Some)
-            .ok_or_else(|| DialError::Failed("the auth token contains invalid characters".to_owned()))
+        let text = token
+            .header(&target.address)
+            .await
+            .map_err(|error| DialError::Failed(error.to_string()))?;
+        header(&text).map(Some).ok_or_else(|| {
+            DialError::Failed("the auth token contains invalid characters".to_owned())
+        })
     }
 
     /// Makes a call once.
@@ -141,7 +154,9 @@ impl Dialer {
             // The client has sent no password. Reject the call here, because servers with an [anonymous] principal would allow
             // it.
             Credentials::Gateway if self.is_public => {
-                return Err(Miss::Rejected(Rejection::NoAuth("Authentication required.".to_owned())));
+                return Err(Miss::Rejected(Rejection::NoAuth(
+                    "Authentication required.".to_owned(),
+                )));
             }
             Credentials::Gateway => link.own_token.clone(),
             Credentials::Client(header) if link.is_confidential => Some(header.clone()),
@@ -156,7 +171,9 @@ impl Dialer {
             request.metadata_mut().insert("authorization", header);
         }
         if let Credentials::Client(_) = credentials {
-            request.metadata_mut().insert(SHARED_CONNECTION_KEY, AsciiMetadataValue::from_static("1"));
+            request
+                .metadata_mut()
+                .insert(SHARED_CONNECTION_KEY, AsciiMetadataValue::from_static("1"));
         }
         let miss = match timeout(ATTEMPT_LIMIT, send(link.client.clone(), request)).await {
             Ok(Ok(response)) => return Ok(response),
@@ -180,8 +197,13 @@ pub async fn greet(client: LockClient, request: Request<()>) -> Result<Response<
 
 /// Like [`greet`], but sends [`Credentials::invented`]. The caller keeps its valid credentials, because it needs them to find the next
 /// leader if this server does not respond.
-pub async fn greet_as_stranger(client: LockClient, mut request: Request<()>) -> Result<Response<()>, Status> {
-    request.metadata_mut().insert("authorization", AsciiMetadataValue::from_static(INVENTED_HEADER));
+pub async fn greet_as_stranger(
+    client: LockClient,
+    mut request: Request<()>,
+) -> Result<Response<()>, Status> {
+    request
+        .metadata_mut()
+        .insert("authorization", AsciiMetadataValue::from_static(INVENTED_HEADER));
     greet(client, request).await
 }
 
@@ -193,7 +215,9 @@ fn classify(status: &Status) -> Miss {
     // RaftLock servers attach an `ErrorInfo`, so a status without one comes from a proxy or from the transport.
     let Some(info) = status.get_details_error_info() else { return Miss::Unknown(message) };
     match (status.code(), info.reason.as_str()) {
-        (_, reason::NO_LEADER | reason::NOT_LEADER | reason::NOT_CONFIGURED) => Miss::NotExecuted(message),
+        (_, reason::NO_LEADER | reason::NOT_LEADER | reason::NOT_CONFIGURED) => {
+            Miss::NotExecuted(message)
+        }
         (_, reason::REQUEST_ID_FINISHED) => Miss::Rejected(Rejection::Canceled(message)),
         (_, reason::QUEUE_BUSY) => Miss::Busy(message),
         // UNAVAILABLE does not prove that nothing was executed: a server also uses it to end running calls, for example when a

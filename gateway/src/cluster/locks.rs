@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use raftlock_proto::REDIS_REQUEST_ID;
 use raftlock_proto::v1::{
-    GetLockRequest, GetLockResponse, LockRequest, LockResponse, RenewRequest, UnlockRequest, UnlockResponse,
+    GetLockRequest, GetLockResponse, LockRequest, LockResponse, RenewRequest, UnlockRequest,
+    UnlockResponse,
 };
 use tokio::time::Instant;
 
@@ -124,9 +125,11 @@ impl Caller {
         };
         let response = response.map(|lock| match lock.success {
             true => {
-                let lease = Lease::unconfirmed(name.to_owned(), claim.clone(), lock.fencing_token, ttl);
+                let lease =
+                    Lease::unconfirmed(name.to_owned(), claim.clone(), lock.fencing_token, ttl);
                 // A lost attempt may have acquired the lock already, so this version is not known to be the initial one.
-                let version = IssuedVersion::new(lock.lease_version, Instant::now(), !has_lost_attempt);
+                let version =
+                    IssuedVersion::new(lock.lease_version, Instant::now(), !has_lost_attempt);
                 Acquired::Granted(Lease { confirmed: Some(sent), version, ..lease })
             }
             false => Acquired::Taken(Hold::opaque(&lock.holder, lock.fencing_token)),
@@ -184,7 +187,8 @@ impl Caller {
         let may_have_released = has_lost_attempt && Instant::now() < lasts_until;
         let gone = async || {
             self.check_gone(name, token).await?;
-            let is_older = |next: Hold| next.claim.is_some() && next.granted_by < certainly_before(sent);
+            let is_older =
+                |next: Hold| next.claim.is_some() && next.granted_by < certainly_before(sent);
             let is_released = may_have_released && !self.read(name).await?.is_some_and(is_older);
             Ok(if is_released { Updated::Done } else { Updated::Gone })
         };
@@ -212,7 +216,9 @@ impl Caller {
             ..Default::default()
         };
         match version {
-            Some(version) => (request.ttl_ms, request.lease_version) = (milliseconds(ttl), version.number),
+            Some(version) => {
+                (request.ttl_ms, request.lease_version) = (milliseconds(ttl), version.number)
+            }
             None => request.at_least_ms = milliseconds(ttl),
         }
         let renewed = self.call(request, Batcher::renew).await.response?;
@@ -222,7 +228,9 @@ impl Caller {
             }
             return Ok(Updated::Gone);
         }
-        if renewed.remaining_ms < milliseconds(ttl) && self.resend_lock(lease).await? == Updated::Gone {
+        if renewed.remaining_ms < milliseconds(ttl)
+            && self.resend_lock(lease).await? == Updated::Gone
+        {
             return Ok(Updated::Gone);
         }
         (lease.confirmed, lease.version) =
@@ -236,8 +244,10 @@ impl Caller {
     /// must be released.
     async fn resend_lock(&self, lease: &Lease) -> Result<Updated, Rejection> {
         let Lease { ref name, ref claim, token, ttl, .. } = *lease;
-        let resent =
-            self.call(lock_request(name, &claim.renewing(token), ttl), Batcher::lock).await.response?;
+        let resent = self
+            .call(lock_request(name, &claim.renewing(token), ttl), Batcher::lock)
+            .await
+            .response?;
         if resent.success && resent.fencing_token == token {
             return Ok(Updated::Done);
         }
@@ -250,7 +260,13 @@ impl Caller {
     /// Fails if the hold with this fencing token still exists. `Unlock` and `Renew` give the same response for another
     /// principal's hold as for a hold that has ended, so only a read tells the two apart.
     async fn check_gone(&self, name: &str, token: u64) -> Result<(), Rejection> {
-        match self.get_lock(name, token).await?.holders.iter().find(|holder| holder.fencing_token == token) {
+        match self
+            .get_lock(name, token)
+            .await?
+            .holders
+            .iter()
+            .find(|holder| holder.fencing_token == token)
+        {
             None => Ok(()),
             Some(holder) => Err(Rejection::NoPerm(format!(
                 "{name:?} is held by another principal ({}); use its password, or `raftlock revoke`",
@@ -269,9 +285,12 @@ impl Caller {
                 with_ages: true,
                 ..Default::default()
             };
-            self.call(request, |client, request| async move { client.grpc().get_lock(request).await })
-                .await
-                .response
+            self.call(
+                request,
+                |client, request| async move { client.grpc().get_lock(request).await },
+            )
+            .await
+            .response
         };
         // An overloaded leader can reject a read of many waiters, and renewals depend on this read. Waiters matter only without a holder.
         let lock = read(u32::MAX).await?;
@@ -279,7 +298,12 @@ impl Caller {
     }
 
     /// With a fencing token of 0, releases any hold of the claim, and cancels its `Lock` call if that is still in flight.
-    pub async fn unlock(&self, name: &str, claim: &Claim, fencing_token: u64) -> Called<UnlockResponse> {
+    pub async fn unlock(
+        &self,
+        name: &str,
+        claim: &Claim,
+        fencing_token: u64,
+    ) -> Called<UnlockResponse> {
         let request = UnlockRequest {
             resource_id: name.to_owned(),
             client_id: claim.client_id.clone(),

@@ -51,10 +51,11 @@ impl Releaser {
             let _guard = guard;
             while failed.elapsed() < TTL_MAX {
                 caller.deadline = Instant::now() + PATIENCE;
-                let resent = match caller.read(&name).await.map(|hold| hold.is_some_and(is_unchanged)) {
-                    Ok(true) => caller.unlock(&name, &claim, token).await.response.map(drop),
-                    read => read.map(drop),
-                };
+                let resent =
+                    match caller.read(&name).await.map(|hold| hold.is_some_and(is_unchanged)) {
+                        Ok(true) => caller.unlock(&name, &claim, token).await.response.map(drop),
+                        read => read.map(drop),
+                    };
                 match resent {
                     Ok(()) => return,
                     Err(Rejection::NoLeader(_) | Rejection::Overloaded) => sleep(RETRY_PAUSE).await,

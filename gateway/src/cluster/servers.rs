@@ -73,7 +73,11 @@ impl Servers {
         };
         let checks = join_all(self.endpoints.iter().map(String::as_str).map(check)).await;
         let responded: Vec<bool> = checks.into_iter().collect::<Result<_, _>>()?;
-        if responded.contains(&true) { Ok(()) } else { Err(StartError::Unreachable(self.problems())) }
+        if responded.contains(&true) {
+            Ok(())
+        } else {
+            Err(StartError::Unreachable(self.problems()))
+        }
     }
 
     /// Returns the connection for the next call. Waits until a server can serve it.
@@ -131,7 +135,9 @@ impl Servers {
     pub(super) fn check_leader(self: &Arc<Self>, credentials: &Credentials) {
         let current = {
             let mut state = self.state();
-            let Some(current) = state.current.clone().filter(|_| !state.is_checking) else { return };
+            let Some(current) = state.current.clone().filter(|_| !state.is_checking) else {
+                return;
+            };
             state.is_checking = true;
             current
         };
@@ -139,7 +145,10 @@ impl Servers {
         tokio::spawn(async move {
             let found = match timeout(HEAD_START, servers.is_leader(&current, &credentials)).await {
                 Ok(Ok(true)) => Ok(Ok(current)),
-                _ => timeout(CHECK_INTERVAL, servers.find_leader(&credentials, &mpsc::channel(1).0)).await,
+                _ => {
+                    timeout(CHECK_INTERVAL, servers.find_leader(&credentials, &mpsc::channel(1).0))
+                        .await
+                }
             };
             let mut state = servers.state();
             state.is_checking = false;
@@ -167,14 +176,19 @@ impl Servers {
             Some(follower) = fallback => follower,
         };
         let mut state = self.state();
-        (state.current, state.next_check) = (Some(link.clone()), Some(Instant::now() + CHECK_INTERVAL));
+        (state.current, state.next_check) =
+            (Some(link.clone()), Some(Instant::now() + CHECK_INTERVAL));
         state.problems.remove(&link.target.name);
         Ok(link)
     }
 
     /// Polls all servers until one is the leader or rejects the credentials. Meanwhile, sends the followers it finds to
     /// `followers`.
-    async fn find_leader(&self, credentials: &Credentials, followers: &mpsc::Sender<Arc<Link>>) -> Found {
+    async fn find_leader(
+        &self,
+        credentials: &Credentials,
+        followers: &mpsc::Sender<Arc<Link>>,
+    ) -> Found {
         let mut endpoints = FuturesUnordered::new();
         for name in &self.endpoints {
             endpoints.push(async move {
@@ -213,7 +227,9 @@ impl Servers {
                 Ok(false) => drop(followers.try_send(link)),
                 Err(Miss::Rejected(rejection)) => return Err(rejection),
                 Err(Miss::Busy(why)) => self.note(&target.name, why),
-                Err(Miss::NotExecuted(why)) if Instant::now() < redial => self.note(&target.name, why),
+                Err(Miss::NotExecuted(why)) if Instant::now() < redial => {
+                    self.note(&target.name, why)
+                }
                 // Also reconnect periodically to a server that has no leader: a load balancer may pick a better server next time.
                 Err(Miss::NotExecuted(why) | Miss::Unknown(why)) => {
                     self.discard(&link, why);
@@ -248,7 +264,9 @@ impl Servers {
 
     /// Looks up an endpoint, and closes the connections to addresses that it no longer has.
     async fn resolve(&self, name: &str) -> Vec<ConnectTarget> {
-        let Some(resolve) = &self.dialer.environment.resolve else { return vec![ConnectTarget::named(name)] };
+        let Some(resolve) = &self.dialer.environment.resolve else {
+            return vec![ConnectTarget::named(name)];
+        };
         let addresses = resolve(name.to_owned()).await.unwrap_or_else(|error| {
             self.note(name, error.to_string());
             Vec::new()
@@ -256,7 +274,10 @@ impl Servers {
         self.state()
             .links
             .retain(|link| link.target.name != name || addresses.contains(&link.target.address));
-        addresses.into_iter().map(|address| ConnectTarget { name: name.to_owned(), address }).collect()
+        addresses
+            .into_iter()
+            .map(|address| ConnectTarget { name: name.to_owned(), address })
+            .collect()
     }
 
     fn note(&self, endpoint: &str, problem: String) {

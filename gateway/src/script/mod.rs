@@ -31,7 +31,8 @@ const SOURCE_BYTES_MAX: usize = 32 << 10;
 const CACHED_MAX: usize = 256;
 
 /// The budget on the connection's own thread. A lock script takes a few dozen instructions for each key.
-const INLINE: Budget = Budget { instructions: 1_000, memory_bytes: 64 << 10, time: Duration::from_millis(1) };
+const INLINE: Budget =
+    Budget { instructions: 1_000, memory_bytes: 64 << 10, time: Duration::from_millis(1) };
 
 /// The script time that consumes one unit of tokio's cooperative scheduling budget. A task has 128 units, so a connection that
 /// runs many scripts yields about every millisecond.
@@ -44,7 +45,8 @@ const INLINE_SOURCE_BYTES_MAX: usize = 4 << 10;
 const INLINE_STATE_BYTES_MAX: usize = 192 << 10;
 
 /// The budget on the background thread. Ample for a script with 64 keys.
-const FULL: Budget = Budget { instructions: 50_000, memory_bytes: 1 << 20, time: Duration::from_millis(100) };
+const FULL: Budget =
+    Budget { instructions: 50_000, memory_bytes: 1 << 20, time: Duration::from_millis(100) };
 
 /// How long a script waits for the background thread.
 const QUEUE_LIMIT: Duration = Duration::from_secs(1);
@@ -118,7 +120,8 @@ impl Scripts {
     /// Caches a script, if it compiles.
     pub async fn load(&self, source: &[u8]) -> Result<Arc<Script>, Rejection> {
         if source.len() > SOURCE_BYTES_MAX {
-            let why = format!("a script may have at most {SOURCE_BYTES_MAX} bytes, got {}", source.len());
+            let why =
+                format!("a script may have at most {SOURCE_BYTES_MAX} bytes, got {}", source.len());
             return Err(Rejection::Refused(why));
         }
         let digest = digest_of(source);
@@ -135,7 +138,9 @@ impl Scripts {
             }),
         );
         let compile = Arc::new(Invocation { script: script.clone(), input: None });
-        if let Err(Stop::Rejected(rejection)) = self.run(&compile, Draft::new(Arc::default(), 0)).await {
+        if let Err(Stop::Rejected(rejection)) =
+            self.run(&compile, Draft::new(Arc::default(), 0)).await
+        {
             return Err(rejection);
         }
         let mut cache = self.cache();
@@ -160,10 +165,12 @@ impl Scripts {
         if let Ok(ran) = inline {
             return ran;
         }
-        let Ok(Ok(turn)) = timeout(QUEUE_LIMIT, self.background.clone().acquire_owned()).await else {
-            return Err(
-                Rejection::Refused("too many long scripts are running; retry later".to_owned()).into()
-            );
+        let Ok(Ok(turn)) = timeout(QUEUE_LIMIT, self.background.clone().acquire_owned()).await
+        else {
+            return Err(Rejection::Refused(
+                "too many long scripts are running; retry later".to_owned(),
+            )
+            .into());
         };
         let invocation = invocation.clone();
         let ran = tokio::task::spawn_blocking(move || {
@@ -172,8 +179,10 @@ impl Scripts {
         });
         ran.await.unwrap_or(Err(OverBudget)).unwrap_or_else(|OverBudget| {
             let Budget { instructions, memory_bytes, time } = FULL;
-            let limits = format!("{instructions} instructions, {memory_bytes} bytes of memory or {time:?}");
-            Err(Rejection::Refused(format!("the script exceeded {limits}, and changed nothing")).into())
+            let limits =
+                format!("{instructions} instructions, {memory_bytes} bytes of memory or {time:?}");
+            Err(Rejection::Refused(format!("the script exceeded {limits}, and changed nothing"))
+                .into())
         })
     }
 
@@ -194,6 +203,7 @@ fn run_inline(invocation: &Invocation, draft: Draft) -> Result<Ran, OverBudget> 
     }
     let sandbox = INLINE_STATE.take().unwrap_or_else(Sandbox::new);
     let ran = sandbox.run(invocation, draft, INLINE);
-    INLINE_STATE.set(Some(sandbox).filter(|sandbox| sandbox.memory_bytes() <= INLINE_STATE_BYTES_MAX));
+    INLINE_STATE
+        .set(Some(sandbox).filter(|sandbox| sandbox.memory_bytes() <= INLINE_STATE_BYTES_MAX));
     ran
 }

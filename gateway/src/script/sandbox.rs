@@ -66,24 +66,28 @@ impl Sandbox {
     }
 
     fn try_new() -> mlua::Result<Sandbox> {
-        let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
+        let lua =
+            Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
         // mlua keeps the values that Rust references on a Lua stack, and panics if the memory limit keeps that stack from
         // growing. So grow it now, before there is a limit.
         drop((0..REFERENCES_MAX).map(|_| lua.create_table()).collect::<mlua::Result<Vec<_>>>()?);
         let run = Rc::new(RefCell::new(None::<Run>));
         let (called, metered) = (run.clone(), run.clone());
-        let call = lua.create_function(move |lua, (words, count, is_protected): (Table, usize, bool)| {
-            let words = command_words(&words, count)?;
-            let reply = called.borrow_mut().as_mut().and_then(|run| run.call(&words, is_protected));
-            to_lua(lua, reply.ok_or_else(|| Error::runtime("stopped"))?)
-        })?;
+        let call =
+            lua.create_function(move |lua, (words, count, is_protected): (Table, usize, bool)| {
+                let words = command_words(&words, count)?;
+                let reply =
+                    called.borrow_mut().as_mut().and_then(|run| run.call(&words, is_protected));
+                to_lua(lua, reply.ok_or_else(|| Error::runtime("stopped"))?)
+            })?;
         let globals = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(call)?;
-        lua.set_global_hook(HookTriggers::new().every_nth_instruction(CHECK_INTERVAL), move |_, _| {
-            match metered.borrow_mut().as_mut().is_some_and(Run::charge) {
+        lua.set_global_hook(
+            HookTriggers::new().every_nth_instruction(CHECK_INTERVAL),
+            move |_, _| match metered.borrow_mut().as_mut().is_some_and(Run::charge) {
                 true => Ok(VmState::Continue),
                 false => Err(Error::runtime("over budget")),
-            }
-        })?;
+            },
+        )?;
         Ok(Sandbox { compiled: lua.create_table()?, lua, globals, run })
     }
 
@@ -91,7 +95,12 @@ impl Sandbox {
         self.lua.used_memory()
     }
 
-    pub fn run(&self, invocation: &Invocation, draft: Draft, budget: Budget) -> Result<Ran, OverBudget> {
+    pub fn run(
+        &self,
+        invocation: &Invocation,
+        draft: Draft,
+        budget: Budget,
+    ) -> Result<Ran, OverBudget> {
         let (checked, longest_interval) = (Instant::now(), Duration::ZERO);
         self.run.replace(Some(Run {
             draft,
@@ -113,7 +122,9 @@ impl Sandbox {
             (None, Err(error)) => match root_cause(&error) {
                 _ if run.is_over_budget => Err(OverBudget),
                 Error::MemoryError(_) | Error::StackError => Err(OverBudget),
-                Error::RuntimeError(message) | Error::SyntaxError { message, .. } => Ok(Err(failed(message))),
+                Error::RuntimeError(message) | Error::SyntaxError { message, .. } => {
+                    Ok(Err(failed(message)))
+                }
                 other => Ok(Err(failed(&other.to_string()))),
             },
         }
@@ -124,9 +135,12 @@ impl Sandbox {
         let function = match self.compiled.raw_get::<Option<Function>>(script.digest.as_str())? {
             Some(function) => function,
             None => {
-                let chunk = self.lua.load([PROLOGUE, &script.source].concat()).set_mode(ChunkMode::Text);
-                let function =
-                    chunk.set_name("=script").set_environment(self.globals.clone()).into_function()?;
+                let chunk =
+                    self.lua.load([PROLOGUE, &script.source].concat()).set_mode(ChunkMode::Text);
+                let function = chunk
+                    .set_name("=script")
+                    .set_environment(self.globals.clone())
+                    .into_function()?;
                 self.compiled.raw_set(script.digest.as_str(), &function)?;
                 function
             }
@@ -152,9 +166,9 @@ impl Run {
             Err(Stop::Rejected(error @ Rejection::Malformed(_))) if is_protected => {
                 return Some(Reply::Error(error.to_string()));
             }
-            Err(Stop::Rejected(Rejection::UnknownCommand(command))) => {
-                failed(&format!("'{command}' is not a lock command, and RaftLock stores only locks"))
-            }
+            Err(Stop::Rejected(Rejection::UnknownCommand(command))) => failed(&format!(
+                "'{command}' is not a lock command, and RaftLock stores only locks"
+            )),
             Err(stop) => stop,
         };
         self.stop = Some(stop);

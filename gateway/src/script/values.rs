@@ -15,7 +15,9 @@ const VALUE_OVERHEAD_BYTES: usize = 64;
 /// The `count` arguments of `redis.call`.
 pub fn command_words(arguments: &Table, count: usize) -> Result<Vec<Word>> {
     if !(1..=WORDS_MAX).contains(&count) {
-        return Err(Error::runtime(format!("redis.call takes 1 to {WORDS_MAX} arguments, got {count}")));
+        return Err(Error::runtime(format!(
+            "redis.call takes 1 to {WORDS_MAX} arguments, got {count}"
+        )));
     }
     let (mut words, mut bytes) = (Vec::with_capacity(count), 0);
     for index in 1..=count {
@@ -24,7 +26,11 @@ pub fn command_words(arguments: &Table, count: usize) -> Result<Vec<Word>> {
             Value::Integer(number) => number.to_string().into_bytes(),
             // Rust prints a whole number without a fraction, as Redis does.
             Value::Number(number) => number.to_string().into_bytes(),
-            _ => return Err(Error::runtime("the arguments of redis.call must be strings or numbers")),
+            _ => {
+                return Err(Error::runtime(
+                    "the arguments of redis.call must be strings or numbers",
+                ));
+            }
         };
         bytes += word.len();
         if bytes > REQUEST_BYTES_MAX {
@@ -79,7 +85,9 @@ fn convert(value: &Value, depth: usize, bytes: &mut usize) -> Result<Reply> {
             Reply::Bulk(text.as_bytes().to_vec())
         }
         Value::Table(table) => {
-            for (field, reply) in [("err", Reply::Error as fn(String) -> Reply), ("ok", Reply::Status)] {
+            for (field, reply) in
+                [("err", Reply::Error as fn(String) -> Reply), ("ok", Reply::Status)]
+            {
                 if let Value::String(text) = table.raw_get(field)? {
                     charge(text.as_bytes().len())?;
                     return Ok(reply(text.to_string_lossy()));
@@ -87,10 +95,13 @@ fn convert(value: &Value, depth: usize, bytes: &mut usize) -> Result<Reply> {
             }
             for field in ["double", "big_number", "verbatim_string", "map", "set"] {
                 if !table.raw_get::<Value>(field)?.is_nil() {
-                    return Err(Error::runtime(format!("a reply of the type '{field}' is not supported")));
+                    return Err(Error::runtime(format!(
+                        "a reply of the type '{field}' is not supported"
+                    )));
                 }
             }
-            let items = table.sequence_values::<Value>().map(|item| convert(&item?, depth + 1, bytes));
+            let items =
+                table.sequence_values::<Value>().map(|item| convert(&item?, depth + 1, bytes));
             Reply::Array(items.collect::<Result<_>>()?)
         }
         _ => Reply::Nil,

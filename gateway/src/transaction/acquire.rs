@@ -39,7 +39,8 @@ impl Transaction<'_> {
         let was_granted = leases.len() == locks.len();
         let may_hold = was_granted || doubtful.is_some();
         // Decide this before waking the releases that wait for this acquire.
-        let mut is_spared = may_hold && self.origin.has_hung_up() && self.spare(locks, reply, known).await;
+        let mut is_spared =
+            may_hold && self.origin.has_hung_up() && self.spare(locks, reply, known).await;
         self.place.end_acquire();
         if was_granted {
             let lost = self.confirm_until_turn(&mut leases).await;
@@ -74,7 +75,8 @@ impl Transaction<'_> {
     /// the holds as its own. The client may be using them by the time that its earlier release runs, so that release loses its
     /// right to free them without a proof of age.
     async fn spare(&mut self, locks: &[Acquisition], reply: &Reply, known: &Knowledge) -> bool {
-        let is_reentrant = Box::pin(self.work.is_reentrant(locks, reply, known.snapshot.clone())).await;
+        let is_reentrant =
+            Box::pin(self.work.is_reentrant(locks, reply, known.snapshot.clone())).await;
         if is_reentrant {
             self.place.disown_claims(self.origin);
         }

@@ -37,7 +37,8 @@ use crate::work::{DryRun, ParsedRequest};
 
 /// How many times a command may start over because a lock changed after it was read.
 const CONFLICTS_MAX: u32 = 16;
-const _: () = assert!((CONFLICTS_MAX as u64) < NUMBER_STEP, "each run needs a number for its claims");
+const _: () =
+    assert!((CONFLICTS_MAX as u64) < NUMBER_STEP, "each run needs a number for its claims");
 
 pub struct Transaction<'a> {
     pub work: ParsedRequest,
@@ -89,7 +90,9 @@ impl Knowledge {
     fn conflict(&mut self, name: &str, hold: Hold) {
         match self.settled.contains(name) {
             true => self.learn(name.to_owned(), Some(hold)),
-            false => Arc::make_mut(&mut self.snapshot).retain(|name, _| self.settled.contains(name)),
+            false => {
+                Arc::make_mut(&mut self.snapshot).retain(|name, _| self.settled.contains(name))
+            }
         }
     }
 }
@@ -139,7 +142,8 @@ impl Transaction<'_> {
                     // too, do not read again, and let the command see the lock as taken. The holder's value is then unknown, so
                     // this works only if the reply does not depend on that value.
                     if conflicts + 1 == CONFLICTS_MAX
-                        && !Box::pin(self.work.is_reentrant(&locks, &reply, known.snapshot.clone())).await
+                        && !Box::pin(self.work.is_reentrant(&locks, &reply, known.snapshot.clone()))
+                            .await
                     {
                         known.settled.extend(locks.iter().map(|lock| lock.name.clone()));
                     }
@@ -167,8 +171,11 @@ impl Transaction<'_> {
         }
         let holds = try_join_all(names.iter().map(|name| self.caller.read(name))).await?;
         for (name, hold) in names.into_iter().zip(holds) {
-            if in_order(self.caller.deadline, self.place.follow_abandoned_acquires(&name, hold.as_ref()))
-                .await?
+            if in_order(
+                self.caller.deadline,
+                self.place.follow_abandoned_acquires(&name, hold.as_ref()),
+            )
+            .await?
             {
                 known.learn(name, hold);
             }
@@ -177,7 +184,11 @@ impl Transaction<'_> {
     }
 
     /// Waits for the earlier commands that may release or shorten the locks. Returns false if a hold must be read again.
-    async fn follow_reducers(&mut self, changes: &Changes, known: &mut Knowledge) -> Result<bool, Rejection> {
+    async fn follow_reducers(
+        &mut self,
+        changes: &Changes,
+        known: &mut Knowledge,
+    ) -> Result<bool, Rejection> {
         if !changes.is_shortening() {
             self.place.step_aside();
         }
@@ -203,13 +214,18 @@ impl Transaction<'_> {
     ///
     /// Renewing only at the turn would be simpler, but slow after a stall. Each renewal would hold up the replies behind it,
     /// whose leases would then run low and need renewals too, one after another.
-    async fn confirm_until_turn(&mut self, leases: &mut [Lease]) -> Result<Option<String>, Rejection> {
+    async fn confirm_until_turn(
+        &mut self,
+        leases: &mut [Lease],
+    ) -> Result<Option<String>, Rejection> {
         loop {
             let lost = self.caller.confirm(leases).await?;
             if lost.is_some() || self.position.is_first() {
                 return Ok(lost);
             }
-            let Some(due) = leases.iter_mut().map(Lease::expect_renewal).min() else { return Ok(None) };
+            let Some(due) = leases.iter_mut().map(Lease::expect_renewal).min() else {
+                return Ok(None);
+            };
             tokio::select! {
                 biased;
                 _ = self.turn() => {}
@@ -230,8 +246,10 @@ impl Transaction<'_> {
             return false;
         }
         if has_shown_lease {
-            for hold in
-                Arc::make_mut(&mut known.snapshot).values_mut().flatten().filter(|hold| hold.claim.is_some())
+            for hold in Arc::make_mut(&mut known.snapshot)
+                .values_mut()
+                .flatten()
+                .filter(|hold| hold.claim.is_some())
             {
                 hold.remaining = hold.lasts_until.saturating_duration_since(Instant::now());
             }

@@ -34,9 +34,12 @@ impl Transaction<'_> {
         let started = Instant::now();
         let Some(name) = self.work.conditional_release() else { return Ok(None) };
         let hold = self.grants.hold(&name, &self.caller.credentials);
-        let Some(hold) = hold.filter(|hold| self.may_release(&name, hold, known)) else { return Ok(None) };
+        let Some(hold) = hold.filter(|hold| self.may_release(&name, hold, known)) else {
+            return Ok(None);
+        };
         let plan = self.work.dry_run(Arc::new(Snapshot::from([(name.clone(), Some(hold))]))).await;
-        let Ok(DryRun { reply, changes: Changes::Update(holds), has_shown_lease: false }) = plan else {
+        let Ok(DryRun { reply, changes: Changes::Update(holds), has_shown_lease: false }) = plan
+        else {
             return Ok(None);
         };
         if !matches!(holds[..], [(_, _, HoldUpdate::Release)]) {
@@ -59,7 +62,8 @@ impl Transaction<'_> {
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
         holds.retain(|(_, hold, _)| !known.released.contains(&hold.token));
-        for (name, hold, _) in holds.iter().filter(|(_, _, update)| *update == HoldUpdate::Release) {
+        for (name, hold, _) in holds.iter().filter(|(_, _, update)| *update == HoldUpdate::Release)
+        {
             if !self.may_release(name, hold, known) {
                 Box::pin(self.check_age_again(name, hold.token, known)).await?;
             }
@@ -99,7 +103,12 @@ impl Transaction<'_> {
         Ok(is_complete)
     }
 
-    async fn release(&mut self, name: &str, claim: Claim, hold: &Hold) -> Result<Updated, Rejection> {
+    async fn release(
+        &mut self,
+        name: &str,
+        claim: Claim,
+        hold: &Hold,
+    ) -> Result<Updated, Rejection> {
         self.releaser.check_room()?;
         self.place.begin_reduction();
         let called = self.caller.release(name, &claim, hold.token, hold.lasts_until).await;
@@ -131,9 +140,10 @@ impl Transaction<'_> {
             lease.name
         ));
         let cached = self.grants.version(&lease.name, lease.token);
-        let cached =
-            cached.filter(|cached| hold.version.is_none_or(|current| current.number == cached.number));
-        let mut version = self.if_older(lease, cached, known).or(self.if_older(lease, hold.version, known));
+        let cached = cached
+            .filter(|cached| hold.version.is_none_or(|current| current.number == cached.number));
+        let mut version =
+            self.if_older(lease, cached, known).or(self.if_older(lease, hold.version, known));
         if version.is_none() && hold.version.is_some() {
             let Some(hold) = self.read_again(&lease.name, lease.token).await? else {
                 return Ok(Updated::Gone);
@@ -169,7 +179,8 @@ impl Transaction<'_> {
         version: Option<IssuedVersion>,
         known: &Knowledge,
     ) -> Option<IssuedVersion> {
-        let is_own = || self.place.provenance(Some(&lease.claim), self.origin) == Provenance::OwnConnection;
+        let is_own =
+            || self.place.provenance(Some(&lease.claim), self.origin) == Provenance::OwnConnection;
         let is_older = |version: &IssuedVersion| {
             version.issued_by <= self.cutoff(known) || version.is_initial && is_own()
         };
@@ -183,14 +194,24 @@ impl Transaction<'_> {
             Provenance::OwnGateway { sequence, .. } if sequence >= self.arrived.sequence => false,
             Provenance::OwnGateway { is_abandoned: true, .. } => true,
             Provenance::OwnGateway { .. } | Provenance::Unknown => {
-                is_older(hold.granted_by) || self.grants.granted_by(name, hold.token).is_some_and(is_older)
+                is_older(hold.granted_by)
+                    || self.grants.granted_by(name, hold.token).is_some_and(is_older)
             }
         }
     }
 
     /// Fails unless a second read shows that the hold may be released, or has ended.
-    async fn check_age_again(&self, name: &str, token: u64, known: &Knowledge) -> Result<(), Rejection> {
-        if self.read_again(name, token).await?.is_none_or(|hold| self.may_release(name, &hold, known)) {
+    async fn check_age_again(
+        &self,
+        name: &str,
+        token: u64,
+        known: &Knowledge,
+    ) -> Result<(), Rejection> {
+        if self
+            .read_again(name, token)
+            .await?
+            .is_none_or(|hold| self.may_release(name, &hold, known))
+        {
             return Ok(());
         }
         // Other replies would mislead. 0 would tell the client that it no longer holds the lock. TRYAGAIN could make a library
@@ -208,8 +229,8 @@ impl Transaction<'_> {
 
     /// A grant or renewal up to this time counts as older than the command.
     fn cutoff(&self, known: &Knowledge) -> Instant {
-        let cutoff =
-            self.arrived.earliest + if self.origin.has_hung_up() { Duration::ZERO } else { TOLERANCE };
+        let cutoff = self.arrived.earliest
+            + if self.origin.has_hung_up() { Duration::ZERO } else { TOLERANCE };
         known.missed_at.map_or(cutoff, |missed_at| cutoff.min(certainly_before(missed_at)))
     }
 }

@@ -24,8 +24,11 @@ const LOCKED_OUT: &str = "SET k v NX EX 600 => -NOAUTH\n GET k => -NOAUTH\n EVAL
 
 /// A principal's entry in the ACL file.
 fn principal(name: &str, token: &str, permissions: &str) -> String {
-    let hash: String =
-        digest(&SHA256, token.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash: String = digest(&SHA256, token.as_bytes())
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     format!("[{name}]\ntokens = [\"sha256:{hash}\"]\n{permissions}\n")
 }
 
@@ -41,7 +44,11 @@ fn write_acl(directory: &Path, acl: &str) {
 async fn with_acl(acl: &str) -> (Cluster, TempDir) {
     let directory = tempfile::tempdir().expect("a directory");
     write_acl(directory.path(), acl);
-    (Cluster::start_with(1, |config| config.auth = Some(directory.path().join("auth.toml"))).await, directory)
+    (
+        Cluster::start_with(1, |config| config.auth = Some(directory.path().join("auth.toml")))
+            .await,
+        directory,
+    )
 }
 
 fn public(cluster: &Cluster) -> Settings {
@@ -58,7 +65,12 @@ async fn logged_in(address: &str, password: &str) -> Redis {
 
 async fn until_rejected(address: &str, password: &str) {
     let is_rejected = async || {
-        Redis::connect(address).await.call(&["AUTH", password]).await.starts_with("-NOAUTH").then_some(())
+        Redis::connect(address)
+            .await
+            .call(&["AUTH", password])
+            .await
+            .starts_with("-NOAUTH")
+            .then_some(())
     };
     eventually("the servers reload the ACL file", is_rejected).await;
 }
@@ -68,12 +80,17 @@ async fn a_public_gateway_never_falls_back_to_anonymous_access_or_its_own_auth_t
     for anonymous in ["", ANONYMOUS] {
         let (cluster, _acl) = with_acl(&(billing("rlk_right") + anonymous)).await;
         let mut settings = public(&cluster);
-        settings.environment.auth_token = Some(AuthToken::new(TokenSource::Text("rlk_right".into()), false));
+        settings.environment.auth_token =
+            Some(AuthToken::new(TokenSource::Text("rlk_right".into()), false));
         let mut redis = Redis::connect(&start(settings).await).await;
         redis.check(LOCKED_OUT).await;
-        for attempt in
-            ["AUTH rlk_wrong", "AUTH ", "AUTH billing \t", "AUTH a\r\nb", "HELLO 3 AUTH rlk_right rlk_wrong"]
-        {
+        for attempt in [
+            "AUTH rlk_wrong",
+            "AUTH ",
+            "AUTH billing \t",
+            "AUTH a\r\nb",
+            "HELLO 3 AUTH rlk_right rlk_wrong",
+        ] {
             let reply = redis.ask(attempt).await;
             assert!(reply.starts_with("-NOAUTH") && !reply.contains("rlk_"), "{attempt}: {reply}");
             redis.check(LOCKED_OUT).await;
@@ -87,8 +104,12 @@ async fn a_public_gateway_never_falls_back_to_anonymous_access_or_its_own_auth_t
 async fn an_unauthenticated_client_has_a_size_limit_and_a_deadline() {
     let (cluster, _acl) = with_acl(&billing("rlk_right")).await;
     let address = start(public(&cluster)).await;
-    let (mut known, mut silent) = (logged_in(&address, "rlk_right").await, Redis::connect(&address).await);
-    assert_starts(&Redis::connect(&address).await.call(&["AUTH", &"x".repeat(20_000)]).await, "-REFUSED");
+    let (mut known, mut silent) =
+        (logged_in(&address, "rlk_right").await, Redis::connect(&address).await);
+    assert_starts(
+        &Redis::connect(&address).await.call(&["AUTH", &"x".repeat(20_000)]).await,
+        "-REFUSED",
+    );
     assert_starts(&silent.reply().await, "-NOAUTH the client did not authenticate");
     assert_eq!(silent.reply().await, "closed");
     known.check("PING => PONG").await;
@@ -100,7 +121,8 @@ async fn a_public_gateway_keeps_its_port_closed_while_it_checks_the_servers() {
     let silent_server = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let ports = FreePorts::take(1);
     let address = &ports.addresses[0];
-    let mut settings = Settings::new(vec![silent_server.local_addr().expect("it is bound").to_string()]);
+    let mut settings =
+        Settings::new(vec![silent_server.local_addr().expect("it is bound").to_string()]);
     settings.listen = address.replace("127.0.0.1", "0.0.0.0");
     settings.insecure = true;
 
@@ -139,7 +161,8 @@ async fn a_public_gateway_does_not_start_without_tls_or_an_acl_file() {
 async fn a_public_gateway_stops_serving_when_the_servers_lose_their_acl_file() {
     let (mut cluster, _acl) = with_acl(&billing("rlk_right")).await;
     let address = start(public(&cluster)).await;
-    let (mut known, mut stranger) = (logged_in(&address, "rlk_right").await, Redis::connect(&address).await);
+    let (mut known, mut stranger) =
+        (logged_in(&address, "rlk_right").await, Redis::connect(&address).await);
     cluster.stop(0).await;
     cluster.configs[0].auth = None;
     cluster.restart(0).await;
@@ -157,8 +180,8 @@ async fn a_public_gateway_stops_serving_when_the_servers_lose_their_acl_file() {
 #[tokio::test]
 async fn a_removed_token_stops_working_on_open_connections() {
     // Each connection has its own token, because a rejection closes all connections with that token.
-    let old_tokens =
-        ["locking", "scripting"].map(|name| principal(name, &format!("rlk_{name}"), "lock = [\"*\"]"));
+    let old_tokens = ["locking", "scripting"]
+        .map(|name| principal(name, &format!("rlk_{name}"), "lock = [\"*\"]"));
     let (cluster, acl) = with_acl(&(old_tokens.concat() + ANONYMOUS)).await;
     let address = start(public(&cluster)).await;
     let local = start(settings(&cluster)).await;
@@ -169,7 +192,9 @@ async fn a_removed_token_stops_working_on_open_connections() {
     write_acl(acl.path(), &(billing("rlk_new") + ANONYMOUS));
     until_rejected(&address, "rlk_locking").await;
     locking.check_pipelined(LOCKED_OUT).await;
-    on_loopback.check_pipelined("SET k v NX EX 600 => -NOAUTH\n SET k v NX EX 600 => -NOAUTH").await;
+    on_loopback
+        .check_pipelined("SET k v NX EX 600 => -NOAUTH\n SET k v NX EX 600 => -NOAUTH")
+        .await;
 
     // The `HELLO` after each script keeps the connection open.
     let script_and_hello = [request(&["EVAL", "return 1", "0"]), request(&["HELLO"])].concat();
@@ -234,8 +259,10 @@ async fn a_password_that_is_valid_again_keeps_its_new_connections() {
     before.check("GET k => -NOAUTH").await;
     write_acl(acl.path(), &billing("rlk_old"));
     let mut after = Redis::connect(&address).await;
-    eventually("the password is valid", async || (after.ask("AUTH rlk_old").await == "OK").then_some(()))
-        .await;
+    eventually("the password is valid", async || {
+        (after.ask("AUTH rlk_old").await == "OK").then_some(())
+    })
+    .await;
 
     assert_eq!(before.reply().await, "closed");
     let stays_open = timeout(Duration::from_millis(1_500), after.reply()).await.is_err();
@@ -261,7 +288,11 @@ async fn the_gateway_reads_its_token_file_again() {
 #[tokio::test]
 async fn permissions_and_quotas_apply_to_each_clients_own_principal() {
     let table = |name| {
-        principal(name, &format!("rlk_{name}"), &format!("lock = [\"{name}:*\", \"both\"]\nlocks = 2"))
+        principal(
+            name,
+            &format!("rlk_{name}"),
+            &format!("lock = [\"{name}:*\", \"both\"]\nlocks = 2"),
+        )
     };
     let (cluster, _acl) = with_acl(&(table("billing") + &table("shop"))).await;
     let address = start(settings(&cluster)).await;

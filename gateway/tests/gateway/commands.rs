@@ -104,7 +104,11 @@ async fn pttl_never_overstates_a_lease_and_shortening_requires_state_machine_ver
         }
         assert_eq!(redis.eval(RENEW, "1 k v 200000").await, "1");
         let remaining = client.get("k").await.expect("a response").holders[0].remaining;
-        assert_eq!(remaining <= Duration::from_secs(200), rules >= 3, "version {rules}: {remaining:?}");
+        assert_eq!(
+            remaining <= Duration::from_secs(200),
+            rules >= 3,
+            "version {rules}: {remaining:?}"
+        );
         assert_eq!(redis.number("FENCINGTOKEN k v").await, token, "version {rules}");
         assert_eq!(redis.eval(RELEASE, "1 k v").await, "1");
         assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "0");
@@ -141,11 +145,13 @@ async fn a_lock_without_a_ttl_gets_the_configured_one() {
     settings.ttl_if_missing = Some(Duration::from_secs(600));
     let mut redis = Redis::connect(&start(settings).await).await;
     redis.check("SETNX k v => 1\n SETNX k v => 0\n TTL k => -1").await;
-    let remaining = cluster.connect().await.get("k").await.expect("a response").holders[0].remaining;
+    let remaining =
+        cluster.connect().await.get("k").await.expect("a response").holders[0].remaining;
     assert!((500..=600).contains(&remaining.as_secs()), "{remaining:?}");
     redis.check("EXPIRE k 900 => 1").await;
     assert!(redis.number("TTL k").await > 800);
-    let clean_up = "if redis.call('ttl', KEYS[1]) == -1 then return redis.call('del', KEYS[1]) end return 0";
+    let clean_up =
+        "if redis.call('ttl', KEYS[1]) == -1 then return redis.call('del', KEYS[1]) end return 0";
     assert_eq!(redis.eval(clean_up, "1 k").await, "0", "the lock has a TTL by now");
 
     redis.check("SETNX short v => 1\n PERSIST short => 0\n EXPIRE short 100 => 1").await;
@@ -175,8 +181,9 @@ async fn a_release_frees_a_lock_that_was_reacquired_through_another_gateway() {
     one.check("SET k v NX EX 600 => OK").await;
     other.check("DEL k => 1\n SET k v NX EX 600 => OK").await;
     let client = cluster.connect().await;
-    let is_old =
-        async || (client.get("k").await.ok()?.holders[0].held > Duration::from_secs(5)).then_some(());
+    let is_old = async || {
+        (client.get("k").await.ok()?.holders[0].held > Duration::from_secs(5)).then_some(())
+    };
     eventually("the hold is clearly older than the release", is_old).await;
     assert_eq!(one.eval(RELEASE, "1 k v").await, "1");
     other.check("GET k => nil").await;
@@ -206,6 +213,8 @@ async fn sentinel_returns_the_gateways_address_and_connection_commands_work() {
     assert!(redis.ask("HELLO 3 SETNAME worker").await.contains(r#""proto", 3"#));
     redis.write(b"PING\r\n").await;
     assert_eq!(redis.reply().await, "PONG");
-    redis.check("HELLO 4 => -NOPROTO\n CLIENT GETNAME => \"worker\"\n PING => PONG\n QUIT => OK").await;
+    redis
+        .check("HELLO 4 => -NOPROTO\n CLIENT GETNAME => \"worker\"\n PING => PONG\n QUIT => OK")
+        .await;
     assert_eq!(redis.reply().await, "closed");
 }

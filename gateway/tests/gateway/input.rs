@@ -11,9 +11,13 @@ async fn a_bad_request_gets_an_error_and_closes_only_its_connection() {
     let web_page =
         [&b"POST / HTTP/1.1\r\n\r\n"[..], &request(&["SET", "k", "v", "NX", "EX", "600"])].concat();
     let too_long = request(&["GET".to_owned(), "k".repeat(70_000)]);
-    for input in
-        [&web_page[..], &b"*1\r\n".repeat(20_000), b"*999999999\r\n", b"*1\r\n$999999999\r\n", &too_long]
-    {
+    for input in [
+        &web_page[..],
+        &b"*1\r\n".repeat(20_000),
+        b"*999999999\r\n",
+        b"*1\r\n$999999999\r\n",
+        &too_long,
+    ] {
         let mut bad = Redis::connect(&address).await;
         bad.write(input).await;
         assert_starts(&bad.reply().await, "-REFUSED");
@@ -40,7 +44,8 @@ async fn random_commands_each_get_one_reply_in_order() {
                             SCRIPT HELLO CLIENT SENTINEL SELECT";
     const WORDS: &str = "a b NX XX GET EX PX IFEQ KEEPTTL LOAD SETNAME 0 1 2 -1 600 9223372036854775807 -9223372036854775808 é \r\n ";
     let (_cluster, _, mut redis) = simple().await;
-    let (commands, words): (Vec<_>, Vec<_>) = (COMMANDS.split(' ').collect(), WORDS.split(' ').collect());
+    let (commands, words): (Vec<_>, Vec<_>) =
+        (COMMANDS.split(' ').collect(), WORDS.split(' ').collect());
     let mut random = fastrand::Rng::with_seed(49);
     for round in 0..60 {
         let mut pipeline = Vec::new();

@@ -44,8 +44,10 @@ async fn accept(listener: &TcpListener, server: &str) -> (TcpStream, TcpStream) 
 /// Waits until the gateway has closed the connection, and returns whether it was reset. The reset
 /// can follow a FIN, which would be stuck behind the lost packet.
 async fn is_reset(gateway: &mut TcpStream) -> bool {
-    let closed = soon("the gateway closes the connection", gateway.read_to_end(&mut Vec::new())).await;
-    closed.is_err() || timeout(Duration::from_secs(10), gateway.ready(Interest::ERROR)).await.is_ok()
+    let closed =
+        soon("the gateway closes the connection", gateway.read_to_end(&mut Vec::new())).await;
+    closed.is_err()
+        || timeout(Duration::from_secs(10), gateway.ready(Interest::ERROR)).await.is_ok()
 }
 
 /// ShedLock acquires a lock for a long time, and then shortens the TTL.
@@ -62,7 +64,9 @@ async fn a_lost_attempt_of_an_acquire_does_not_undo_a_shorter_ttl() {
         tokio::spawn(async move {
             loop {
                 let (mut gateway, mut server) = accept(&listener, &server_address).await;
-                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut gateway, &mut server).await });
+                tokio::spawn(async move {
+                    tokio::io::copy_bidirectional(&mut gateway, &mut server).await
+                });
             }
         });
         let lost = lose_request(&mut gateway, &mut server).await;

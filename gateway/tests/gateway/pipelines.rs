@@ -38,7 +38,8 @@ async fn replies_keep_their_order_and_so_do_the_commands_on_each_lock() {
         };
         let steps: Vec<_> = group.iter().map(String::as_str).map(steps).collect();
         match group.len() {
-            190 => dialog.extend((0..5).flat_map(|step| steps.iter().map(move |all| all[step].clone()))),
+            190 => dialog
+                .extend((0..5).flat_map(|step| steps.iter().map(move |all| all[step].clone()))),
             _ => dialog.extend(steps.into_iter().flatten()),
         }
     }

@@ -53,12 +53,14 @@ async fn a_huge_ttl_does_not_wrap_around_and_release_the_lock() {
         for huge in [i64::MAX, i64::MAX / 1_000 * 1_000] {
             let script = format!("return redis.call('pexpire', KEYS[1], {ttl})");
             let reply = redis.eval(&script, &format!("1 k {huge}")).await;
-            assert!(reply.starts_with("-ERR value is not an integer"), "{ttl} with {huge}: {reply}");
+            assert!(
+                reply.starts_with("-ERR value is not an integer"),
+                "{ttl} with {huge}: {reply}"
+            );
         }
     }
     redis.check("GET k => \"v\"").await;
-    let ordinary =
-        "return { ARGV[1] * 2 .. '', -ARGV[1], tonumber('ff', 16), tonumber('x') == nil, math.ceil(1.5) }";
+    let ordinary = "return { ARGV[1] * 2 .. '', -ARGV[1], tonumber('ff', 16), tonumber('x') == nil, math.ceil(1.5) }";
     assert_eq!(redis.eval(ordinary, "0 7").await, r#"["14", -7, 255, 1, 2]"#);
     assert_starts(&redis.eval("return ARGV[1] + 1", "0 x").await, "-NOTALOCK the script failed");
 }
@@ -94,7 +96,10 @@ async fn the_cache_is_bounded_and_can_be_flushed() {
     }
     redis.check(&format!("SCRIPT EXISTS {digest} => [0]")).await;
     assert_starts(&redis.call(&["SCRIPT", "LOAD", "return ("]).await, "-NOTALOCK");
-    assert_starts(&redis.eval(&" ".repeat(40_000), "0").await, "-REFUSED a script may have at most");
+    assert_starts(
+        &redis.eval(&" ".repeat(40_000), "0").await,
+        "-REFUSED a script may have at most",
+    );
 }
 
 #[tokio::test]
@@ -109,7 +114,8 @@ async fn several_keys_are_acquired_together_or_not_at_all() {
     assert_eq!(replies.iter().filter(|reply| *reply == "0").count(), 2, "{replies:?}");
     redis.check("EXISTS a b c => 1").await;
 
-    let keys = |count| (0..count).fold(count.to_string(), |text, key| format!("{text} k{key}")) + " v";
+    let keys =
+        |count| (0..count).fold(count.to_string(), |text, key| format!("{text} k{key}")) + " v";
     assert_starts(
         &redis.eval_in_budget(acquire, &keys(65)).await,
         "-REFUSED a command or script may use at most 64 keys",
@@ -121,9 +127,12 @@ async fn several_keys_are_acquired_together_or_not_at_all() {
     let reply = eventually("the script finishes in time", async || {
         attempt += 1;
         let keys = keys(64).replace('k', &format!("{attempt}:"));
-        redis.write(&request(&Vec::from_iter(["EVAL", acquire].into_iter().chain(keys.split(' '))))).await;
-        let is_slow =
-            |reply: &str| reply.starts_with("-NOLEADER") || reply.starts_with("-REFUSED the script exceeded");
+        redis
+            .write(&request(&Vec::from_iter(["EVAL", acquire].into_iter().chain(keys.split(' ')))))
+            .await;
+        let is_slow = |reply: &str| {
+            reply.starts_with("-NOLEADER") || reply.starts_with("-REFUSED the script exceeded")
+        };
         Some(redis.any_reply().await).filter(|reply| !is_slow(reply))
     })
     .await;
@@ -177,7 +186,10 @@ async fn scripts_cannot_leave_the_sandbox_or_affect_later_ones() {
     for _ in 0..2 {
         assert_eq!(
             redis
-                .eval("local seen = type(redis) _ENV = { type = tostring, redis = 1 } return seen", "0")
+                .eval(
+                    "local seen = type(redis) _ENV = { type = tostring, redis = 1 } return seen",
+                    "0"
+                )
                 .await,
             "\"table\""
         );
@@ -193,7 +205,10 @@ async fn running_out_of_memory_at_any_point_is_an_error() {
                   for i = 1, 64 do keys[i] = 'k' end for i = 1, ARGV[1] + 0 do keep[#keep + 1] = s .. i end \
                   for i = 1, 1e9 do keep[#keep + 1] = redis.call('mget', unpack(keys)) end";
     for strings in 0..70 {
-        assert_starts(&redis.eval(script, &format!("0 {strings}")).await, "-REFUSED the script exceeded");
+        assert_starts(
+            &redis.eval(script, &format!("0 {strings}")).await,
+            "-REFUSED the script exceeded",
+        );
     }
 }
 

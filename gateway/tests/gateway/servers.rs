@@ -31,15 +31,19 @@ fn tap(settings: &mut Settings) -> Arc<Tap> {
     settings.environment.dial = Arc::new(move |target| {
         let tap = shared.clone();
         Box::pin(async move {
-            let (mut from_server, mut to_server) = tokio::io::split(dial_tcp(target.address.clone()).await?);
+            let (mut from_server, mut to_server) =
+                tokio::io::split(dial_tcp(target.address.clone()).await?);
             let (ours, theirs) = tokio::io::duplex(1 << 16);
             let (mut from_gateway, mut to_gateway) = tokio::io::split(theirs);
             tokio::spawn(async move {
                 let requests = async {
                     let mut buffer = [0; 4_096];
                     while let Ok(count @ 1..) = from_gateway.read(&mut buffer).await {
-                        *tap.sent.lock().expect("not poisoned").entry(target.address.clone()).or_default() +=
-                            count;
+                        *tap.sent
+                            .lock()
+                            .expect("not poisoned")
+                            .entry(target.address.clone())
+                            .or_default() += count;
                         if buffer[..count]
                             .windows(DROP_TRIGGER.len())
                             .any(|bytes| bytes == DROP_TRIGGER.as_bytes())
@@ -101,7 +105,12 @@ async fn calls_go_to_the_leader_before_and_after_a_failover() {
             redis.call(&["SET", "big", &"v".repeat(3_000), "NX", "EX", "1"]).await;
             redis.ask("DEL big").await;
             let leader = cluster.address(cluster.leader().await);
-            counts.lock().expect("not poisoned").get(&leader).filter(|bytes| **bytes > 3_000).map(drop)
+            counts
+                .lock()
+                .expect("not poisoned")
+                .get(&leader)
+                .filter(|bytes| **bytes > 3_000)
+                .map(drop)
         })
         .await;
         let leader = cluster.leader().await;
@@ -118,7 +127,10 @@ async fn the_gateway_works_with_a_follower_as_its_only_endpoint() {
     let cluster = Cluster::start(3).await;
     let mut settings = settings(&cluster);
     settings.endpoints = vec![cluster.address(cluster.follower().await)];
-    Redis::connect(&start(settings).await).await.check("SET k v NX EX 600 => OK\n DEL k => 1").await;
+    Redis::connect(&start(settings).await)
+        .await
+        .check("SET k v NX EX 600 => OK\n DEL k => 1")
+        .await;
 }
 
 #[tokio::test]
@@ -143,7 +155,8 @@ async fn a_partitioned_gateway_fails_health_checks_and_recovers() {
     let mut settings = settings(&cluster);
     let tap = tap(&mut settings);
     let address = start(settings).await;
-    let (mut checker, mut client) = (Redis::connect(&address).await, Redis::connect(&address).await);
+    let (mut checker, mut client) =
+        (Redis::connect(&address).await, Redis::connect(&address).await);
     client.check("GET k => nil").await;
     tap.drops_responses.store(true, Ordering::SeqCst);
     // A short outage, such as an election, does not fail the health check.

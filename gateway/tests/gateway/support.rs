@@ -11,7 +11,8 @@ pub const RELEASE: &str =
 pub const RENEW: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) end return 0";
 
 pub fn settings(cluster: &Cluster) -> Settings {
-    let mut settings = Settings::new(cluster.configs.iter().map(|config| config.listen.clone()).collect());
+    let mut settings =
+        Settings::new(cluster.configs.iter().map(|config| config.listen.clone()).collect());
     settings.listen = "127.0.0.1:0".to_owned();
     settings
 }
@@ -145,7 +146,9 @@ impl Redis {
             }
             (kind @ ("*" | "%"), count) => {
                 let mut items = Vec::new();
-                for _ in 0..count.parse::<usize>().expect("a count") * if kind == "%" { 2 } else { 1 } {
+                for _ in
+                    0..count.parse::<usize>().expect("a count") * if kind == "%" { 2 } else { 1 }
+                {
                     items.push(Box::pin(self.any_reply()).await);
                 }
                 format!("[{}]", items.join(", "))

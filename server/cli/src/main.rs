@@ -12,7 +12,10 @@
 //!
 //! The Windows build omits the commands that depend on Unix.
 
-#![cfg_attr(windows, allow(dead_code, reason = "some functions are for commands that Windows does not have"))]
+#![cfg_attr(
+    windows,
+    allow(dead_code, reason = "some functions are for commands that Windows does not have")
+)]
 
 mod args;
 mod commands;

@@ -12,10 +12,15 @@ use crate::commands::help::GROUPS;
 fn commands_in(script: &str) -> Vec<Vec<String>> {
     let script = script.replace("\\\n", " ");
     let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let calls = lines.flat_map(|line| line.match_indices("raftlock ").map(move |(at, _)| line.split_at(at)));
+    let calls = lines
+        .flat_map(|line| line.match_indices("raftlock ").map(move |(at, _)| line.split_at(at)));
     let words = |(_, call): (&str, &str)| {
-        let words = shlex::split(until_operator(call)).unwrap_or_else(|| panic!("unbalanced quotes: {call}"));
-        words.into_iter().map(|word| if word.contains('$') { "1".to_owned() } else { word }).collect()
+        let words = shlex::split(until_operator(call))
+            .unwrap_or_else(|| panic!("unbalanced quotes: {call}"));
+        words
+            .into_iter()
+            .map(|word| if word.contains('$') { "1".to_owned() } else { word })
+            .collect()
     };
     calls.filter(|(before, _)| is_command_position(before)).map(words).collect()
 }
@@ -68,7 +73,8 @@ fn commands_in_the_docs_parse() {
             "sh" | "bash" | "cron" | "crontab" | "ini" => Some(text.clone()),
             "console" | "text" => {
                 let text = text.replace("\\\n", " ");
-                let is_input = |line: &&str| line.starts_with("$ ") || line.contains("bin/raftlock ");
+                let is_input =
+                    |line: &&str| line.starts_with("$ ") || line.contains("bin/raftlock ");
                 Some(text.lines().filter(is_input).collect::<Vec<_>>().join("\n"))
             }
             _ => None,
@@ -76,18 +82,23 @@ fn commands_in_the_docs_parse() {
         for words in scripts.flat_map(|script| commands_in(&script)) {
             checked += 1;
             errors.extend(
-                parse(&program, &words).err().map(|error| format!("{}: {words:?}: {error}", page.path)),
+                parse(&program, &words)
+                    .err()
+                    .map(|error| format!("{}: {words:?}: {error}", page.path)),
             );
         }
         // Prose may omit arguments and use placeholders, but the commands and flags must exist.
-        let spans =
-            page.spans.iter().filter(|span| span.starts_with("raftlock ") && !span.contains(['[', '…']));
+        let spans = page
+            .spans
+            .iter()
+            .filter(|span| span.starts_with("raftlock ") && !span.contains(['[', '…']));
         for words in spans.flat_map(|span| commands_in(span)) {
             let is_unknown = |error: &clap::Error| {
                 matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)
             };
             let has_placeholder = words.get(1).is_some_and(|word| word == "COMMAND");
-            let error = parse(&program, &words).err().filter(|error| is_unknown(error) && !has_placeholder);
+            let error =
+                parse(&program, &words).err().filter(|error| is_unknown(error) && !has_placeholder);
             errors.extend(error.map(|error| format!("{}: {words:?}: {error}", page.path)));
         }
     }
@@ -99,9 +110,11 @@ fn commands_in_the_docs_parse() {
 fn the_main_commands_have_examples_that_parse() {
     let program = crate::program();
     for command in program.get_subcommands() {
-        let examples = commands_in(&command.get_after_help().map(ToString::to_string).unwrap_or_default());
-        let is_main = ["serve", "run", "once", "elect", "lock", "unlock", "list", "revoke", "members"]
-            .contains(&command.get_name());
+        let examples =
+            commands_in(&command.get_after_help().map(ToString::to_string).unwrap_or_default());
+        let is_main =
+            ["serve", "run", "once", "elect", "lock", "unlock", "list", "revoke", "members"]
+                .contains(&command.get_name());
         assert!(!is_main || !examples.is_empty(), "{} has no example", command.get_name());
         for words in examples {
             parse(&program, &words).unwrap_or_else(|error| panic!("{words:?}: {error}"));
@@ -112,10 +125,15 @@ fn the_main_commands_have_examples_that_parse() {
 #[test]
 fn the_help_lists_each_command_in_one_group_on_one_line() {
     let mut program = crate::program().term_width(80);
-    let names: Vec<String> = program.get_subcommands().map(|command| command.get_name().to_owned()).collect();
+    let names: Vec<String> =
+        program.get_subcommands().map(|command| command.get_name().to_owned()).collect();
     let help = program.render_long_help().to_string();
     for name in names {
-        assert_eq!(GROUPS.iter().filter(|(_, names)| names.contains(&name.as_str())).count(), 1, "{name}");
+        assert_eq!(
+            GROUPS.iter().filter(|(_, names)| names.contains(&name.as_str())).count(),
+            1,
+            "{name}"
+        );
         let line = help
             .lines()
             .find(|line| line.starts_with(&format!("  {name} ")))

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use clap::{Arg, Command};
-use raftlock_harness::manual::{anchor, documented_fields, escaped, keep_current, table, text_files};
+use raftlock_harness::manual::{
+    anchor, documented_fields, escaped, keep_current, table, text_files,
+};
 
 use crate::commands::help::GROUPS;
 
@@ -52,7 +54,10 @@ const OTHER_VARIABLES: [(&str, &str); 8] = [
         "RAFTLOCK_NAME",
         "Set by `run`, `once` and `elect` for their command: the lock name. They also set `RAFTLOCK_ID` to the owner.",
     ),
-    ("RAFTLOCK_FENCING_TOKEN", "Set by `run`, `once` and `elect` for their command: the fencing token."),
+    (
+        "RAFTLOCK_FENCING_TOKEN",
+        "Set by `run`, `once` and `elect` for their command: the fencing token.",
+    ),
     ("RAFTLOCK_PROGRAM", "For the clients' test servers: the path of the `raftlock` binary."),
 ];
 
@@ -63,27 +68,38 @@ fn built() -> Command {
 }
 
 fn description(arg: &Arg) -> String {
-    let help =
-        arg.get_long_help().or(arg.get_help()).unwrap_or_else(|| panic!("{arg} needs help text")).to_string();
+    let help = arg
+        .get_long_help()
+        .or(arg.get_help())
+        .unwrap_or_else(|| panic!("{arg} needs help text"))
+        .to_string();
     let mut text =
-        help.split_whitespace().collect::<Vec<_>>().join(" ").trim_end_matches('.').to_owned() + ".";
+        help.split_whitespace().collect::<Vec<_>>().join(" ").trim_end_matches('.').to_owned()
+            + ".";
     if !arg.get_action().takes_values() {
         return text;
     }
-    let values =
-        arg.get_possible_values().into_iter().filter(|value| !value.is_hide_set() && !is_switch(arg));
+    let values = arg
+        .get_possible_values()
+        .into_iter()
+        .filter(|value| !value.is_hide_set() && !is_switch(arg));
     let values: Vec<String> = values
         .map(|value| {
-            let help = value.get_help().map(|help| format!(" ({})", help.to_string().trim_end_matches('.')));
+            let help = value
+                .get_help()
+                .map(|help| format!(" ({})", help.to_string().trim_end_matches('.')));
             format!("`{}`{}", value.get_name(), help.unwrap_or_default())
         })
         .collect();
     if !values.is_empty() {
         text += &format!(" Values: {}.", values.join(", "));
     }
-    let default =
-        arg.get_default_values().first().filter(|value| !value.is_empty() && !text.contains("Default: "));
-    text.clone() + &default.map(|value| format!(" Default: `{}`.", value.display())).unwrap_or_default()
+    let default = arg
+        .get_default_values()
+        .first()
+        .filter(|value| !value.is_empty() && !text.contains("Default: "));
+    text.clone()
+        + &default.map(|value| format!(" Default: `{}`.", value.display())).unwrap_or_default()
 }
 
 /// A flag such as `--insecure`, which also accepts `--insecure=false`.
@@ -96,22 +112,38 @@ fn arguments<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
         .filter(|arg| !arg.is_hide_set() && !["help", "version"].contains(&arg.get_id().as_str()))
         .collect();
     shown.sort_by_key(|arg| !arg.is_positional());
-    let variable = |arg: &Arg| arg.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
-    let rows: Vec<[String; 3]> =
-        shown.into_iter().map(|arg| [format!("`{arg}`"), variable(arg), description(arg)]).collect();
-    if rows.is_empty() { String::new() } else { table(["Argument", "Variable", "Description"], rows) }
+    let variable =
+        |arg: &Arg| arg.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
+    let rows: Vec<[String; 3]> = shown
+        .into_iter()
+        .map(|arg| [format!("`{arg}`"), variable(arg), description(arg)])
+        .collect();
+    if rows.is_empty() {
+        String::new()
+    } else {
+        table(["Argument", "Variable", "Description"], rows)
+    }
 }
 
 /// The section of a command, followed by those of its subcommands.
 fn section(command: &Command) -> String {
     let name = command.get_bin_name().expect("the command is built");
-    let about = command.get_long_about().or(command.get_about()).expect("a description").to_string();
-    let usage = command.clone().render_usage().to_string().replace("Usage: ", "").replace("\n       ", "\n");
-    let mut text =
-        format!("### {name}\n\n{}.\n\n```text\n{usage}\n```\n\n", escaped(about.trim_end_matches('.')));
+    let about =
+        command.get_long_about().or(command.get_about()).expect("a description").to_string();
+    let usage = command
+        .clone()
+        .render_usage()
+        .to_string()
+        .replace("Usage: ", "")
+        .replace("\n       ", "\n");
+    let mut text = format!(
+        "### {name}\n\n{}.\n\n```text\n{usage}\n```\n\n",
+        escaped(about.trim_end_matches('.'))
+    );
     text += &match command.get_name() {
         "serve" => {
-            "The [configuration reference](configuration.md#server-settings) lists the flags.\n\n".to_owned()
+            "The [configuration reference](configuration.md#server-settings) lists the flags.\n\n"
+                .to_owned()
         }
         _ => arguments(command.get_arguments().filter(|arg| !arg.is_global_set())),
     };
@@ -130,8 +162,9 @@ fn section(command: &Command) -> String {
 fn cli_reference() -> String {
     let program = built();
     let link = |name: &&str| format!("[`{name}`](#{})", anchor(&format!("raftlock {name}")));
-    let index = GROUPS
-        .map(|(heading, names)| [heading.to_owned(), names.iter().map(link).collect::<Vec<_>>().join(", ")]);
+    let index = GROUPS.map(|(heading, names)| {
+        [heading.to_owned(), names.iter().map(link).collect::<Vec<_>>().join(", ")]
+    });
     let mut page = format!("{CLI}{}", table(["Group", "Commands"], index));
     page += &format!(
         "## Global options\n\nThese can go before or after the command.\n\n{}",
@@ -139,7 +172,9 @@ fn cli_reference() -> String {
     );
     for (heading, names) in GROUPS {
         page += &format!("## {heading}\n\n");
-        page.extend(names.iter().map(|name| section(program.find_subcommand(name).expect("a command"))));
+        page.extend(
+            names.iter().map(|name| section(program.find_subcommand(name).expect("a command"))),
+        );
     }
     page
 }
@@ -147,7 +182,8 @@ fn cli_reference() -> String {
 fn configuration_reference() -> String {
     let settings = arguments(built().find_subcommand("serve").expect("a command").get_arguments());
     let keys = documented_fields("server/src/auth/table.rs", "PrincipalTable");
-    let keys = table(["Key", "Description"], keys.into_iter().map(|(key, doc)| [format!("`{key}`"), doc]));
+    let keys =
+        table(["Key", "Description"], keys.into_iter().map(|(key, doc)| [format!("`{key}`"), doc]));
     let variables = table(
         ["Variable", "Description"],
         OTHER_VARIABLES.map(|(name, text)| [format!("`{name}`"), text.to_owned()]),
@@ -185,9 +221,12 @@ fn the_references_name_every_variable_that_the_code_reads() {
     for (_, text) in SOURCES.into_iter().flat_map(text_files) {
         let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
         let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
-        let words = lines.flat_map(|line| line.split(|c: char| !c.is_ascii_uppercase() && c != '_'));
+        let words =
+            lines.flat_map(|line| line.split(|c: char| !c.is_ascii_uppercase() && c != '_'));
         variables.extend(
-            words.filter(|word| word.starts_with("RAFTLOCK_") && !word.ends_with('_')).map(str::to_owned),
+            words
+                .filter(|word| word.starts_with("RAFTLOCK_") && !word.ends_with('_'))
+                .map(str::to_owned),
         );
     }
     assert!(variables.contains("RAFTLOCK_LOG"), "{variables:?}");

@@ -16,11 +16,15 @@ fn the_command_line_is_backward_compatible() {
     command.build();
     let mut lines = of_command(&command);
     lines.extend(
-        EXIT_CODES.map(|(why, failure)| format!("exit code {}: {why}", failure(String::new()).exit_code())),
+        EXIT_CODES.map(|(why, failure)| {
+            format!("exit code {}: {why}", failure(String::new()).exit_code())
+        }),
     );
     // The defaults of `serve` are in `Config`, not in the parser.
     lines.extend(
-        format!("{:#?}", Config::new("NAME", "FOLDER")).lines().map(|line| format!("serve: {}", line.trim())),
+        format!("{:#?}", Config::new("NAME", "FOLDER"))
+            .lines()
+            .map(|line| format!("serve: {}", line.trim())),
     );
     lines.push(format!("run, once and elect: the TTL is, by default, {:?}", raftlock::DEFAULT_TTL));
     keeps("command-line", lines);
@@ -58,7 +62,8 @@ fn of_argument(command: &str, arg: &Arg) -> Vec<String> {
         Some(long) => format!("{command} --{long}"),
         None => format!("{command} {}", arg.get_id().as_str().to_uppercase()),
     };
-    let defaults: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+    let defaults: Vec<_> =
+        arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
     let mut lines = match &defaults[..] {
         [] => vec![format!("{name} has no default")],
         defaults => vec![format!("{name} is, by default, {}", defaults.join(" "))],
@@ -104,17 +109,21 @@ fn default_in_help(arg: &Arg) -> Option<String> {
     let word = words.next()?;
     let value = word.trim_end_matches(['.', ',', ';']);
     let ends_clause = value != word || words.next().is_none();
-    let parser = Command::new("test").arg(Arg::new("value").value_parser(arg.get_value_parser().clone()));
+    let parser =
+        Command::new("test").arg(Arg::new("value").value_parser(arg.get_value_parser().clone()));
     (ends_clause && parser.try_get_matches_from(["test", value]).is_ok()).then(|| value.to_owned())
 }
 
 #[test]
 fn default_values_are_pinned_and_descriptions_are_not() {
-    let of = |help| default_in_help(&Arg::new("flag").value_parser(clap::value_parser!(u32)).help(help));
+    let of =
+        |help| default_in_help(&Arg::new("flag").value_parser(clap::value_parser!(u32)).help(help));
     for help in ["Voters. Default: 3.", "Default: 3", "Default: 3, which tolerates one failure."] {
         assert_eq!(of(help).as_deref(), Some("3"), "{help}");
     }
-    for help in ["Default: the host name.", "Default: never.", "Default: 1 without seeds.", "Voters."] {
+    for help in
+        ["Default: the host name.", "Default: never.", "Default: 1 without seeds.", "Voters."]
+    {
         assert_eq!(of(help), None, "{help}");
     }
 }

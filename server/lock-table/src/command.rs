@@ -15,8 +15,8 @@ use crate::envelope::{self, BATCH_FORMAT, DecodeError, invalid};
 use crate::fields::{Field, Fields, message, messages, oneof};
 use crate::limits::Settings;
 use crate::types::{
-    CallId, LeaseVersion, LockMode, Metadata, Name, NameList, Owner, RenewalNumber, RequestId, RevokeReason,
-    ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
+    CallId, LeaseVersion, LockMode, Metadata, Name, NameList, Owner, RenewalNumber, RequestId,
+    RevokeReason, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };
 
 /// The oldest state machine version that this code can apply. A version defines what a batch does to a table, so every behavior
@@ -377,7 +377,9 @@ mod tests {
     fn batch() -> Batch {
         let (session, ticket, acked) = (SessionId::new(300), Ticket::new(7), Ticket::new(6));
         let metadata = |pairs: &[(&str, &str)]| {
-            Metadata::new(pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect())
+            Metadata::new(
+                pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),
+            )
         };
         let settings = || Settings { limits: Limits::standard(), voters: 3 };
         let request_id = RequestId::new("r").ok();
@@ -487,8 +489,13 @@ mod tests {
         let (acked, keep) = (Ticket::new(2), Some(Ttl::new(1_000)));
         let metadata = Metadata::new([("k".to_owned(), "v".to_owned())].into());
         let reason = RevokeReason::new("stuck").ok();
-        let revoke =
-            |at_once, reason| Command::Revoke { name: name("a"), token, at_once, by: owner(), reason };
+        let revoke = |at_once, reason| Command::Revoke {
+            name: name("a"),
+            token,
+            at_once,
+            by: owner(),
+            reason,
+        };
         let commands = vec![
             Command::Release { session, ticket, token, acked, keep },
             unlock(None, Some(token), keep),
@@ -510,7 +517,8 @@ mod tests {
         let bytes = |out: &mut Vec<u8>, tag, bytes: &[u8]| {
             prost::encoding::bytes::encode(tag, &bytes.to_vec(), out);
         };
-        let acquire = |out: &mut Vec<u8>, write: &dyn Fn(&mut Vec<u8>)| message(out, 5, |out| write(out));
+        let acquire =
+            |out: &mut Vec<u8>, write: &dyn Fn(&mut Vec<u8>)| message(out, 5, |out| write(out));
         for (text, write) in [
             ("command", &(|_: &mut Vec<u8>| {}) as &dyn Fn(&mut Vec<u8>)),
             ("Command", &|out| message(out, 99, |_| {})),

@@ -77,7 +77,8 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
 
     /// Starts a scan of the map's current state. Aborts any scan in progress.
     pub(crate) fn scan_begin(&mut self) {
-        self.scan = self.last_key().map(|last| Scan { passed: None, last, before: BTreeMap::new() });
+        self.scan =
+            self.last_key().map(|last| Scan { passed: None, last, before: BTreeMap::new() });
     }
 
     /// Passes the next entries, as they were at [`scan_begin`](Self::scan_begin), to `take` until it returns `Break`. Every entry

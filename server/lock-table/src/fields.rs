@@ -14,8 +14,8 @@ use prost::encoding::{self, DecodeContext, WireType};
 use crate::envelope::{DecodeError, invalid};
 use crate::limits::{Limits, Settings};
 use crate::types::{
-    CallId, ClusterTime, LeaseVersion, LockMode, Metadata, Name, NameList, Owner, RenewalNumber, RequestId,
-    RevokeReason, Secret, Sequence, SessionId, Ticket, Token, Ttl, Wait,
+    CallId, ClusterTime, LeaseVersion, LockMode, Metadata, Name, NameList, Owner, RenewalNumber,
+    RequestId, RevokeReason, Secret, Sequence, SessionId, Ticket, Token, Ttl, Wait,
 };
 
 /// A type that is stored in one or more fields of a message.
@@ -185,7 +185,8 @@ impl<'a> Fields<'a> {
             WireType::Varint => Content::Number(encoding::decode_varint(&mut self.0)?),
             WireType::LengthDelimited => {
                 let len = encoding::decode_varint(&mut self.0)?;
-                let content = usize::try_from(len).ok().and_then(|len| self.0.split_at_checked(len));
+                let content =
+                    usize::try_from(len).ok().and_then(|len| self.0.split_at_checked(len));
                 let (content, rest) = content.ok_or(invalid("a length"))?;
                 self.0 = rest;
                 Content::Bytes(content)
@@ -354,7 +355,9 @@ impl Field for Metadata {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
         for (key, value) in self.iter() {
             message(out, tag, |out| {
-                for (tag, text) in [(1, key), (2, value)].into_iter().filter(|(_, text)| !text.is_empty()) {
+                for (tag, text) in
+                    [(1, key), (2, value)].into_iter().filter(|(_, text)| !text.is_empty())
+                {
                     write_bytes(out, tag, text.as_bytes());
                 }
             });
@@ -438,7 +441,9 @@ impl Field for Settings {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
         message(out, tag, |out| {
             self.voters.put(out, 1);
-            (2..).zip(self.limits.clone().by_name()).for_each(|(tag, (_, limit))| limit.put(out, tag));
+            (2..)
+                .zip(self.limits.clone().by_name())
+                .for_each(|(tag, (_, limit))| limit.put(out, tag));
         });
     }
 
@@ -449,7 +454,8 @@ impl Field for Settings {
             match value.tag {
                 1 => voters = u32::read(value.named("voters", 1), None)?,
                 tag => {
-                    if let Some((name, limit)) = limits.by_name().into_iter().nth(tag as usize - 2) {
+                    if let Some((name, limit)) = limits.by_name().into_iter().nth(tag as usize - 2)
+                    {
                         *limit = value.named(name, 2).number()?;
                     }
                 }

@@ -143,15 +143,18 @@ mod table;
 mod types;
 
 pub use command::{
-    BATCH_BYTES_MAX, Batch, Command, JobSchedule, RULES_NEWEST, RULES_OF_LEASE_VERSIONS, RULES_OF_SCHEDULES,
-    RULES_OF_TOKEN_FLOOR, RULES_OF_UNARY_ANNOTATIONS, RULES_OF_WAITS, RULES_OLDEST, Renewal, SEAL_BYTES_MAX,
+    BATCH_BYTES_MAX, Batch, Command, JobSchedule, RULES_NEWEST, RULES_OF_LEASE_VERSIONS,
+    RULES_OF_SCHEDULES, RULES_OF_TOKEN_FLOOR, RULES_OF_UNARY_ANNOTATIONS, RULES_OF_WAITS,
+    RULES_OLDEST, Renewal, SEAL_BYTES_MAX,
 };
 pub use envelope::DecodeError;
 pub use limits::{
     KEEP_MS_MAX, KEEP_MS_MIN, Limits, METADATA_BYTES_CEILING, NAMES_PER_REQUEST_CEILING, Settings,
     TICKET_WINDOW_CEILING,
 };
-pub use outcome::{Contention, ContentionKind, EndCause, Event, Outcome, Output, ReleaseCause, RevokedHold};
+pub use outcome::{
+    Contention, ContentionKind, EndCause, Event, Outcome, Output, ReleaseCause, RevokedHold,
+};
 pub use table::{BatchInProgress, BeginError, LockTable, MidBatchView, Restore, TableCounts};
 pub use table::{
     EarlyRun, EndedHold, Growth, HoldEnd, HolderView, LockLine, LockView, SessionView, TeamCounts,
@@ -159,6 +162,7 @@ pub use table::{
 };
 pub use types::{
     CallId, ClusterTime, LeaseVersion, LockMode, Metadata, NAME_BYTES_CEILING, Name, NameList,
-    OWNER_BYTES_CEILING, Owner, REASON_BYTES_CEILING, REQUEST_ID_BYTES_CEILING, Rejection, RenewalNumber,
-    RequestId, RevocationCause, RevokeReason, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
+    OWNER_BYTES_CEILING, Owner, REASON_BYTES_CEILING, REQUEST_ID_BYTES_CEILING, Rejection,
+    RenewalNumber, RequestId, RevocationCause, RevokeReason, ScheduledRun, Secret, SessionId,
+    Ticket, Token, Ttl, Wait,
 };

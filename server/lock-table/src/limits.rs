@@ -113,7 +113,12 @@ impl Settings {
         let bounds = [
             ("name_bytes_max", limits.name_bytes_max, 1, NAME_BYTES_CEILING as u64),
             ("owner_bytes_max", limits.owner_bytes_max, 1, OWNER_BYTES_CEILING as u64),
-            ("request_id_bytes_max", limits.request_id_bytes_max, 1, REQUEST_ID_BYTES_CEILING as u64),
+            (
+                "request_id_bytes_max",
+                limits.request_id_bytes_max,
+                1,
+                REQUEST_ID_BYTES_CEILING as u64,
+            ),
             ("metadata_bytes_max", limits.metadata_bytes_max, 0, METADATA_BYTES_CEILING),
             ("ttl_ms_min", limits.ttl_ms_min, 1, limits.ttl_ms_max),
             ("names_per_request_max", limits.names_per_request_max, 1, NAMES_PER_REQUEST_CEILING),

@@ -56,7 +56,10 @@ impl Lock {
 
     /// Binary-searches for the first holder for which `predicate` is false. It must be true for all earlier holders and false for
     /// all later ones.
-    pub(crate) fn first_holder_not(&self, mut predicate: impl FnMut(Sequence) -> bool) -> Option<Sequence> {
+    pub(crate) fn first_holder_not(
+        &self,
+        mut predicate: impl FnMut(Sequence) -> bool,
+    ) -> Option<Sequence> {
         match self {
             Self::Single(only) => Some(*only).filter(|only| !predicate(*only)),
             Self::Expanded(expanded) => expanded.holders.partition(predicate).1,
@@ -80,7 +83,10 @@ impl Lock {
 
     /// Converts the lock to [`Lock::Expanded`], which can store more requests. `single_mode` looks up the mode of the existing
     /// holder of a [`Lock::Single`].
-    pub(crate) fn grow(&mut self, single_mode: impl FnOnce(Sequence) -> LockMode) -> &mut HoldersAndWaiters {
+    pub(crate) fn grow(
+        &mut self,
+        single_mode: impl FnOnce(Sequence) -> LockMode,
+    ) -> &mut HoldersAndWaiters {
         if let Self::Single(only) = *self {
             let mut expanded = Box::<HoldersAndWaiters>::default();
             expanded.hold(only, single_mode(only));
@@ -230,7 +236,10 @@ impl SequenceSet {
 
     /// Binary search: `predicate` must be true for all numbers up to some point and false after it. Returns how
     /// many numbers come before that point, and the first number after it.
-    pub(crate) fn partition(&self, mut predicate: impl FnMut(Sequence) -> bool) -> (usize, Option<Sequence>) {
+    pub(crate) fn partition(
+        &self,
+        mut predicate: impl FnMut(Sequence) -> bool,
+    ) -> (usize, Option<Sequence>) {
         match self {
             Self::None => (0, None),
             Self::One(only) if predicate(*only) => (1, None),

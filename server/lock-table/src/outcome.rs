@@ -7,7 +7,8 @@
 //! single RPC instead of a session stream. A *done mark* keeps a lock unavailable for a while after its work has been completed.
 
 use crate::types::{
-    LeaseVersion, Metadata, Name, Owner, Rejection, RenewalNumber, RevocationCause, SessionId, Ticket, Token,
+    LeaseVersion, Metadata, Name, Owner, Rejection, RenewalNumber, RevocationCause, SessionId,
+    Ticket, Token,
 };
 
 /// One output of [`LockTable::step`](crate::LockTable::step).
@@ -43,7 +44,13 @@ pub enum Outcome {
     /// The session has ended and its locks are released.
     Closed { session: SessionId },
     /// The ticket holds its locks. A retry gets the same fencing token. Only a unary lock has a `version`.
-    Granted { session: SessionId, ticket: Ticket, token: Token, remaining_ms: u64, version: LeaseVersion },
+    Granted {
+        session: SessionId,
+        ticket: Ticket,
+        token: Token,
+        remaining_ms: u64,
+        version: LeaseVersion,
+    },
     /// The ticket waits in the queue.
     Queued {
         session: SessionId,

@@ -22,8 +22,8 @@ use std::num::NonZeroU64;
 use crate::limits::NAMES_PER_REQUEST_CEILING;
 use crate::outcome::ReleaseCause;
 use crate::types::{
-    CallId, ClusterTime, LeaseVersion, LockMode, Metadata, Name, NameList, Owner, Rejection, RenewalNumber,
-    RequestId, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
+    CallId, ClusterTime, LeaseVersion, LockMode, Metadata, Name, NameList, Owner, Rejection,
+    RenewalNumber, RequestId, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };
 
 /// The index of a principal's usage counters in `table/principals.rs`. Servers can assign different indexes to the same
@@ -258,14 +258,18 @@ impl Names {
             return Ok(Self::One(names.remove(0)));
         }
         if names.len() as u64 > NAMES_PER_REQUEST_CEILING {
-            let problem =
-                format!("must contain at most {NAMES_PER_REQUEST_CEILING} lock names, got {}", names.len());
+            let problem = format!(
+                "must contain at most {NAMES_PER_REQUEST_CEILING} lock names, got {}",
+                names.len()
+            );
             return Err(Rejection::invalid("names", problem));
         }
         let mut sorted: Vec<&Name> = names.iter().collect();
         sorted.sort();
         match sorted.windows(2).find(|pair| pair[0] == pair[1]) {
-            Some(pair) => Err(Rejection::invalid("names", format!("duplicate lock name {:?}", pair[0]))),
+            Some(pair) => {
+                Err(Rejection::invalid("names", format!("duplicate lock name {:?}", pair[0])))
+            }
             None => Ok(Self::Many(Box::new(names))),
         }
     }
@@ -292,7 +296,12 @@ pub(crate) struct ArgumentsHash(NonZeroU64);
 
 impl ArgumentsHash {
     /// Hashes the lock names, mode, metadata and wait of an acquire on a stream.
-    pub(crate) fn of_ticket(names: &Names, mode: LockMode, metadata: &Metadata, wait: Wait) -> Self {
+    pub(crate) fn of_ticket(
+        names: &Names,
+        mode: LockMode,
+        metadata: &Metadata,
+        wait: Wait,
+    ) -> Self {
         let mut hash = Fnv::of(names, mode, metadata);
         match wait {
             Wait::None | Wait::Ms(0) => hash.number(0),

@@ -169,8 +169,10 @@ impl Metadata {
     /// Wraps the entries. Their size is checked against the limits when the command is applied.
     pub fn new(entries: BTreeMap<String, String>) -> Self {
         let bytes = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
-        let mut all =
-            MetadataEntries { text: String::with_capacity(bytes), bounds: Vec::with_capacity(entries.len()) };
+        let mut all = MetadataEntries {
+            text: String::with_capacity(bytes),
+            bounds: Vec::with_capacity(entries.len()),
+        };
         entries.iter().for_each(|(key, value)| all.push(key, value));
         Self((!entries.is_empty()).then(|| Arc::new(all)))
     }
@@ -181,7 +183,8 @@ impl Metadata {
         if entries.bounds.last().is_none_or(|last| entries.entry(last).0 < key) {
             return entries.push(key, value);
         }
-        let mut all: BTreeMap<_, _> = self.iter().map(|(key, value)| (key.into(), value.into())).collect();
+        let mut all: BTreeMap<_, _> =
+            self.iter().map(|(key, value)| (key.into(), value.into())).collect();
         all.insert(key.into(), value.into());
         *self = Metadata::new(all);
     }
@@ -259,7 +262,9 @@ pub enum Rejection {
     InvalidArgument { field: &'static str, problem: String },
     #[error("this request ID or ticket was already used with different arguments")]
     RequestIdReused,
-    #[error("request_id: already ended by an Unlock; use a new request ID to acquire the lock again")]
+    #[error(
+        "request_id: already ended by an Unlock; use a new request ID to acquire the lock again"
+    )]
     RequestIdFinished,
     #[error("ticket: must be less than {window} ahead of the acknowledged tickets")]
     TicketGap { window: u64 },
@@ -411,7 +416,10 @@ impl Ord for Text {
         match (self, other) {
             (Self::Short { len, bytes }, Self::Short { len: other_len, bytes: other }) => {
                 let by_word = |at| word(bytes, at).cmp(&word(other, at));
-                by_word(0).then_with(|| by_word(8)).then_with(|| by_word(LAST_WORD)).then(len.cmp(other_len))
+                by_word(0)
+                    .then_with(|| by_word(8))
+                    .then_with(|| by_word(LAST_WORD))
+                    .then(len.cmp(other_len))
             }
             (_, _) => self.as_bytes().cmp(other.as_bytes()),
         }
@@ -520,7 +528,9 @@ mod tests {
 
     #[test]
     fn unicode_is_accepted_without_normalization() {
-        for text in ["k", "payment:42", "../x", "'; DROP TABLE", "%s", "Straße", "錠", "🔒", " a b "] {
+        for text in
+            ["k", "payment:42", "../x", "'; DROP TABLE", "%s", "Straße", "錠", "🔒", " a b "]
+        {
             assert_eq!(Name::new(text).expect("accepted").as_str(), text);
         }
         assert_ne!(Name::new("é"), Name::new("e\u{301}"));
@@ -545,6 +555,9 @@ mod tests {
             "name: must be at most 512 bytes, got 514"
         );
         assert!(Owner::new(&"a".repeat(257)).is_err());
-        assert_eq!(RequestId::new("").expect_err("rejected").to_string(), "request_id: must not be empty");
+        assert_eq!(
+            RequestId::new("").expect_err("rejected").to_string(),
+            "request_id: must not be empty"
+        );
     }
 }

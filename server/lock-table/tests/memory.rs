@@ -99,7 +99,13 @@ fn finish(number: u64) -> Command {
     let Command::Acquire { session, ticket, acked, .. } = held(number) else {
         unreachable!("built as this variant")
     };
-    Command::Release { session, ticket, token: Token::new(number + 1), acked, keep: Some(Ttl::new(60_000)) }
+    Command::Release {
+        session,
+        ticket,
+        token: Token::new(number + 1),
+        acked,
+        keep: Some(Ttl::new(60_000)),
+    }
 }
 
 fn revoke(number: u64) -> Command {
@@ -118,7 +124,8 @@ fn held(number: u64) -> Command {
 
 #[test]
 fn the_estimate_is_close_to_the_allocated_memory() {
-    let names = |text: &str, count: u64| (0..count).map(|at| format!("{text}:{at}")).collect::<Vec<_>>();
+    let names =
+        |text: &str, count: u64| (0..count).map(|at| format!("{text}:{at}")).collect::<Vec<_>>();
     let long = "n".repeat(100);
     type Made<'a> = &'a dyn Fn(u64) -> Command;
     let kinds: [(&str, u64, Made<'_>); 13] = [
@@ -127,10 +134,16 @@ fn the_estimate_is_close_to_the_allocated_memory() {
         ("locks with long names", MANY, &|number| {
             acquire(number, &names(&format!("{long}{number}"), 1), 0, 0)
         }),
-        ("multi-lock requests", MANY / 8, &|number| acquire(number, &names(&format!("k{number}"), 8), 0, 0)),
+        ("multi-lock requests", MANY / 8, &|number| {
+            acquire(number, &names(&format!("k{number}"), 8), 0, 0)
+        }),
         ("waiters", MANY, &|number| acquire(number, &["k".to_owned()], 0, 0)),
-        ("locks with a short note", MANY, &|number| acquire(number, &names(&format!("k{number}"), 1), 1, 10)),
-        ("locks with 4 KB", MANY / 8, &|number| acquire(number, &names(&format!("k{number}"), 1), 1, 4_000)),
+        ("locks with a short note", MANY, &|number| {
+            acquire(number, &names(&format!("k{number}"), 1), 1, 10)
+        }),
+        ("locks with 4 KB", MANY / 8, &|number| {
+            acquire(number, &names(&format!("k{number}"), 1), 1, 4_000)
+        }),
         ("locks with 64 entries", MANY / 8, &|number| {
             acquire(number, &names(&format!("k{number}"), 1), 64, 50)
         }),
@@ -161,7 +174,8 @@ fn the_estimate_is_close_to_the_allocated_memory() {
         let estimated = (table.memory_bytes() - estimated) / count;
         println!("{what}: {taken} bytes each, estimated {estimated}");
         // The estimate for metadata is frozen, and allows for a less compact representation.
-        let has_metadata = matches!(made(0), Command::Acquire { metadata, .. } if !metadata.is_empty());
+        let has_metadata =
+            matches!(made(0), Command::Acquire { metadata, .. } if !metadata.is_empty());
         let allowed = if has_metadata { taken..=u64::MAX } else { taken * 9 / 10..=taken * 3 / 2 };
         if !allowed.contains(&estimated) {
             wrong.push(what);

@@ -100,7 +100,8 @@ fn frames(mut bytes: &[u8]) -> Vec<&[u8]> {
 }
 
 fn joined(frames: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
-    let framed = frames.into_iter().map(|frame| [&(frame.len() as u32).to_le_bytes(), &frame[..]].concat());
+    let framed =
+        frames.into_iter().map(|frame| [&(frame.len() as u32).to_le_bytes(), &frame[..]].concat());
     framed.collect::<Vec<_>>().concat()
 }
 

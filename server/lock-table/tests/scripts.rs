@@ -19,8 +19,10 @@ use interpreter::Interpreter;
 #[test]
 fn every_script_produces_its_expected_output() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut paths: Vec<_> =
-        fs::read_dir(&dir).expect("the directory exists").map(|entry| entry.unwrap().path()).collect();
+    let mut paths: Vec<_> = fs::read_dir(&dir)
+        .expect("the directory exists")
+        .map(|entry| entry.unwrap().path())
+        .collect();
     paths.sort();
     assert!(!paths.is_empty(), "no script in {}", dir.display());
     let mut failed = Vec::new();
@@ -48,7 +50,8 @@ fn run(script: &str) -> String {
     let blocks = script.trim_end().split("\n\n").map(|block| {
         let commands = block.split_once("\n---").map_or(block, |(commands, _)| commands);
         let lines: Vec<&str> = commands.lines().collect();
-        let actual: String = interpreter.run_block(&lines).iter().map(|line| format!("\n{line}")).collect();
+        let actual: String =
+            interpreter.run_block(&lines).iter().map(|line| format!("\n{line}")).collect();
         format!("{commands}\n---{actual}")
     });
     let actual = blocks.collect::<Vec<_>>().join("\n\n") + "\n";
@@ -57,7 +60,8 @@ fn run(script: &str) -> String {
 }
 
 fn difference(expected: &str, actual: &str) -> String {
-    let (expected, actual): (Vec<_>, Vec<_>) = (expected.lines().collect(), actual.lines().collect());
+    let (expected, actual): (Vec<_>, Vec<_>) =
+        (expected.lines().collect(), actual.lines().collect());
     let same = expected.iter().zip(&actual).take_while(|(a, b)| a == b).count();
     let from = |lines: &[&str]| {
         lines.iter().skip(same).take(12).map(|line| format!("  {line}\n")).collect::<String>()

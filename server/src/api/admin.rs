@@ -130,13 +130,17 @@ impl AdminService {
             status.no_new_locks = Some(no_new_locks(table, status.disk_low && leads));
             if let Some(settings) = table.settings() {
                 let mut limits = settings.limits.clone();
-                status.limits =
-                    limits.by_name().into_iter().map(|(name, value)| (name.to_owned(), *value)).collect();
+                status.limits = limits
+                    .by_name()
+                    .into_iter()
+                    .map(|(name, value)| (name.to_owned(), *value))
+                    .collect();
             }
         });
         // `raftlock health` matches this text.
         let deleted = disk.deleted_file.as_ref().map(|file| format!("{file} was deleted"));
-        status.no_new_locks = self.bootstrap.pending_takeover().or(deleted).or(status.no_new_locks.take());
+        status.no_new_locks =
+            self.bootstrap.pending_takeover().or(deleted).or(status.no_new_locks.take());
         let membership = raft.membership();
         if let Some(next) = membership.rules().filter(|next| *next > status.rules) {
             status.rules_next = next;
@@ -162,7 +166,9 @@ impl AdminService {
                 leader: at.id == leader_id,
                 matched_index: at.matched,
                 state: view.map_or(Liveness::Alive, |view| view.liveness).as_str().to_owned(),
-                last_contact_ms: view.and_then(|view| view.last_contact).map(|ago| ago.as_millis() as u64),
+                last_contact_ms: view
+                    .and_then(|view| view.last_contact)
+                    .map(|ago| ago.as_millis() as u64),
                 lag: view.and_then(|view| view.lag),
                 rules: at.node.rules,
                 disk_problem: match disk {
@@ -190,14 +196,20 @@ impl AdminService {
 
 #[tonic::async_trait]
 impl Admin for AdminService {
-    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
         let admitted = requester(&request)?.admit(&mut request.into_inner());
         admitted.map_err(|denial| status::access_denied(&denial))?;
         reload_failures::request_reload(self.acl.as_deref(), self.tls.as_deref());
         Ok(Response::new(self.status_now()))
     }
 
-    async fn teams(&self, request: Request<TeamsRequest>) -> Result<Response<TeamsResponse>, Status> {
+    async fn teams(
+        &self,
+        request: Request<TeamsRequest>,
+    ) -> Result<Response<TeamsResponse>, Status> {
         let admitted = requester(&request)?.admit(&mut request.into_inner());
         admitted.map_err(|denial| status::access_denied(&denial))?;
         let raft = self.raft.get().ok_or_else(|| NoRouteReason::Starting.status())?;
@@ -230,13 +242,18 @@ impl Admin for AdminService {
         // `CallKind::Wait` calls it forwards, so clients that wait for locks could crowd this call out. Membership changes are
         // too rare to need a limit.
         let response =
-            execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, remote).await;
+            execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, remote)
+                .await;
         if let Some(mut line) = audited {
             line.answer = match &response {
                 Ok(_) => Some("done".to_owned()),
                 // `None` omits the audit log line. A denial has already been logged. After `Unavailable`, nothing was executed,
                 // and the caller's retries would each add a line.
-                Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unavailable) => None,
+                Err(status)
+                    if matches!(status.code(), Code::PermissionDenied | Code::Unavailable) =>
+                {
+                    None
+                }
                 Err(status) => Some(status.message().to_owned()),
             };
         }
@@ -250,7 +267,8 @@ fn no_new_locks(table: MidBatchView<'_>, disk_is_low: bool) -> String {
         return "the leader is low on disk space".to_owned();
     }
     let Some(full) = table.no_room() else { return String::new() };
-    let largest = table.teams().filter(|(name, _)| !name.is_empty()).max_by_key(|(_, counts)| counts.bytes);
+    let largest =
+        table.teams().filter(|(name, _)| !name.is_empty()).max_by_key(|(_, counts)| counts.bytes);
     let largest = largest.map(|(name, counts)| {
         format!(" ({name} uses {}%)", counts.bytes * 100 / table.memory_bytes().max(1))
     });
@@ -264,9 +282,13 @@ pub const LAG_MAX: u64 = 100;
 fn in_words(change: &Change) -> String {
     match change {
         Change::Remove(member) => format!("members remove {}", brief(member)),
-        Change::Replace(pair) => format!("members replace {} {}", brief(&pair.old), brief(&pair.new)),
+        Change::Replace(pair) => {
+            format!("members replace {} {}", brief(&pair.old), brief(&pair.new))
+        }
         Change::Voters(count) => format!("members voters {count}"),
-        Change::TransferLeader(to) => format!("transfer-leader {}", brief(to)).trim_end().to_owned(),
+        Change::TransferLeader(to) => {
+            format!("transfer-leader {}", brief(to)).trim_end().to_owned()
+        }
         Change::Limit(limit) => format!("limits {} {}", brief(&limit.name), limit.value),
     }
 }

@@ -115,7 +115,9 @@ impl Edge {
 
     /// Records that this server now belongs to `cluster`.
     pub fn joined(&self, cluster: ClusterId) {
-        let _ = self.cluster.set(cluster.to_string().parse().expect("hexadecimal digits are a valid header"));
+        let _ = self
+            .cluster
+            .set(cluster.to_string().parse().expect("hexadecimal digits are a valid header"));
     }
 
     pub fn route(&self) -> Route {
@@ -201,7 +203,8 @@ impl Edge {
         let mut route = self.watch_route();
         // `wait_for` cannot fail, because `self` owns the sender.
         while route.wait_for(is_lost).await.is_ok() {
-            let back = tokio::time::timeout(LEADERLESS_LIMIT, route.wait_for(|route| !is_lost(route)));
+            let back =
+                tokio::time::timeout(LEADERLESS_LIMIT, route.wait_for(|route| !is_lost(route)));
             let still_lost = back.await.is_err();
             if still_lost {
                 return;

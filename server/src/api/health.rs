@@ -26,7 +26,10 @@ struct QuorumHealth {
 }
 
 /// Serves the statuses of `reporter`. `raft` is set once this server is a member. Call this on the runtime that runs Raft.
-pub fn service(reporter: HealthReporter, raft: Arc<OnceLock<RaftHandle>>) -> HealthServer<impl Health> {
+pub fn service(
+    reporter: HealthReporter,
+    raft: Arc<OnceLock<RaftHandle>>,
+) -> HealthServer<impl Health> {
     let readiness = HealthService::from_health_reporter(reporter);
     HealthServer::new(QuorumHealth { readiness, raft, raft_runtime: Handle::current() })
         .max_decoding_message_size(SESSION_REQUEST_BYTES_MAX)

@@ -14,7 +14,10 @@ const HOLDS_DEFAULT: u32 = 100;
 const HOLDS_MAX: u32 = 1_000;
 
 /// Serves the request from this server's memory or history file.
-pub async fn read(raft: Option<&RaftHandle>, request: HistoryRequest) -> Result<HistoryResponse, Status> {
+pub async fn read(
+    raft: Option<&RaftHandle>,
+    request: HistoryRequest,
+) -> Result<HistoryResponse, Status> {
     let most = match request.most {
         0 => HOLDS_DEFAULT,
         most if most <= HOLDS_MAX => most,
@@ -36,8 +39,11 @@ pub async fn read(raft: Option<&RaftHandle>, request: HistoryRequest) -> Result<
         until_ms,
         most: most as usize + 1,
     };
-    let (found, source) =
-        if request.only_lost { (past.lost(&filter), HistorySource::Memory) } else { past.read(filter).await };
+    let (found, source) = if request.only_lost {
+        (past.lost(&filter), HistorySource::Memory)
+    } else {
+        past.read(filter).await
+    };
     let wanted = found.holds.len().min(most as usize);
     let holds = found.holds.iter().take(wanted).cloned().map(past_hold);
     let holds = convert::that_fit(holds, RESPONSE_BYTES_MAX);
@@ -55,7 +61,8 @@ pub async fn read(raft: Option<&RaftHandle>, request: HistoryRequest) -> Result<
 }
 
 fn past_hold(hold: store::PastHold) -> PastHold {
-    let store::PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason, flags } = hold;
+    let store::PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason, flags } =
+        hold;
     PastHold {
         resource_id: name,
         owner,

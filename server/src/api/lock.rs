@@ -59,9 +59,11 @@ pub(super) async fn execute<Q: Guarded, A>(
     remote: impl AsyncFnOnce(Channel, Request<Q>) -> Result<Response<A>, Status>,
 ) -> Result<Response<A>, Status> {
     let options = CallOptions::of(request.metadata());
-    let remote =
-        async |relay: Arc<RelayLink>, request| relay.call(kind, request, options.limit, remote).await;
-    admitted(edge, request, async |request| route(edge, options, request, local, remote).await).await
+    let remote = async |relay: Arc<RelayLink>, request| {
+        relay.call(kind, request, options.limit, remote).await
+    };
+    admitted(edge, request, async |request| route(edge, options, request, local, remote).await)
+        .await
 }
 
 /// Authorizes a call, and passes its request to `handler`.
@@ -87,7 +89,10 @@ pub(super) fn requester<Q>(request: &Request<Q>) -> Result<Requester, Status> {
 
 #[tonic::async_trait]
 impl RaftLock for LockService {
-    async fn lock(&self, request: Request<v1::LockRequest>) -> Result<Response<v1::LockResponse>, Status> {
+    async fn lock(
+        &self,
+        request: Request<v1::LockRequest>,
+    ) -> Result<Response<v1::LockResponse>, Status> {
         CallSubject::set(
             request.extensions().get(),
             &request.get_ref().resource_id,
@@ -110,7 +115,10 @@ impl RaftLock for LockService {
         self.respond(self.unary().unlock(&requester, request.into_inner(), options).await)
     }
 
-    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
+    async fn renew(
+        &self,
+        request: Request<v1::RenewRequest>,
+    ) -> Result<Response<v1::RenewResponse>, Status> {
         CallSubject::set(
             request.extensions().get(),
             &request.get_ref().resource_id,
@@ -131,7 +139,8 @@ impl RaftLock for LockService {
         );
         // Check that the cluster's state machine version supports this method before forwarding. If it does not, the leader may
         // run an older release and respond with UNIMPLEMENTED, which `relay.rs` would mistake for a broken connection.
-        let check = |table: MidBatchView<'_>| table.settings().map(|_| table.check_unary_annotations());
+        let check =
+            |table: MidBatchView<'_>| table.settings().map(|_| table.check_unary_annotations());
         if let Some(Err(unsupported)) =
             self.raft.get().and_then(|raft| raft.machine().read_unsynchronized(check))
         {
@@ -197,9 +206,13 @@ impl RaftLock for LockService {
 
     type WatchStream = Responses<v1::WatchResponse>;
 
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let requester = requester(&request)?;
-        let watched = watch::watch(&self.edge, self.raft.get(), requester, request.into_inner()).await;
+        let watched =
+            watch::watch(&self.edge, self.raft.get(), requester, request.into_inner()).await;
         with_cluster_id(
             &self.edge,
             watched.map(|states| Response::new(Box::pin(states) as Self::WatchStream)),
@@ -221,7 +234,8 @@ fn open_session(
     raft: Option<RaftHandle>,
     request: Request<Streaming<SessionRequest>>,
 ) -> Result<Response<Responses<SessionResponse>>, Status> {
-    let (requester, forwards) = (requester(&request)?, !request.metadata().contains_key(NO_FORWARD_KEY));
+    let (requester, forwards) =
+        (requester(&request)?, !request.metadata().contains_key(NO_FORWARD_KEY));
     let leader = match edge.route() {
         Route::Here(_) => None,
         Route::There(relay) if forwards => relay.leader.1.client_address.parse().ok(),
@@ -238,7 +252,10 @@ fn open_session(
 }
 
 /// Adds the cluster ID to the metadata of a response or an error.
-fn with_cluster_id<T>(edge: &Edge, mut response: Result<Response<T>, Status>) -> Result<Response<T>, Status> {
+fn with_cluster_id<T>(
+    edge: &Edge,
+    mut response: Result<Response<T>, Status>,
+) -> Result<Response<T>, Status> {
     if let Some(id) = edge.cluster() {
         let metadata = match &mut response {
             Ok(response) => response.metadata_mut(),

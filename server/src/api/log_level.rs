@@ -62,10 +62,12 @@ fn parse(request: &SetLogLevelRequest) -> Result<Option<(Level, Duration)>, Stri
     if request.level.is_empty() {
         return Ok(None);
     }
-    let Some(level) = LEVELS.into_iter().find(|level| level.as_str().eq_ignore_ascii_case(&request.level))
+    let Some(level) =
+        LEVELS.into_iter().find(|level| level.as_str().eq_ignore_ascii_case(&request.level))
     else {
         return Err(
-            "level must be error, warn, info, debug, or empty to restore the configured level".to_owned()
+            "level must be error, warn, info, debug, or empty to restore the configured level"
+                .to_owned(),
         );
     };
     let duration = Duration::from_millis(request.duration_ms.try_into().unwrap_or(0));
@@ -111,8 +113,13 @@ mod tests {
     async fn an_invalid_request_changes_nothing() {
         let current = Arc::new(Mutex::new(Some(Level::WARN)));
         let log_level = LogLevel::new(Some(current.clone()));
-        for (level, duration_ms) in [("h2=trace", 1), ("debug", 0), ("debug", -1), ("debug", i64::MAX)] {
-            assert!(log_level.set(&request(level, duration_ms)).is_err(), "{level} for {duration_ms} ms");
+        for (level, duration_ms) in
+            [("h2=trace", 1), ("debug", 0), ("debug", -1), ("debug", i64::MAX)]
+        {
+            assert!(
+                log_level.set(&request(level, duration_ms)).is_err(),
+                "{level} for {duration_ms} ms"
+            );
         }
         assert_eq!(*lock(&current), Some(Level::WARN));
         let embedded = LogLevel::new(None).set(&request("debug", 1)).expect_err("no control");

@@ -13,12 +13,14 @@ const LOG_EVERY: Duration = Duration::from_secs(5);
 /// If too few voters are alive to elect a leader, returns a message that names the dead voters and
 /// says what to do.
 pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
-    let voters: Vec<&MemberStatus> = status.members.iter().filter(|member| member.role == "voter").collect();
+    let voters: Vec<&MemberStatus> =
+        status.members.iter().filter(|member| member.role == "voter").collect();
     if voters.is_empty() {
         return Some(without_membership(status));
     }
 
-    let dead: Vec<&MemberStatus> = voters.iter().copied().filter(|voter| voter.state == "dead").collect();
+    let dead: Vec<&MemberStatus> =
+        voters.iter().copied().filter(|voter| voter.state == "dead").collect();
     let quorum = voters.len() / 2 + 1;
     let needed = quorum.saturating_sub(voters.len() - dead.len());
     if needed == 0 {
@@ -26,7 +28,8 @@ pub fn lacks_voters(status: &StatusResponse) -> Option<String> {
     }
 
     let problem = format!("{} of {} voters are dead ({})", dead.len(), voters.len(), names(&dead));
-    let rebuilt: Vec<&MemberStatus> = dead.into_iter().filter(|voter| voter.address_taken).collect();
+    let rebuilt: Vec<&MemberStatus> =
+        dead.into_iter().filter(|voter| voter.address_taken).collect();
     if rebuilt.is_empty() {
         return Some(format!("{problem}: start {needed} of them to restore the quorum"));
     }

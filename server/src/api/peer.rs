@@ -74,7 +74,8 @@ impl PeerService {
     /// Checks the envelope of a client call that a follower has forwarded.
     pub fn admit(&self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let member = self.0.membership()?;
-        let bytes = request.metadata().get_bin(ENVELOPE_METADATA).and_then(|value| value.to_bytes().ok());
+        let bytes =
+            request.metadata().get_bin(ENVELOPE_METADATA).and_then(|value| value.to_bytes().ok());
         let envelope = bytes.and_then(|bytes| Envelope::decode(bytes).ok());
         let checked = member.links.guard.check_forwarded(envelope.as_ref());
         checked.map_err(|rejection| member.rejection_status(&rejection))?;
@@ -109,7 +110,10 @@ impl Context {
         // because this server no longer has the log entries that it acknowledged, or the vote that it cast, under its previous
         // ID.
         if envelope.target != me {
-            return Err(rejection_status(&PeerRejection::WrongNode { meant: envelope.target, me }, None));
+            return Err(rejection_status(
+                &PeerRejection::WrongNode { meant: envelope.target, me },
+                None,
+            ));
         }
         if let Some(cluster) = ClusterId::from_slice(&envelope.cluster_id) {
             self.bootstrap.contacted(cluster).await;
@@ -184,7 +188,9 @@ async fn append_replies(
     context: Arc<Context>,
     mut incoming: Streaming<peer::AppendRequest>,
 ) -> Result<ReplyStream<peer::AppendReply>, Status> {
-    let Some(first) = incoming.message().await.map_err(unread)? else { return Ok(stream::empty().boxed()) };
+    let Some(first) = incoming.message().await.map_err(unread)? else {
+        return Ok(stream::empty().boxed());
+    };
     let member = context.member(first.envelope.as_ref()).await?;
     let envelope = member.envelope(first.envelope.as_ref());
     let leader = first.envelope.as_ref().map_or(0, |envelope| envelope.sender);
@@ -231,9 +237,13 @@ impl Peer for PeerService {
         Ok(Response::new(member.append_reply(envelope, result)))
     }
 
-    async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteReply>, Status> {
+    async fn vote(
+        &self,
+        request: Request<peer::VoteRequest>,
+    ) -> Result<Response<peer::VoteReply>, Status> {
         let request = request.into_inner();
-        let (member, is_pre_vote) = (self.0.member(request.envelope.as_ref()).await?, request.pre_vote);
+        let (member, is_pre_vote) =
+            (self.0.member(request.envelope.as_ref()).await?, request.pre_vote);
         let envelope = member.envelope(request.envelope.as_ref());
         let reply = member.raft.handle_vote(request).await?;
         if is_pre_vote && !reply.granted {
@@ -275,17 +285,25 @@ impl Peer for PeerService {
 
     type LeadStream = ReplyStream<peer::LeadReply>;
 
-    async fn lead(&self, request: Request<peer::LeadRequest>) -> Result<Response<Self::LeadStream>, Status> {
+    async fn lead(
+        &self,
+        request: Request<peer::LeadRequest>,
+    ) -> Result<Response<Self::LeadStream>, Status> {
         let request = request.into_inner();
         let member = self.0.member(request.envelope.as_ref()).await?;
         if !request.checks_rights && self.0.acl.as_ref().is_some_and(|acl| acl.is_strict()) {
-            let message =
-                "the leader uses an ACL file, but this server has none: start this server with --auth";
-            return Err(with_reason(Code::FailedPrecondition, reason::NO_RIGHTS_FILE, message, None));
+            let message = "the leader uses an ACL file, but this server has none: start this server with --auth";
+            return Err(with_reason(
+                Code::FailedPrecondition,
+                reason::NO_RIGHTS_FILE,
+                message,
+                None,
+            ));
         }
         let (mut route, mut leadership) = (member.edge.watch_route(), member.raft.leadership());
         let me = member.raft.me();
-        let is_elected = |now: &Leadership| now.leader.as_ref().is_some_and(|(leader, _)| *leader == me);
+        let is_elected =
+            |now: &Leadership| now.leader.as_ref().is_some_and(|(leader, _)| *leader == me);
         tokio::select! {
             _ = route.wait_for(|route| matches!(route, Route::Here(_))) => {}
             now = leadership.wait_for(|now| !is_elected(now)) => {
@@ -334,7 +352,10 @@ impl Peer for PeerService {
         reply.map(Response::new).map_err(|error| status::not_serving(&error.to_string()))
     }
 
-    async fn join(&self, request: Request<peer::JoinRequest>) -> Result<Response<peer::JoinReply>, Status> {
+    async fn join(
+        &self,
+        request: Request<peer::JoinRequest>,
+    ) -> Result<Response<peer::JoinReply>, Status> {
         let request = request.into_inner();
         let us = self.0.membership()?;
         let (ours, theirs) = (&self.0.bootstrap.cluster_name, &request.cluster_name);
@@ -361,7 +382,10 @@ impl Peer for PeerService {
         Ok(Response::new(reply))
     }
 
-    async fn ping(&self, request: Request<peer::PingRequest>) -> Result<Response<peer::PingReply>, Status> {
+    async fn ping(
+        &self,
+        request: Request<peer::PingRequest>,
+    ) -> Result<Response<peer::PingReply>, Status> {
         let request = request.into_inner();
         let member = self.0.member(request.envelope.as_ref()).await?;
         let sender = request.envelope.as_ref().map_or(0, |envelope| envelope.sender);
@@ -369,10 +393,13 @@ impl Peer for PeerService {
         // A sender that is told `removed` treats that as permanent, so the response must never rest on stale state. The sender
         // must be absent from both the applied membership and the latest one, which may be uncommitted. `read_point` (ReadIndex)
         // then confirms that this server is the leader and is up to date, and the memberships are checked again.
-        let listed =
-            || member.raft.machine().lists(sender) || member.raft.membership().members.contains_key(&sender);
+        let listed = || {
+            member.raft.machine().lists(sender)
+                || member.raft.membership().members.contains_key(&sender)
+        };
         let removed = !listed() && member.raft.read_point().await.is_ok() && !listed();
-        let leader = member.raft.leadership().borrow().leader.clone().filter(|_| !removed && !listed());
+        let leader =
+            member.raft.leadership().borrow().leader.clone().filter(|_| !removed && !listed());
         Ok(Response::new(peer::PingReply {
             envelope: member.envelope(request.envelope.as_ref()),
             last_log_index: member.raft.positions().last_log,
@@ -392,15 +419,18 @@ async fn receive_snapshot(
     let chunk = async |incoming: &mut Streaming<peer::SnapshotRequest>| {
         let timed = tokio::time::timeout(snapshot::CHUNK_IDLE_LIMIT, incoming.message()).await;
         timed
-            .map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))?
+            .map_err(|_| {
+                Status::deadline_exceeded("timed out waiting for the next snapshot chunk")
+            })?
             .map_err(unread)
     };
     let Some(first) = chunk(incoming).await? else { return Ok(()) };
     let member = context.member(first.envelope.as_ref()).await?;
     let envelope = member.envelope(first.envelope.as_ref());
     let mut reception = member.raft.receive_snapshot(&first).await?;
-    let progress =
-        |next_chunk| Ok(peer::SnapshotReply { envelope: envelope.clone(), next_chunk, ..Default::default() });
+    let progress = |next_chunk| {
+        Ok(peer::SnapshotReply { envelope: envelope.clone(), next_chunk, ..Default::default() })
+    };
     let _ = replies.send(progress(reception.next_chunk)).await;
     while !reception.is_complete() {
         let Some(request) = chunk(incoming).await? else { return Ok(()) };
@@ -410,8 +440,12 @@ async fn receive_snapshot(
     }
     let next_chunk = reception.next_chunk;
     let vote = reception.install().await?;
-    let done =
-        peer::SnapshotReply { envelope: envelope.clone(), next_chunk, installed: true, vote: Some(vote) };
+    let done = peer::SnapshotReply {
+        envelope: envelope.clone(),
+        next_chunk,
+        installed: true,
+        vote: Some(vote),
+    };
     let _ = replies.send(Ok(done)).await;
     Ok(())
 }

@@ -57,7 +57,12 @@ pub fn all(raft: &RaftHandle, acl: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<T
         .collect()
 }
 
-fn usage(name: String, counts: TeamCounts, principal: Option<&Principal>, acl: Option<&Acl>) -> TeamUsage {
+fn usage(
+    name: String,
+    counts: TeamCounts,
+    principal: Option<&Principal>,
+    acl: Option<&Acl>,
+) -> TeamUsage {
     let mut usage = TeamUsage {
         name,
         locks: counts.locks,

@@ -71,7 +71,9 @@ impl Relays {
     async fn on_lead_failed(&self, leader: u64, error: &PeerCallError) {
         self.links.stop_if_storage_is_stale(leader, error).await;
         if let PeerCallError::Status { status, .. } = error
-            && status.get_details_error_info().is_some_and(|info| info.reason == reason::NO_RIGHTS_FILE)
+            && status
+                .get_details_error_info()
+                .is_some_and(|info| info.reason == reason::NO_RIGHTS_FILE)
             && self.rejection_log.pass().is_some()
         {
             tracing::error!("cannot serve clients: {}", status.message());
@@ -123,7 +125,9 @@ impl RelayLink {
                 shared.on_lead_failed(target, &error).await;
                 return Err(match error {
                     PeerCallError::Dial { .. } => ConnectError::Unreachable,
-                    PeerCallError::Timeout { .. } if !links.links.is_connected(Lane::Relay, address) => {
+                    PeerCallError::Timeout { .. }
+                        if !links.links.is_connected(Lane::Relay, address) =>
+                    {
                         ConnectError::Unreachable
                     }
                     _ => ConnectError::Unconfirmed,
@@ -131,9 +135,15 @@ impl RelayLink {
             }
         };
         let reply = leading.message().await.ok().flatten().ok_or(ConnectError::Unconfirmed)?;
-        links.check(address, target, reply.envelope.as_ref()).await.map_err(|_| ConnectError::Unconfirmed)?;
+        links
+            .check(address, target, reply.envelope.as_ref())
+            .await
+            .map_err(|_| ConnectError::Unconfirmed)?;
         let (broken, abandoned) = (CancellationToken::new(), CancellationToken::new());
-        Ok((Arc::new(RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() }), leading))
+        Ok((
+            Arc::new(RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() }),
+            leading,
+        ))
     }
 
     /// Waits until the leader steps down or the connection breaks.
@@ -169,7 +179,8 @@ impl RelayLink {
             CallKind::Wait => Some(self.shared.waits.try_acquire().map_err(|_| status::busy())?),
             CallKind::Write | CallKind::Read => None,
         };
-        let no_response = if kind == CallKind::Read { status::no_leader } else { status::outcome_unknown };
+        let no_response =
+            if kind == CallKind::Read { status::no_leader } else { status::outcome_unknown };
         let (links, address) = (&self.shared.links.links, &self.leader.1.peer_address);
         let dialled = self.abandoned.run_until_cancelled(links.peer(Lane::Forward, address)).await;
         let peer = dialled.and_then(Result::ok).ok_or_else(status::no_leader)?;
@@ -178,7 +189,8 @@ impl RelayLink {
         if let Some(limit) = limit {
             request.set_timeout(limit);
         }
-        let response = self.abandoned.run_until_cancelled(call(peer.channel.clone(), request)).await;
+        let response =
+            self.abandoned.run_until_cancelled(call(peer.channel.clone(), request)).await;
         match response.ok_or_else(no_response)? {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if is_from_leader(&status) => Err(without_metadata(&status)),
@@ -200,7 +212,8 @@ impl RelayLink {
         let request = peer::ReadPointRequest { envelope: links.identity().envelope(self.leader.0) };
         let ask = async |leader, request| PeerClient::new(leader).read_point(request).await;
         let reply = self.call(CallKind::Read, request, Some(ACCEPT_LIMIT), ask).await?;
-        let checked = links.check(&self.leader.1.peer_address, self.leader.0, reply.envelope.as_ref()).await;
+        let checked =
+            links.check(&self.leader.1.peer_address, self.leader.0, reply.envelope.as_ref()).await;
         checked.map(|()| reply.index).map_err(|_| status::no_leader())
     }
 
@@ -247,8 +260,13 @@ impl RelayLink {
     /// Builds a request that the recipient executes only if it is the leader of this cluster.
     fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
-        let envelope =
-            self.shared.links.identity().envelope(self.leader.0).unwrap_or_default().encode_to_vec();
+        let envelope = self
+            .shared
+            .links
+            .identity()
+            .envelope(self.leader.0)
+            .unwrap_or_default()
+            .encode_to_vec();
         let metadata = request.metadata_mut();
         metadata.insert_bin(ENVELOPE_METADATA, BinaryMetadataValue::from_bytes(&envelope));
         metadata.insert(NO_FORWARD_KEY, AsciiMetadataValue::from_static("1"));
@@ -292,7 +310,10 @@ mod tests {
     #[tokio::test]
     async fn a_connection_failure_after_the_headers_is_not_mistaken_for_an_error_from_the_leader() {
         let broken = error_after_headers(|| Err(io::ErrorKind::ConnectionReset.into())).await;
-        assert!(broken.metadata().contains_key(CLUSTER_ID_KEY) && !is_from_leader(&broken), "{broken:?}");
+        assert!(
+            broken.metadata().contains_key(CLUSTER_ID_KEY) && !is_from_leader(&broken),
+            "{broken:?}"
+        );
 
         let trailers = || {
             let mut trailers = http::HeaderMap::new();

@@ -80,12 +80,16 @@ pub async fn watch(
 
 fn watched_locks(request: &WatchRequest) -> Result<WatchedLocks, Status> {
     match &request.what {
-        Some(What::ResourceId(name)) => convert::name(name).map(WatchedLocks::Name).map_err(status::rejected),
+        Some(What::ResourceId(name)) => {
+            convert::name(name).map(WatchedLocks::Name).map_err(status::rejected)
+        }
         Some(What::Prefix(prefix)) if prefix.len() > NAME_BYTES_MAX => {
             Err(status::invalid(format!("prefix: must be at most {NAME_BYTES_MAX} bytes")))
         }
         Some(What::Prefix(prefix)) => Ok(WatchedLocks::Prefix(prefix.clone())),
-        None => Err(status::invalid("what: set resource_id or prefix; an empty prefix matches all locks")),
+        None => Err(status::invalid(
+            "what: set resource_id or prefix; an empty prefix matches all locks",
+        )),
     }
 }
 
@@ -117,19 +121,24 @@ impl LockWatch {
                 // If nothing changes in that time, the message is empty, which tells the client that its state is current.
                 let _ = tokio::time::timeout(SILENCE_MAX, watcher.changed()).await;
             }
-            let changed = watcher.next(LOCKS_MAX).map_err(|ChangesMissed| status::changes_missed())?;
+            let changed =
+                watcher.next(LOCKS_MAX).map_err(|ChangesMissed| status::changes_missed())?;
             let listed = match listing {
                 Listing::Complete => 0,
-                Listing::After(after) => machine.read_unsynchronized(|table| to_list(table, locks, after)),
+                Listing::After(after) => {
+                    machine.read_unsynchronized(|table| to_list(table, locks, after))
+                }
             };
             tokio::time::sleep_until(machine.turn_to_watch(listed.max(changed.len()))).await;
             let response = match listing {
                 // Continue the listing, unless enough changes are waiting to fill a message. Those are sent first, so that the
                 // watcher does not fall behind during a long listing.
                 Listing::After(after) if changed.len() < LOCKS_MAX => {
-                    let (response, last) =
-                        machine.read_at(|table, revision| list(table, revision, locks, after)).await;
-                    *listing = if response.complete { Listing::Complete } else { Listing::After(last) };
+                    let (response, last) = machine
+                        .read_at(|table, revision| list(table, revision, locks, after))
+                        .await;
+                    *listing =
+                        if response.complete { Listing::Complete } else { Listing::After(last) };
                     response
                 }
                 _ => {
@@ -170,11 +179,16 @@ fn list(
         WatchedLocks::Name(name) => vec![name.clone()],
         WatchedLocks::Prefix(prefix) => {
             // Take one extra name to detect whether this is the last page.
-            table.names(prefix, after.as_ref().map(Name::as_str)).take(LOCKS_MAX + 1).cloned().collect()
+            table
+                .names(prefix, after.as_ref().map(Name::as_str))
+                .take(LOCKS_MAX + 1)
+                .cloned()
+                .collect()
         }
     };
     let states = states(table, &names);
-    let (complete, last) = (states.len() == names.len(), names.get(states.len().saturating_sub(1)).cloned());
+    let (complete, last) =
+        (states.len() == names.len(), names.get(states.len().saturating_sub(1)).cloned());
     (WatchResponse { revision, locks: states, complete }, last)
 }
 
@@ -187,7 +201,10 @@ fn changes(
 ) -> WatchResponse {
     let (numbers, names): (Vec<u64>, Vec<Name>) = changed.into_iter().unzip();
     let states = states(table, &names);
-    numbers.get(states.len().saturating_sub(1)).into_iter().for_each(|last| watcher.delivered(*last));
+    numbers
+        .get(states.len().saturating_sub(1))
+        .into_iter()
+        .for_each(|last| watcher.delivered(*last));
     WatchResponse { revision, locks: states, complete: false }
 }
 
@@ -217,7 +234,9 @@ impl Drop for LockWatch {
 
 #[cfg(test)]
 mod tests {
-    use lock_table::{Batch, CallId, Command, Limits, LockMode, Metadata, Owner, Settings, Token, Ttl};
+    use lock_table::{
+        Batch, CallId, Command, Limits, LockMode, Metadata, Owner, Settings, Token, Ttl,
+    };
 
     use super::*;
 
@@ -238,14 +257,19 @@ mod tests {
         let configure = Command::Configure { settings, token_start: Token::new(0) };
         let commands = std::iter::once(configure).chain((0..300).map(lock)).collect();
         let mut table = LockTable::new();
-        table.begin(Batch { commands, ..Batch::new(0) }).expect("a supported state machine version");
+        table
+            .begin(Batch { commands, ..Batch::new(0) })
+            .expect("a supported state machine version");
         while !table.step(usize::MAX, &mut Vec::new()) {}
 
         let name = |text| Name::new(text).expect("a valid name");
         assert_eq!(to_list(table.mid_batch(), &WatchedLocks::Name(name("k001")), &None), 1);
-        for (prefix, after, count) in
-            [("free", None, 0), ("k00", None, 10), ("k", None, LOCKS_MAX), ("k", Some(name("k255")), 44)]
-        {
+        for (prefix, after, count) in [
+            ("free", None, 0),
+            ("k00", None, 10),
+            ("k", None, LOCKS_MAX),
+            ("k", Some(name("k255")), 44),
+        ] {
             assert_eq!(
                 to_list(table.mid_batch(), &WatchedLocks::Prefix(prefix.to_owned()), &after),
                 count,

@@ -72,9 +72,14 @@ impl Access {
         let policy = request.operation().policy();
         if let Err(denial) = check_permission(principal, request) {
             let is_holder = table.filter(|_| policy.exempts_holder).is_some_and(|table| {
-                request.bind(principal).is_ok() && request.command().is_some_and(|it| table.is_granted(&it))
+                request.bind(principal).is_ok()
+                    && request.command().is_some_and(|it| table.is_granted(&it))
             });
-            return if is_holder { Ok(Admitted::AsHolder(denial)) } else { Err(denial).inspect_err(note) };
+            return if is_holder {
+                Ok(Admitted::AsHolder(denial))
+            } else {
+                Err(denial).inspect_err(note)
+            };
         }
         request.bind(principal).inspect_err(note)?;
         if policy.counts_toward(Quota::Rate)
@@ -145,8 +150,11 @@ impl Access {
         if let Some(left_out) = principal.refusals.pass() {
             let address = address.map(tracing::field::display);
             // Log the denial in the wording of earlier releases, because users' log pipelines match that text.
-            let problem =
-                denial.to_string().replacen(" does not have permission to ", " has no right to ", 1);
+            let problem = denial.to_string().replacen(
+                " does not have permission to ",
+                " has no right to ",
+                1,
+            );
             tracing::warn!(target: AUDIT, address, left_out, %problem, "refused");
         }
     }
@@ -196,9 +204,15 @@ fn check_permission(principal: &Principal, request: &impl Guarded) -> Result<(),
         (Permission::Acquire, LockScope::Names(names, Mode::Shared)) => {
             for_each(names, LockPermission::Share, "share")
         }
-        (Permission::Acquire, LockScope::Names(names, _)) => for_each(names, LockPermission::Lock, "lock"),
-        (Permission::Share, LockScope::Names(names, _)) => for_each(names, LockPermission::Share, verb),
-        (Permission::Read, LockScope::Names(names, _)) => for_each(names, LockPermission::Read, verb),
+        (Permission::Acquire, LockScope::Names(names, _)) => {
+            for_each(names, LockPermission::Lock, "lock")
+        }
+        (Permission::Share, LockScope::Names(names, _)) => {
+            for_each(names, LockPermission::Share, verb)
+        }
+        (Permission::Read, LockScope::Names(names, _)) => {
+            for_each(names, LockPermission::Read, verb)
+        }
         (Permission::Force, LockScope::Names(names, _)) => {
             names.iter().try_for_each(|name| principal.check_force(name))
         }
@@ -209,8 +223,12 @@ fn denial_event(op: &Op, denial: &AccessDenied) -> Option<Event> {
     match op {
         Op::Open(open) => Some(session_error(open.key, 0, denial.op_error())),
         Op::Resume(resume) => Some(session_error(resume.key, resume.session, denial.op_error())),
-        Op::Acquire(acquire) => Some(ticket_error(acquire.session, acquire.ticket, denial.op_error())),
-        Op::Annotate(annotate) => Some(ticket_error(annotate.session, annotate.ticket, denial.op_error())),
+        Op::Acquire(acquire) => {
+            Some(ticket_error(acquire.session, acquire.ticket, denial.op_error()))
+        }
+        Op::Annotate(annotate) => {
+            Some(ticket_error(annotate.session, annotate.ticket, denial.op_error()))
+        }
         // These operations need no permission, so they are never denied.
         Op::Renew(_) | Op::Cancel(_) | Op::Release(_) | Op::Close(_) => None,
     }

@@ -10,7 +10,9 @@ use serde::Deserialize;
 
 use super::AccessDenied;
 use super::principal::{LockPermission, Principal};
-use super::table::{ANONYMOUS, NamePattern, PrincipalTable, Sha256, TokenHash, jwt_identity, sha256};
+use super::table::{
+    ANONYMOUS, NamePattern, PrincipalTable, Sha256, TokenHash, jwt_identity, sha256,
+};
 use crate::config::{client_certificate_name, peer_certificate_name};
 
 /// The maximum length of a principal name, in bytes. The name is prepended to owner names, which are limited to 256 bytes.
@@ -69,7 +71,8 @@ impl AclText {
     }
 
     pub fn parse(&self, path: &Path, cluster_name: &str) -> Result<AclFile, String> {
-        AclFile::parse(&self.text, cluster_name).map_err(|error| format!("{}: {error}", path.display()))
+        AclFile::parse(&self.text, cluster_name)
+            .map_err(|error| format!("{}: {error}", path.display()))
     }
 }
 
@@ -77,7 +80,9 @@ impl AclText {
 fn count_sections(text: &str) -> Result<usize, String> {
     let all: toml::Table = toml::from_str(text).map_err(|error| in_words(text, &error))?;
     match all.iter().find(|(_, value)| !value.is_table()) {
-        Some((key, _)) => Err(format!("{key}: must be inside a principal's section, such as [billing]")),
+        Some((key, _)) => {
+            Err(format!("{key}: must be inside a principal's section, such as [billing]"))
+        }
         None => Ok(all.len()),
     }
 }
@@ -90,10 +95,12 @@ fn first_statement(text: &str) -> String {
     while rest.starts_with('#') {
         rest = rest.split_once('\n').map_or("", |(_, next)| next.trim_start());
     }
-    let line = rest[..rest.floor_char_boundary(BYTES_MAX)].split(['\r', '\n']).next().unwrap_or_default();
+    let line =
+        rest[..rest.floor_char_boundary(BYTES_MAX)].split(['\r', '\n']).next().unwrap_or_default();
     let before = &text[..text.len() - rest.len()];
-    let may_span_lines =
-        |value: &str| ["{", "[", "\"\"\"", "'''"].iter().any(|it| value.trim_start().starts_with(it));
+    let may_span_lines = |value: &str| {
+        ["{", "[", "\"\"\"", "'''"].iter().any(|it| value.trim_start().starts_with(it))
+    };
     match line.split_once('=').filter(|(key, value)| !key.contains('[') && may_span_lines(value)) {
         Some((key, _)) => format!("{before}{key}= {{}}"),
         None => format!("{before}{line}"),
@@ -122,7 +129,8 @@ impl AclFile {
     /// change the cluster.
     pub fn none(cluster_name: &str) -> AclFile {
         let names = || vec![NamePattern::all()];
-        let all = PrincipalTable { lock: names(), force: names(), observe: true, ..Default::default() };
+        let all =
+            PrincipalTable { lock: names(), force: names(), observe: true, ..Default::default() };
         AclFile {
             hash: Sha256::default(),
             peer_name: peer_certificate_name(cluster_name),
@@ -177,7 +185,9 @@ impl AclFile {
             let certificates = table.certs.take().unwrap_or_else(own_certificate);
             let principal = Arc::new(Principal::named(name.clone(), table));
             file.by_name.insert(name, principal.clone());
-            let twice = |other: &Principal| format!("[{principal}] and [{other}] have the same credentials");
+            let twice = |other: &Principal| {
+                format!("[{principal}] and [{other}] have the same credentials")
+            };
             for certificate in certificates {
                 if let Some(other) = file.by_certificate.insert(certificate, principal.clone()) {
                     return Err(twice(&other));
@@ -274,7 +284,9 @@ impl AclFile {
         let known = self.principals().find(|principal| principal.name() == client);
         let principal = known.ok_or_else(|| format!("the ACL file has no principal [{client}]"))?;
         if lock.is_empty() && ["lock", "share", "read", "force"].contains(&permission) {
-            return Err(format!("the {permission} permission applies to locks: add a lock name after it"));
+            return Err(format!(
+                "the {permission} permission applies to locks: add a lock name after it"
+            ));
         }
         match permission {
             "lock" => Ok(principal.check_name(LockPermission::Lock, "lock", lock)),
@@ -333,7 +345,9 @@ impl AclFile {
         let principal = matching.next().ok_or(NO_PRINCIPAL)?;
         match matching.find(|other| !Arc::ptr_eq(other, principal)) {
             None => Ok(principal),
-            Some(other) => Err(format!("the auth token's audiences match both [{principal}] and [{other}]")),
+            Some(other) => {
+                Err(format!("the auth token's audiences match both [{principal}] and [{other}]"))
+            }
         }
     }
 
@@ -401,14 +415,22 @@ mod tests {
             Some(Identified::Server) => "a server".to_owned(),
             None => "nobody".to_owned(),
         };
-        let by_certificate = |certificate: &str| name(file.by_certificate(&[certificate.to_owned()]));
+        let by_certificate =
+            |certificate: &str| name(file.by_certificate(&[certificate.to_owned()]));
         assert_eq!(by_certificate("raftlock://prod/billing"), "billing");
         assert_eq!(by_certificate("raftlock://other/billing"), "nobody");
         assert_eq!(by_certificate("reports.internal"), "reports");
-        assert_eq!(by_certificate("raftlock://prod/reports"), "nobody", "`certs` replaces the usual name");
+        assert_eq!(
+            by_certificate("raftlock://prod/reports"),
+            "nobody",
+            "`certs` replaces the usual name"
+        );
         assert_eq!(by_certificate("peer.prod.raftlock"), "a server");
         let by_token = |token: &str| name(file.by_token(&sha256(token.as_bytes())));
-        assert_eq!([by_token(&one), by_token(&two), by_token(&one_entry)], ["billing", "reports", "nobody"]);
+        assert_eq!(
+            [by_token(&one), by_token(&two), by_token(&one_entry)],
+            ["billing", "reports", "nobody"]
+        );
         assert_eq!(name(file.anonymous()), "nobody");
     }
 
@@ -450,9 +472,11 @@ mod tests {
             wrong("[a]\n  lock = [\"x*y\"]"),
             "line 2, column 10: `*` is allowed only at the end of a pattern"
         );
-        let quoted = AclFile::parse("[a]\nrate = \"5\"\nlocks = \"7\"", "prod").expect("quoted numbers");
-        let limits =
-            quoted.principals().map(|a| (a.table().rate.map(u32::from), a.table().locks.map(u64::from)));
+        let quoted =
+            AclFile::parse("[a]\nrate = \"5\"\nlocks = \"7\"", "prod").expect("quoted numbers");
+        let limits = quoted
+            .principals()
+            .map(|a| (a.table().rate.map(u32::from), a.table().locks.map(u64::from)));
         assert_eq!(limits.collect::<Vec<_>>(), [(Some(5), Some(7))]);
         assert!(wrong("[a]\nrate = 0").starts_with("line 2, column 8"));
         assert!(wrong("[\"a b\"]").contains("a principal name must consist of"));
@@ -475,7 +499,12 @@ mod tests {
         let rule = r#"jwt = [{ issuer = "i", audience = "a", subject = "s" }]"#;
         assert!(wrong(&format!("[a]\n{rule}\n[b]\n{rule}")).contains("[b] and [a]"));
         assert!(wrong(&format!("[anonymous]\n{rule}")).contains("`jwt`"));
-        assert!(wrong("[a]\njwt = [{ issuer = 'i', subject = 's' }]").contains("missing field `audience`"));
-        assert!(wrong(&format!("[a]\n{}", rule.replace("\"s\"", "''"))).contains("must not be empty"));
+        assert!(
+            wrong("[a]\njwt = [{ issuer = 'i', subject = 's' }]")
+                .contains("missing field `audience`")
+        );
+        assert!(
+            wrong(&format!("[a]\n{}", rule.replace("\"s\"", "''"))).contains("must not be empty")
+        );
     }
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use raftlock_harness::issuer::{AUDIENCE, ISSUER, SigningKey, acl_rule, claims, publish, replace_file};
+use raftlock_harness::issuer::{
+    AUDIENCE, ISSUER, SigningKey, acl_rule, claims, publish, replace_file,
+};
 use raftlock_proto::v1::LockResponse;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -47,13 +49,15 @@ struct Verifying {
 impl Verifying {
     fn with(keys: &[&SigningKey]) -> Verifying {
         let directory = tempfile::tempdir().expect("a directory");
-        let (acl_path, jwks) = (directory.path().join("auth.toml"), directory.path().join("jwks.json"));
+        let (acl_path, jwks) =
+            (directory.path().join("auth.toml"), directory.path().join("jwks.json"));
         replace_file(&acl_path, &format!("[payments]\n{}\nlock = ['*']", acl_rule(ISSUER)));
         publish(&jwks, keys);
         let config = Config { auth: Some(acl_path), ..Config::new("n1", "data") };
         let issuers = [IssuerKeys { issuer: ISSUER.to_owned(), file: jwks.clone() }];
         let clock = Arc::new(SettableClock(AtomicU64::new(START)));
-        let acl = Acl::open_with(&config, &issuers, clock.clone()).expect("valid").expect("an ACL file");
+        let acl =
+            Acl::open_with(&config, &issuers, clock.clone()).expect("valid").expect("an ACL file");
         let reloading = acl.clone();
         tokio::spawn(async move { reloading.jwts.keep_current(true).await });
         Verifying { acl, clock, jwks, _directory: directory }
@@ -64,13 +68,22 @@ impl Verifying {
     }
 
     fn identify(&self, token: &str) -> Result<Requester, AccessDenied> {
-        Requester::identify(&self.acl, RemoteEnd::default(), Some(format!("Bearer {token}").as_bytes()))
+        Requester::identify(
+            &self.acl,
+            RemoteEnd::default(),
+            Some(format!("Bearer {token}").as_bytes()),
+        )
     }
 
     async fn identify_after_reload(&self, token: &str) -> Result<Requester, AccessDenied> {
         let header = format!("Bearer {token}");
-        Requester::identify_after_reload(&self.acl, RemoteEnd::default(), Some(header.as_bytes()), ISSUER)
-            .await
+        Requester::identify_after_reload(
+            &self.acl,
+            RemoteEnd::default(),
+            Some(header.as_bytes()),
+            ISSUER,
+        )
+        .await
     }
 
     fn rejection(&self, token: &str) -> AccessDenied {
@@ -93,7 +106,8 @@ async fn each_key_type_works_with_or_without_a_key_id_and_is_verified_once() {
     let keys = [SigningKey::rsa(), SigningKey::p256(), SigningKey::p256(), SigningKey::ed25519()];
     let server = Verifying::with(&keys.each_ref());
     for key in &keys {
-        let without_id = key.sign_with(&json!({ "alg": key.jwk()["alg"] }), &claims_with("aud", AUDIENCE));
+        let without_id =
+            key.sign_with(&json!({ "alg": key.jwk()["alg"] }), &claims_with("aud", AUDIENCE));
         for token in [key.sign(&claims(ISSUER, EXP)), without_id] {
             (0..3).for_each(|_| assert!(server.identify(&token).is_ok()));
         }
@@ -111,8 +125,13 @@ async fn the_error_for_an_expired_token_is_retryable_only_during_the_grace_perio
     server.set_time(EXP);
     assert!(matches!(server.rejection(&token), AccessDenied::Expiring(_)));
     server.set_time(EXP + GRACE.as_secs());
-    assert!(matches!(server.rejection(&token), AccessDenied::Expired(why) if why.contains("expired 5s ago")));
-    assert!(matches!(open.access(), Err(AccessDenied::Expiring(_))), "never final for an open stream");
+    assert!(
+        matches!(server.rejection(&token), AccessDenied::Expired(why) if why.contains("expired 5s ago"))
+    );
+    assert!(
+        matches!(open.access(), Err(AccessDenied::Expiring(_))),
+        "never final for an open stream"
+    );
 
     assert_eq!(open.expelled().now_or_never(), None, "an admitted call may finish");
     let mut response = LockResponse { holder: "ann".to_owned(), ..Default::default() };
@@ -180,13 +199,17 @@ async fn reloads_for_unknown_keys_are_shared_and_rate_limited_but_still_find_a_n
     publish(&server.jwks, &[&old, &new]);
     assert!(server.identify_after_reload(&new.sign(&claims(ISSUER, EXP))).await.is_ok());
     let elapsed = began.elapsed();
-    assert!((600..1_000).contains(&elapsed.as_millis()), "four reads and three pauses took {elapsed:?}");
+    assert!(
+        (600..1_000).contains(&elapsed.as_millis()),
+        "four reads and three pauses took {elapsed:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn acl_file_changes_apply_to_cached_tokens() {
     let key = SigningKey::ed25519();
-    let (server, token) = (Verifying::with(&[&key]), key.sign(&claims_with("aud", [AUDIENCE, "other"])));
+    let (server, token) =
+        (Verifying::with(&[&key]), key.sign(&claims_with("aud", [AUDIENCE, "other"])));
     let open = server.identify(&token).expect("valid");
     let rule = acl_rule(ISSUER);
     server.acl.replace(&format!("[renamed]\n{rule}"));
@@ -203,7 +226,9 @@ async fn acl_file_changes_apply_to_cached_tokens() {
 async fn rejected_and_expired_tokens_are_not_kept_in_the_cache() {
     let key = SigningKey::ed25519();
     let server = Verifying::with(&[&key]);
-    for claims in [claims_with("sub", "nobody"), claims(ISSUER, START), claims_with("exp", Value::Null)] {
+    for claims in
+        [claims_with("sub", "nobody"), claims(ISSUER, START), claims_with("exp", Value::Null)]
+    {
         server.rejection(&key.sign(&claims));
     }
     assert_eq!(server.cached(), 0);
@@ -218,7 +243,8 @@ async fn rejected_and_expired_tokens_are_not_kept_in_the_cache() {
 #[tokio::test(start_paused = true)]
 async fn a_principal_with_many_tokens_evicts_only_its_own() {
     let key = SigningKey::ed25519();
-    let requester = Verifying::with(&[&key]).identify(&key.sign(&claims(ISSUER, EXP))).expect("valid");
+    let requester =
+        Verifying::with(&[&key]).identify(&key.sign(&claims(ISSUER, EXP))).expect("valid");
     let (token, mut cache) = (requester.jwt().expect("a JWT"), JwtCache::new(8));
     for number in 0..200 {
         let principal = if [0, 1, 100].contains(&number) { "quiet" } else { "noisy" };
@@ -242,9 +268,11 @@ async fn a_new_key_causes_a_reload_even_if_the_token_has_no_key_id() {
 async fn an_unknown_key_id_is_retryable_for_two_minutes_but_a_bad_signature_is_final() {
     let (trusted, unknown) = (SigningKey::ed25519(), SigningKey::ed25519());
     let server = Verifying::with(&[&trusted]);
-    let reason =
-        async |token: &str| server.identify_after_reload(token).await.err().expect("rejected").reason();
-    let forged = unknown.sign_with(&json!({ "alg": "EdDSA", "kid": trusted.id() }), &claims(ISSUER, EXP));
+    let reason = async |token: &str| {
+        server.identify_after_reload(token).await.err().expect("rejected").reason()
+    };
+    let forged =
+        unknown.sign_with(&json!({ "alg": "EdDSA", "kid": trusted.id() }), &claims(ISSUER, EXP));
     assert_eq!(reason(&forged).await, "UNAUTHENTICATED");
 
     sleep(2 * NEW_KEY_GRACE).await;

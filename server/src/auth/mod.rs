@@ -105,12 +105,12 @@ impl AccessDenied {
     /// The machine-readable reason.
     pub fn reason(&self) -> &'static str {
         match self {
-            AccessDenied::Unknown(_) | AccessDenied::Expired(_) | AccessDenied::UnknownKey { .. } => {
-                reason::UNAUTHENTICATED
-            }
-            AccessDenied::Expiring(_) | AccessDenied::KeysUnavailable(_) | AccessDenied::NewKey(_) => {
-                reason::NOT_SERVING
-            }
+            AccessDenied::Unknown(_)
+            | AccessDenied::Expired(_)
+            | AccessDenied::UnknownKey { .. } => reason::UNAUTHENTICATED,
+            AccessDenied::Expiring(_)
+            | AccessDenied::KeysUnavailable(_)
+            | AccessDenied::NewKey(_) => reason::NOT_SERVING,
             AccessDenied::Denied(_) => reason::PERMISSION_DENIED,
             AccessDenied::TooFast(..) => reason::RATE_LIMITED,
             AccessDenied::TooMany(_) => reason::LIMIT_REACHED,
@@ -226,7 +226,8 @@ impl Acl {
     /// Periodically reloads the ACL file and each JWKS file. If a file is invalid, its last valid version stays in effect. Never
     /// returns. With `inline`, files are read on the caller's thread, as the single-threaded simulation requires.
     pub async fn keep_current(&self, inline: bool) {
-        futures_util::future::join(self.keep_acl_current(inline), self.jwts.keep_current(inline)).await;
+        futures_util::future::join(self.keep_acl_current(inline), self.jwts.keep_current(inline))
+            .await;
     }
 
     async fn keep_acl_current(&self, inline: bool) {
@@ -294,7 +295,9 @@ impl Acl {
             path: Some(PathBuf::new()),
             cluster_name: String::new(),
             needs_certificate: false,
-            current: watch::Sender::new(Arc::new(AclFile::parse(text, "test").expect("a valid ACL file"))),
+            current: watch::Sender::new(Arc::new(
+                AclFile::parse(text, "test").expect("a valid ACL file"),
+            )),
             is_file_wrong: AtomicBool::new(false),
             reload_timer: ReloadTimer::default(),
             unauthenticated_log: LogThrottle::default(),

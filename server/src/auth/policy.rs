@@ -124,10 +124,14 @@ mod tests {
                 None => rows.push((vec![name], policy)),
             }
         }
-        let rows: Vec<_> =
-            rows.iter().map(|(names, policy)| format!("| {} | {policy} |", names.join(", "))).collect();
-        let table =
-            format!("| operation | permission | counts toward |\n|---|---|---|\n{}\n\n", rows.join("\n"));
+        let rows: Vec<_> = rows
+            .iter()
+            .map(|(names, policy)| format!("| {} | {policy} |", names.join(", ")))
+            .collect();
+        let table = format!(
+            "| operation | permission | counts toward |\n|---|---|---|\n{}\n\n",
+            rows.join("\n")
+        );
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/authorization.md");
         let text = std::fs::read_to_string(page).expect("the manual is in the repository");
         assert!(text.contains(&table), "{page} must contain:\n{table}");

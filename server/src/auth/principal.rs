@@ -54,7 +54,11 @@ impl Principal {
         Principal::new(ANONYMOUS.to_owned(), Some(others), table)
     }
 
-    fn new(name: String, others: Option<Arc<BTreeSet<String>>>, table: PrincipalTable) -> Principal {
+    fn new(
+        name: String,
+        others: Option<Arc<BTreeSet<String>>>,
+        table: PrincipalTable,
+    ) -> Principal {
         let bucket = Mutex::new(TokenBucket::full(table.rate));
         let (calls, refused) = (AtomicU64::new(0), AtomicU64::new(0));
         Principal { name, others, table, bucket, calls, refused, refusals: LogThrottle::default() }
@@ -92,7 +96,10 @@ impl Principal {
     fn check(&self, is_permitted: bool, action: impl fmt::Display) -> Result<(), AccessDenied> {
         match is_permitted {
             true => Ok(()),
-            false => Err(AccessDenied::Denied(format!("{} does not have permission to {action}", self.name))),
+            false => Err(AccessDenied::Denied(format!(
+                "{} does not have permission to {action}",
+                self.name
+            ))),
         }
     }
 
@@ -115,12 +122,14 @@ impl Principal {
 
     /// Checks the permission to read all locks whose names begin with `prefix`.
     pub fn check_prefix(&self, prefix: &str) -> Result<(), AccessDenied> {
-        let is_permitted = self.patterns(LockPermission::Read).any(|pattern| pattern.has_all(prefix));
+        let is_permitted =
+            self.patterns(LockPermission::Read).any(|pattern| pattern.has_all(prefix));
         match prefix {
             "" => self.check(is_permitted, "read all locks; specify a prefix"),
-            _ => {
-                self.check(is_permitted, format_args!("read all locks with the prefix {:?}", bounded(prefix)))
-            }
+            _ => self.check(
+                is_permitted,
+                format_args!("read all locks with the prefix {:?}", bounded(prefix)),
+            ),
         }
     }
 
@@ -149,8 +158,10 @@ impl Principal {
     pub fn check_rate(&self) -> Result<(), AccessDenied> {
         let Some(rate) = self.table.rate else { return Ok(()) };
         lock(&self.bucket).take(rate, Instant::now()).map_err(|after| {
-            let text =
-                format!("{} exceeded its rate limit of {rate} new locks and sessions per second", self.name);
+            let text = format!(
+                "{} exceeded its rate limit of {rate} new locks and sessions per second",
+                self.name
+            );
             AccessDenied::TooFast(text, after)
         })
     }
@@ -244,11 +255,14 @@ mod tests {
 
     #[test]
     fn a_pattern_is_a_name_or_a_prefix() {
-        let billing =
-            principal("lock = [\"payment:*\", \"invoice\"]\nshare = [\"config\"]\nread = [\"payments\"]");
+        let billing = principal(
+            "lock = [\"payment:*\", \"invoice\"]\nshare = [\"config\"]\nread = [\"payments\"]",
+        );
         let may = |permission, name| billing.check_name(permission, "use", name).is_ok();
         assert!(may(LockPermission::Lock, "payment:1") && may(LockPermission::Lock, "payment:"));
-        assert!(!may(LockPermission::Lock, "payment") && !may(LockPermission::Lock, "payments-admin"));
+        assert!(
+            !may(LockPermission::Lock, "payment") && !may(LockPermission::Lock, "payments-admin")
+        );
         assert!(may(LockPermission::Lock, "invoice") && !may(LockPermission::Lock, "invoice2"));
         assert!(
             !may(LockPermission::Lock, "config")
@@ -257,8 +271,9 @@ mod tests {
         );
         assert!(may(LockPermission::Read, "invoice") && may(LockPermission::Read, "payments"));
         assert!(!may(LockPermission::Share, "payments"));
-        let denial =
-            billing.check_name(LockPermission::Lock, "lock", "salary").expect_err("no pattern matches");
+        let denial = billing
+            .check_name(LockPermission::Lock, "lock", "salary")
+            .expect_err("no pattern matches");
         assert_eq!(denial.to_string(), "billing does not have permission to lock \"salary\"");
     }
 
@@ -281,12 +296,22 @@ mod tests {
         let secret = Bytes::from_static(&[7; SECRET_BYTES]);
         let bound = billing.bind_secret(&secret).expect("allowed");
         assert_eq!(bound.len(), SECRET_BYTES);
-        assert_eq!(bound, billing.bind_secret(&secret).expect("allowed"), "binding is deterministic");
+        assert_eq!(
+            bound,
+            billing.bind_secret(&secret).expect("allowed"),
+            "binding is deterministic"
+        );
         assert_ne!(bound, reports.bind_secret(&secret).expect("allowed"));
-        assert_ne!(bound, billing.bind_secret(&bound).expect("allowed"), "a stored secret is unusable");
+        assert_ne!(
+            bound,
+            billing.bind_secret(&bound).expect("allowed"),
+            "a stored secret is unusable"
+        );
 
-        let anonymous =
-            Principal::anonymous(PrincipalTable::default(), Arc::new(["billing".to_owned()].into()));
+        let anonymous = Principal::anonymous(
+            PrincipalTable::default(),
+            Arc::new(["billing".to_owned()].into()),
+        );
         assert!(anonymous.bind_owner(&mut owner).is_err());
         assert!(anonymous.bind_secret(&bound).is_err());
         assert_eq!(anonymous.bind_secret(&secret).expect("its own"), secret);

@@ -45,13 +45,15 @@ impl Redact for v1::RenewResponse {
 /// Redacts the events of a session stream. `may_read` receives `None` if an event does not name its lock.
 pub fn events(response: &mut SessionResponse, may_read: impl Fn(Option<&str>) -> bool) {
     for event in &mut response.events {
-        let Some(Event::Outcome(TicketOutcome { outcome: Some(outcome), .. })) = &mut event.event else {
+        let Some(Event::Outcome(TicketOutcome { outcome: Some(outcome), .. })) = &mut event.event
+        else {
             continue;
         };
         match outcome {
             Outcome::Refused(why) | Outcome::WaitEnded(why) if !may_read(Some(&why.name)) => {
                 let name = std::mem::take(&mut why.name);
-                *why = v1::Contention { kind: why.kind, name, place: why.place, ..Default::default() };
+                *why =
+                    v1::Contention { kind: why.kind, name, place: why.place, ..Default::default() };
             }
             Outcome::NotHolder(holder) if !may_read(None) => *holder = v1::NotHolder::default(),
             _ => {}

@@ -53,11 +53,14 @@ impl Requester {
             let (scheme, token) = header.split_at_checked(b"Bearer ".len()).unwrap_or_default();
             let token = Some(token).filter(|_| scheme.eq_ignore_ascii_case(b"Bearer "));
             token.ok_or_else(|| {
-                AccessDenied::Unknown("authorization: must be `Bearer` followed by an auth token".to_owned())
+                AccessDenied::Unknown(
+                    "authorization: must be `Bearer` followed by an auth token".to_owned(),
+                )
             })
         });
         let token = token.transpose()?;
-        let mut client = ClientCredentials { acl: acl.clone(), remote, token: token.map(sha256), jwt: None };
+        let mut client =
+            ClientCredentials { acl: acl.clone(), remote, token: token.map(sha256), jwt: None };
         if client.find().is_none() {
             let jwt = token.filter(|token| is_jwt(token)).zip(client.token);
             let (token, hash) = jwt.ok_or_else(|| client.unknown())?;
@@ -90,7 +93,9 @@ impl Requester {
                 log_unauthenticated(acl, address, &denial);
             }
             match denial {
-                AccessDenied::UnknownKey { problem, may_be_new: true, .. } => AccessDenied::NewKey(problem),
+                AccessDenied::UnknownKey { problem, may_be_new: true, .. } => {
+                    AccessDenied::NewKey(problem)
+                }
                 other => other,
             }
         })
@@ -245,9 +250,14 @@ impl ClientCredentials {
         let denial = AccessDenied::Unknown(match (&self.token, self.remote.certificate.get()) {
             (Some(_), _) => NO_PRINCIPAL.to_owned(),
             (None, Some(Some(names))) => {
-                format!("the client certificate ({}) matches no principal in the ACL file", names.join(", "))
+                format!(
+                    "the client certificate ({}) matches no principal in the ACL file",
+                    names.join(", ")
+                )
             }
-            (None, Some(None)) => "this server requires a client certificate or an auth token".to_owned(),
+            (None, Some(None)) => {
+                "this server requires a client certificate or an auth token".to_owned()
+            }
             (None, None) => "this server requires an auth token".to_owned(),
         });
         log_unauthenticated(&self.acl, self.remote.address, &denial);

@@ -41,7 +41,9 @@ struct SharedSlot {
 
 impl PrincipalSlots {
     fn count(&mut self) -> u32 {
-        while let Some((_, request)) = self.reservations.pop_front_if(|(end, _)| *end <= Instant::now()) {
+        while let Some((_, request)) =
+            self.reservations.pop_front_if(|(end, _)| *end <= Instant::now())
+        {
             self.free_if_unused(request);
         }
         self.unshared + self.shared.len() as u32
@@ -131,8 +133,9 @@ impl Acl {
         let mut slots = lock(&self.slots.0);
         let taken = slots.entry(name.clone()).or_default();
         let count = taken.count();
-        let request = request
-            .filter(|request| taken.shared.get(request).is_none_or(|shared| shared.calls < SHARERS_MAX));
+        let request = request.filter(|request| {
+            taken.shared.get(request).is_none_or(|shared| shared.calls < SHARERS_MAX)
+        });
         if !request.is_some_and(|request| taken.shared.contains_key(&request)) {
             check_room(principal, count)?;
         }

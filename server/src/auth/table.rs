@@ -118,7 +118,8 @@ impl TryFrom<String> for TokenHash {
 
     /// The error does not quote the text, which might be the auth token itself.
     fn try_from(text: String) -> Result<TokenHash, &'static str> {
-        let digits = text.strip_prefix("sha256:").filter(|digits| digits.len() == 64 && digits.is_ascii());
+        let digits =
+            text.strip_prefix("sha256:").filter(|digits| digits.len() == 64 && digits.is_ascii());
         let byte = |at: usize| u8::from_str_radix(digits?.get(2 * at..2 * at + 2)?, 16).ok();
         let mut hash = [0; 32];
         for (at, target) in hash.iter_mut().enumerate() {
@@ -180,7 +181,9 @@ impl TryFrom<String> for NamePattern {
         let prefix = text.strip_suffix('*');
         match prefix.unwrap_or(&text) {
             name if name.contains('*') => Err("`*` is allowed only at the end of a pattern"),
-            "" if prefix.is_none() => Err("a pattern must not be empty; use `*` to match all locks"),
+            "" if prefix.is_none() => {
+                Err("a pattern must not be empty; use `*` to match all locks")
+            }
             name if prefix.is_some() => Ok(NamePattern::Prefix(name.to_owned())),
             name => Ok(NamePattern::Name(name.to_owned())),
         }

@@ -55,8 +55,8 @@ impl PaceGauge {
             return None;
         }
         self.began = Some((own, cluster));
-        let percent =
-            cluster.saturating_sub(cluster_began).as_millis() as u64 * 100 / passed.as_millis() as u64;
+        let percent = cluster.saturating_sub(cluster_began).as_millis() as u64 * 100
+            / passed.as_millis() as u64;
         let is_fast = percent > 100 + PACE_BOUND_PERCENT;
         let was_fast = std::mem::replace(&mut self.was_fast, is_fast);
         match percent {
@@ -91,7 +91,8 @@ pub async fn run(report: &PaceReport, raft: &RaftHandle, clock: &dyn Clock) {
         tokio::time::sleep(TICK).await;
         let leadership = raft.leadership().borrow().clone();
         let same_term = std::mem::replace(&mut term, leadership.term) == leadership.term;
-        let (now, moves) = raft.machine().read_unsynchronized(|table| (table.now(), table.needs_time()));
+        let (now, moves) =
+            raft.machine().read_unsynchronized(|table| (table.now(), table.needs_time()));
         let positions = raft.positions();
         let behind = positions.committed.saturating_sub(positions.applied) > BEHIND_MAX;
         let leader = leadership.leader.filter(|_| same_term && moves && !behind);
@@ -114,7 +115,9 @@ pub async fn run(report: &PaceReport, raft: &RaftHandle, clock: &dyn Clock) {
                 "cluster time is running faster than this server's clock, so leases may expire early: \
                  check the clocks of the leader and this host"
             ),
-            Pace::Steady if last.is_some() => tracing::info!(leader, "cluster time is steady again"),
+            Pace::Steady if last.is_some() => {
+                tracing::info!(leader, "cluster time is steady again")
+            }
             Pace::Steady => {}
         }
     }
@@ -128,7 +131,9 @@ mod tests {
     fn pace(percent: u64) -> Vec<Pace> {
         let mut gauge = PaceGauge::default();
         let at = |tick: u64| Duration::from_millis(tick * 200);
-        (0..=30).filter_map(|tick| gauge.observe(at(tick), Some(at(tick) * percent as u32 / 100))).collect()
+        (0..=30)
+            .filter_map(|tick| gauge.observe(at(tick), Some(at(tick) * percent as u32 / 100)))
+            .collect()
     }
 
     #[test]

@@ -36,7 +36,13 @@ impl TimingReport {
 }
 
 /// Updates `report`, and whether the disk counts as slow, after each round of pings. Never returns.
-pub async fn run(report: &TimingReport, roster: &Roster, ranks: &Ranks, store: &Store, config: &Config) {
+pub async fn run(
+    report: &TimingReport,
+    roster: &Roster,
+    ranks: &Ranks,
+    store: &Store,
+    config: &Config,
+) {
     let (mut ping_rounds, log) = (roster.views(), LogThrottle::new(LOG_EVERY));
     let (fsync_times, mut fsyncs) = (store.fsync_times(), RecentDurations::default());
     let mut totals = (fsync_times.count(), fsync_times.sum());
@@ -80,7 +86,9 @@ fn fsync_max(config: &Config) -> Duration {
 
 fn warning(round_trip: Duration, fsync: Duration, config: &Config) -> Option<String> {
     let fits = |time: Duration, limit: Duration| time * 100 <= limit * WARN_AT_PERCENT;
-    if fits(2 * round_trip + config.heartbeat, config.election_max) && fits(fsync, fsync_max(config)) {
+    if fits(2 * round_trip + config.heartbeat, config.election_max)
+        && fits(fsync, fsync_max(config))
+    {
         return None;
     }
     let needed = 2 * (round_trip + fsync) + config.heartbeat;
@@ -119,8 +127,12 @@ mod tests {
         assert_eq!(warning(ms(100), ms(900), &defaults), None);
         for (round_trip, fsync, min, max) in [(300, 1, 700, 1_400), (1, 1_500, 3_100, 6_200)] {
             let text = warning(ms(round_trip), ms(fsync), &defaults).expect("too slow");
-            assert!(text.ends_with(&format!("--election-min {min}ms --election-max {max}ms")), "{text}");
-            let advised = Config { election_min: ms(min), election_max: ms(max), ..defaults.clone() };
+            assert!(
+                text.ends_with(&format!("--election-min {min}ms --election-max {max}ms")),
+                "{text}"
+            );
+            let advised =
+                Config { election_min: ms(min), election_max: ms(max), ..defaults.clone() };
             assert_eq!(advised.validate(), Ok(()));
             assert_eq!(warning(ms(round_trip), ms(fsync), &advised), None);
         }

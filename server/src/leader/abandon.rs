@@ -137,7 +137,13 @@ impl<'a> Abandon<'a> {
     }
 
     /// Notes that the call's first command is queued.
-    pub(super) fn proposed(&mut self, owner: Owner, name: Name, request_id: Option<RequestId>, id: CallId) {
+    pub(super) fn proposed(
+        &mut self,
+        owner: Owner,
+        name: Name,
+        request_id: Option<RequestId>,
+        id: CallId,
+    ) {
         let open = request_id.clone().zip(self.kind).map(|(request_id, kind)| {
             let key = (owner.clone(), name.clone(), request_id);
             let arrival = self.waits.open(key.clone());
@@ -161,7 +167,9 @@ impl<'a> Abandon<'a> {
 
 impl Drop for Abandon<'_> {
     fn drop(&mut self) {
-        let Some(ProposedCall { owner, name, request_id, id, open }) = self.call.take() else { return };
+        let Some(ProposedCall { owner, name, request_id, id, open }) = self.call.take() else {
+            return;
+        };
         let interrupted = self.is_armed.then_some(id);
         let calls = match open {
             Some((key, arrival, kind)) => self.waits.close(&key, arrival, interrupted, kind),
@@ -171,8 +179,9 @@ impl Drop for Abandon<'_> {
         for call in calls.into_iter().flatten() {
             let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
             // This fails if the server is no longer the leader. The lock or queue position is then freed when its lease expires.
-            let _ =
-                self.proposer.follow_up_after(grace, Command::UnaryAbandon { owner, name, request_id, call });
+            let _ = self
+                .proposer
+                .follow_up_after(grace, Command::UnaryAbandon { owner, name, request_id, call });
         }
     }
 }

@@ -39,7 +39,8 @@ impl LocalLeader {
         };
         match self.raft.machine().read_unsynchronized(|table| table.no_room_for_mark(name?)) {
             Some(full) if !self.is_repeat(command) => {
-                let message = format!("the job was not started, because it could not be marked done: {full}");
+                let message =
+                    format!("the job was not started, because it could not be marked done: {full}");
                 Err(convert::error(reason::LIMIT_REACHED, message))
             }
             _ => Ok(()),

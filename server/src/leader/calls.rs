@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use lock_table::{Command, ContentionKind, LockMode, LockTable, MidBatchView, Outcome, RevokedHold, Token};
+use lock_table::{
+    Command, ContentionKind, LockMode, LockTable, MidBatchView, Outcome, RevokedHold, Token,
+};
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -46,7 +48,9 @@ impl LocalLeader {
         let (me, is_done) = (request.client_id.clone(), request.keep_ms != 0);
         let command = convert::unlock_command(request).map_err(status::rejected)?;
         let (success, message) = match self.propose(command, limit).await? {
-            CallResult::Outcome(Outcome::Unlocked { .. }) if is_done => (true, "Work finished".to_owned()),
+            CallResult::Outcome(Outcome::Unlocked { .. }) if is_done => {
+                (true, "Work finished".to_owned())
+            }
             CallResult::Outcome(Outcome::Unlocked { .. }) => (true, "Lock released".to_owned()),
             CallResult::Outcome(Outcome::UnaryNotHolder { holder }) => {
                 (false, not_held(&me, holder.as_ref()))
@@ -65,22 +69,30 @@ impl LocalLeader {
         let rules = self.raft.machine().read_unsynchronized(|table| table.rules());
         let command = convert::renew_command(request, rules).map_err(status::rejected)?;
         match self.propose(command, limit).await? {
-            CallResult::Outcome(Outcome::Renewed { remaining_ms, version, .. }) => Ok(v1::RenewResponse {
-                success: true,
-                message: "Lock renewed".to_owned(),
-                remaining_ms: convert::clamp(remaining_ms),
-                lease_version: version.get(),
+            CallResult::Outcome(Outcome::Renewed { remaining_ms, version, .. }) => {
+                Ok(v1::RenewResponse {
+                    success: true,
+                    message: "Lock renewed".to_owned(),
+                    remaining_ms: convert::clamp(remaining_ms),
+                    lease_version: version.get(),
+                    ..Default::default()
+                })
+            }
+            CallResult::Outcome(Outcome::UnaryNotHolder { holder }) => Ok(v1::RenewResponse {
+                message: not_held(&me, holder.as_ref()),
                 ..Default::default()
             }),
-            CallResult::Outcome(Outcome::UnaryNotHolder { holder }) => {
-                Ok(v1::RenewResponse { message: not_held(&me, holder.as_ref()), ..Default::default() })
-            }
             CallResult::Outcome(Outcome::Revoked(hold)) => Ok(v1::RenewResponse {
                 success: false,
                 message: format!("Lock not renewed: {}", revoked(&hold)),
                 remaining_ms: convert::clamp(hold.ends_in_ms),
                 revoked_by: hold.revocation.by.to_string(),
-                revoked_reason: hold.revocation.reason.as_ref().map(ToString::to_string).unwrap_or_default(),
+                revoked_reason: hold
+                    .revocation
+                    .reason
+                    .as_ref()
+                    .map(ToString::to_string)
+                    .unwrap_or_default(),
                 lease_version: 0,
             }),
             other => Err(unexpected("Renew", other)),
@@ -149,14 +161,18 @@ impl LocalLeader {
                 ),
                 _ => table.get_under(name.as_str(), token),
             };
+            let dated = view
+                .holders
+                .first()
+                .filter(|holder| request.with_ages && holder.mode == LockMode::Exclusive);
             let dated =
-                view.holders.first().filter(|holder| request.with_ages && holder.mode == LockMode::Exclusive);
-            let dated = dated.map(|holder| (holder.token, table.lease_version(&name, holder.token)));
+                dated.map(|holder| (holder.token, table.lease_version(&name, holder.token)));
             (view, dated)
         };
         let (mut view, mut dated) = machine.read(|table| read(table, SMALL_VIEW_MAX + 1)).await;
         if view.holders.len().max(view.waiters.len()) > SMALL_VIEW_MAX {
-            (view, dated) = self.large_read(&self.large_gets, |table| read(table, VIEW_MAX)).await?;
+            (view, dated) =
+                self.large_read(&self.large_gets, |table| read(table, VIEW_MAX)).await?;
         }
         let mut response = convert::lock_view(&name, view);
         if let Some((holder, (token, version))) = response.holders.first_mut().zip(dated) {
@@ -169,7 +185,10 @@ impl LocalLeader {
         Ok(response)
     }
 
-    pub async fn list(&self, request: v1::ListLocksRequest) -> Result<v1::ListLocksResponse, Status> {
+    pub async fn list(
+        &self,
+        request: v1::ListLocksRequest,
+    ) -> Result<v1::ListLocksResponse, Status> {
         let size = match request.page_size {
             0 => PAGE_DEFAULT,
             size if size <= PAGE_MAX => size,
@@ -178,21 +197,27 @@ impl LocalLeader {
         if request.waited_for {
             return self.list_waited_for(request, size as usize).await;
         }
-        let summary =
-            if request.with_marks { convert::lock_summary_with_mark } else { convert::lock_summary };
+        let summary = if request.with_marks {
+            convert::lock_summary_with_mark
+        } else {
+            convert::lock_summary
+        };
         let after = Some(request.page_token.as_str()).filter(|token| !token.is_empty());
         self.read_point().await?;
         if !request.holder.is_empty() {
-            let read =
-                |table: &LockTable| table.list_held_by(&request.holder, &request.prefix, after, SCANNED_MAX);
+            let read = |table: &LockTable| {
+                table.list_held_by(&request.holder, &request.prefix, after, SCANNED_MAX)
+            };
             let (found, last) = self.large_read(&self.listings, read).await?;
             let (found, last) = match found.get(size as usize) {
-                Some(_) => {
-                    (&found[..size as usize], found.get(size as usize - 1).map(|line| line.name.clone()))
-                }
+                Some(_) => (
+                    &found[..size as usize],
+                    found.get(size as usize - 1).map(|line| line.name.clone()),
+                ),
                 None => (&found[..], last),
             };
-            let locks = convert::that_fit(found.iter().cloned().map(summary), convert::RESPONSE_BYTES_MAX);
+            let locks =
+                convert::that_fit(found.iter().cloned().map(summary), convert::RESPONSE_BYTES_MAX);
             let next_page_token = match locks.last() {
                 Some(last) if locks.len() < found.len() => last.resource_id.clone(),
                 _ => last.map(|name| name.to_string()).unwrap_or_default(),
@@ -226,9 +251,11 @@ impl LocalLeader {
             ),
         };
         self.read_point().await?;
-        let read = |table: &LockTable| table.waited_for(&request.prefix, after, size, LISTED_PER_LOCK_MAX);
+        let read =
+            |table: &LockTable| table.waited_for(&request.prefix, after, size, LISTED_PER_LOCK_MAX);
         let (found, next) = self.large_read(&self.listings, read).await?;
-        let lines = found.iter().map(|(cursor, view)| convert::waited_for(&cursor.name, view.clone()));
+        let lines =
+            found.iter().map(|(cursor, view)| convert::waited_for(&cursor.name, view.clone()));
         let locks = convert::that_fit(lines, convert::RESPONSE_BYTES_MAX);
         let next = if locks.len() < found.len() {
             found.get(locks.len() - 1).map(|(cursor, _)| cursor)
@@ -265,14 +292,20 @@ impl LocalLeader {
         read.map_err(|error| status::read_failed(&error, leadership.borrow().leader.as_ref()))
     }
 
-    async fn propose(&self, mut command: Command, limit: Option<Duration>) -> Result<CallResult, Status> {
+    async fn propose(
+        &self,
+        mut command: Command,
+        limit: Option<Duration>,
+    ) -> Result<CallResult, Status> {
         let (sender, outcome) = oneshot::channel();
         let origin = Origin::Call(Caller { result_sender: sender, queued: None });
         let class = self.classify(&command).map_err(|why| self.not_proposed(why))?;
-        let origin =
-            self.within_quota(&mut command, origin).map_err(|over| status::limited(self.reject(over)))?;
+        let origin = self
+            .within_quota(&mut command, origin)
+            .map_err(|over| status::limited(self.reject(over)))?;
         self.submit_call(command, origin, class).map_err(|why| self.not_proposed(why))?;
-        let settled = tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
+        let settled =
+            tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
         settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
     }
 
@@ -289,7 +322,8 @@ impl LocalLeader {
         origin: Origin,
         class: CommandClass,
     ) -> Result<(), CommandRejected> {
-        let read = |table: MidBatchView<'_>| (may_linger(table, &command), table.successor(&command));
+        let read =
+            |table: MidBatchView<'_>| (may_linger(table, &command), table.successor(&command));
         let (can_wait, successor) = self.raft.machine().read_unsynchronized(read);
         let next = successor.and_then(|session| self.streams.unpark_only_call(session));
         let taken = match can_wait || next.is_some() {
@@ -304,14 +338,21 @@ impl LocalLeader {
 
     pub(super) fn not_proposed(&self, why: CommandRejected) -> Status {
         match why {
-            CommandRejected::NotLeader => status::not_leader(self.raft.leadership().borrow().leader.as_ref()),
+            CommandRejected::NotLeader => {
+                status::not_leader(self.raft.leadership().borrow().leader.as_ref())
+            }
             CommandRejected::Full => status::busy(),
         }
     }
 
-    pub(super) async fn settled(&self, outcome: oneshot::Receiver<CallResult>) -> Result<CallResult, Status> {
+    pub(super) async fn settled(
+        &self,
+        outcome: oneshot::Receiver<CallResult>,
+    ) -> Result<CallResult, Status> {
         match wakeups::batched(outcome).await {
-            Ok(CallResult::Outcome(Outcome::Rejected(rejection))) => Err(status::rejected(rejection)),
+            Ok(CallResult::Outcome(Outcome::Rejected(rejection))) => {
+                Err(status::rejected(rejection))
+            }
             Ok(CallResult::NotProposed) => Err(self.not_proposed(CommandRejected::NotLeader)),
             Ok(CallResult::Unknown) | Err(_) => Err(status::outcome_unknown()),
             Ok(result) => Ok(result),
@@ -321,15 +362,21 @@ impl LocalLeader {
 
 pub(super) fn revoked(hold: &RevokedHold) -> String {
     // Do not reword this or any other `message` of a unary response. Released Go, JavaScript and Java clients parse this one.
-    format!("revoked by {}; your hold ends in {} ms", convert::by_whom(&hold.revocation), hold.ends_in_ms)
+    format!(
+        "revoked by {}; your hold ends in {} ms",
+        convert::by_whom(&hold.revocation),
+        hold.ends_in_ms
+    )
 }
 
 fn not_held(me: &str, holder: Option<&lock_table::Contention>) -> String {
     match holder {
-        Some(holder) if holder.owner.as_str() == me && holder.kind != ContentionKind::Done => format!(
-            "Lock not held by you: {}, by another grant: of another token, or of a session (`raftlock run`, the SDK)",
-            convert::in_words(holder)
-        ),
+        Some(holder) if holder.owner.as_str() == me && holder.kind != ContentionKind::Done => {
+            format!(
+                "Lock not held by you: {}, by another grant: of another token, or of a session (`raftlock run`, the SDK)",
+                convert::in_words(holder)
+            )
+        }
         Some(holder) => format!("Lock not held by you: {}", convert::in_words(holder)),
         None => "Lock not held by you: it is free".to_owned(),
     }

@@ -27,13 +27,19 @@ pub struct LargeReads {
 
 impl Default for LargeReads {
     fn default() -> Self {
-        LargeReads { waiting: Semaphore::new(WAITING_MAX), within_share: Mutex::new(Instant::now()) }
+        LargeReads {
+            waiting: Semaphore::new(WAITING_MAX),
+            within_share: Mutex::new(Instant::now()),
+        }
     }
 }
 
 impl LargeReads {
     /// Waits for a turn, and runs `read`, which returns its result and how long it locked the table.
-    pub(super) async fn run<T>(&self, read: impl Future<Output = (T, Duration)>) -> Result<T, Status> {
+    pub(super) async fn run<T>(
+        &self,
+        read: impl Future<Output = (T, Duration)>,
+    ) -> Result<T, Status> {
         let _waiting = self.waiting.try_acquire().map_err(|_| status::busy())?;
         let mut within_share = self.within_share.lock().await;
         if *within_share > Instant::now() + BURST {
@@ -55,10 +61,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_of_large_reads_gets_its_share_of_the_time_and_the_excess_is_rejected() {
-        let (reads, began, cost) = (LargeReads::default(), Instant::now(), Duration::from_millis(2));
+        let (reads, began, cost) =
+            (LargeReads::default(), Instant::now(), Duration::from_millis(2));
         let read = async || (tokio::time::sleep(cost).await, cost);
         let results = join_all((0..1_000).map(|_| reads.run(read()))).await;
         assert_eq!(results.iter().filter(|result| result.is_ok()).count(), WAITING_MAX);
-        assert!(began.elapsed() >= (WAITING_MAX as u32 - 1) * SHARE * cost - BURST, "{:?}", began.elapsed());
+        assert!(
+            began.elapsed() >= (WAITING_MAX as u32 - 1) * SHARE * cost - BURST,
+            "{:?}",
+            began.elapsed()
+        );
     }
 }

@@ -18,7 +18,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use lock_table::{
-    Command, Growth, MidBatchView, Name, Owner, RequestId, Secret, SessionId, TeamCounts, Ticket, Token,
+    Command, Growth, MidBatchView, Name, Owner, RequestId, Secret, SessionId, TeamCounts, Ticket,
+    Token,
 };
 use tokio::time::Instant;
 
@@ -97,12 +98,21 @@ impl Ledgers {
     }
 
     /// Whether the command is a retry of a request that is in the lock table or in flight.
-    pub fn is_repeat(&self, table: MidBatchView<'_>, file: Option<&AclFile>, command: &Command) -> bool {
+    pub fn is_repeat(
+        &self,
+        table: MidBatchView<'_>,
+        file: Option<&AclFile>,
+        command: &Command,
+    ) -> bool {
         let is_in_flight = |principal: &Arc<Principal>| {
-            lock(&self.0).get(principal.name()).is_some_and(|ledger| ledger.in_flight(command).is_some())
+            lock(&self.0)
+                .get(principal.name())
+                .is_some_and(|ledger| ledger.in_flight(command).is_some())
         };
         table.is_repeat(command)
-            || file.and_then(|file| limited_principal(table, file, command)).is_some_and(is_in_flight)
+            || file
+                .and_then(|file| limited_principal(table, file, command))
+                .is_some_and(is_in_flight)
     }
 }
 
@@ -126,7 +136,8 @@ fn limited_principal<'a>(
     file: &'a AclFile,
     command: &Command,
 ) -> Option<&'a Arc<Principal>> {
-    file.principal_of(table.owner_of(command)?.as_str()).filter(|principal| principal.table().has_limits())
+    file.principal_of(table.owner_of(command)?.as_str())
+        .filter(|principal| principal.table().has_limits())
 }
 
 /// A command's session, ticket and `acked` field. With `acked`, the client acknowledges the outcomes of all lower tickets.
@@ -157,7 +168,9 @@ impl RecordKey {
             Command::Acquire { session, ticket, .. } | Command::Cancel { session, ticket, .. } => {
                 Some(RecordKey::Ticket(*session, *ticket))
             }
-            Command::Annotate { session, ticket, .. } => Some(RecordKey::Annotation(*session, *ticket)),
+            Command::Annotate { session, ticket, .. } => {
+                Some(RecordKey::Annotation(*session, *ticket))
+            }
             Command::UnaryAnnotate { name, token, .. } => {
                 Some(RecordKey::UnaryAnnotation(name.clone(), *token))
             }
@@ -227,7 +240,8 @@ impl Ledger {
     fn check(&mut self, account: &Account<'_>, command: &Command) -> Option<String> {
         let Account { table, file, principal } = *account;
         let earlier = self.in_flight(command).map(|earlier| earlier.size).unwrap_or_default();
-        let record = self.size(table, command).unwrap_or_default() - stored(table, command).max(earlier);
+        let record =
+            self.size(table, command).unwrap_or_default() - stored(table, command).max(earlier);
         let adds_receipt = self.adds_receipt(table, command);
         let receipt = Growth { locks: 0, bytes: if adds_receipt { RECEIPT_BYTES } else { 0 } };
         let (policy, growth) = (operation(command)?.policy(), record + receipt);
@@ -267,8 +281,10 @@ impl Ledger {
     fn recount(&self, account: &Account<'_>, command: &Command) -> Growth {
         let Account { table, file, principal } = *account;
         let own = RecordKey::of(command);
-        let others =
-            self.requests.iter().filter(|(key, it)| it.are_in_flight() && Some(*key) != own.as_ref());
+        let others = self
+            .requests
+            .iter()
+            .filter(|(key, it)| it.are_in_flight() && Some(*key) != own.as_ref());
         let this = (command, self.size(table, command).unwrap_or_default());
         let mut replaced = BTreeSet::new();
         let mut sum = Growth::default();
@@ -287,9 +303,11 @@ impl Ledger {
     /// The memory used by receipts, without those of the tickets that this command acknowledges. Acknowledgements travel on
     /// commands, so if those receipts counted, a principal at its quota could never get the command admitted that frees them.
     fn receipt_bytes(&self, command: &Command) -> u64 {
-        let acknowledged = tickets_of(command)
-            .and_then(|(session, _, acked)| Some(self.tickets.get(&session)?.range(..acked).count()));
-        (self.ticket_count - acknowledged.unwrap_or(0) + self.stray_ids.len()) as u64 * RECEIPT_BYTES
+        let acknowledged = tickets_of(command).and_then(|(session, _, acked)| {
+            Some(self.tickets.get(&session)?.range(..acked).count())
+        });
+        (self.ticket_count - acknowledged.unwrap_or(0) + self.stray_ids.len()) as u64
+            * RECEIPT_BYTES
     }
 
     fn note_receipts(&mut self, table: MidBatchView<'_>, principal: &Principal, command: &Command) {
@@ -313,9 +331,15 @@ impl Ledger {
         let (Some(size), Some(key)) = (self.size(table, command), RecordKey::of(command)) else {
             return origin;
         };
-        let own = self.requests.get(&key).and_then(|earlier| earlier.reserved.upgrade()).unwrap_or_default();
-        self.requests
-            .insert(key, Attempts { command: command.clone(), size, reserved: Arc::downgrade(&own) });
+        let own = self
+            .requests
+            .get(&key)
+            .and_then(|earlier| earlier.reserved.upgrade())
+            .unwrap_or_default();
+        self.requests.insert(
+            key,
+            Attempts { command: command.clone(), size, reserved: Arc::downgrade(&own) },
+        );
         let origin = Origin::Limited(Box::new(origin), own.reserve(size).1);
         Origin::Limited(Box::new(origin), self.reserved.reserve(size).1)
     }
@@ -357,7 +381,9 @@ fn over(principal: &Principal, used: Growth, pending: Growth, growth: Growth) ->
                 format!("{principal} has reached its lock quota: {locks} in use, limit {max}")
             }
             locks => {
-                format!("the request would exceed the lock quota of {principal}: {locks} in use, limit {max}")
+                format!(
+                    "the request would exceed the lock quota of {principal}: {locks} in use, limit {max}"
+                )
             }
         });
     }

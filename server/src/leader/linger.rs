@@ -59,8 +59,8 @@ mod tests {
         for due_at_ms in (150_000..300_000).step_by(100) {
             let mut behind_ms = 0;
             for _ in 0..300 {
-                behind_ms +=
-                    40 * u64::from(is_on_schedule(Ttl::new(600_000), 600_000 - due_at_ms - behind_ms));
+                behind_ms += 40
+                    * u64::from(is_on_schedule(Ttl::new(600_000), 600_000 - due_at_ms - behind_ms));
             }
             assert!(behind_ms <= 1_040, "{behind_ms} ms, if due after {due_at_ms} ms");
         }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use lock_table::{
-    CallId, Command, ContentionKind, EndCause, Event as TableEvent, Outcome, RenewalNumber, SessionId,
+    CallId, Command, ContentionKind, EndCause, Event as TableEvent, Outcome, RenewalNumber,
+    SessionId,
 };
 use raftlock_proto::v1;
 use tokio::sync::oneshot;
@@ -39,11 +40,13 @@ impl LocalLeader {
         let wait = Duration::from_millis(request.wait_ms.max(0) as u64);
         let limit = limit.unwrap_or(OUTCOME_WAIT + wait);
         let kind = if request.answer_ms > 0 { WaitKind::LongPoll } else { WaitKind::Whole };
-        let mut abandon = Abandon::new(&self.proposer, &self.waits, (!wait.is_zero()).then_some(kind), grace);
+        let mut abandon =
+            Abandon::new(&self.proposer, &self.waits, (!wait.is_zero()).then_some(kind), grace);
         if is_from_gateway(request) {
             abandon.disarm();
         }
-        let response = tokio::time::timeout(limit, self.lock_or_wait(request, wait, &mut abandon)).await;
+        let response =
+            tokio::time::timeout(limit, self.lock_or_wait(request, wait, &mut abandon)).await;
         abandon.skip_delay();
         let response = response.map_err(|_| status::outcome_unknown())??;
         abandon.disarm();
@@ -70,13 +73,20 @@ impl LocalLeader {
         loop {
             let schedule = schedule::after(request.schedule, waited);
             let attempt = v1::LockRequest { wait_ms, schedule, ..request.clone() };
-            let command = convert::lock_command(attempt, self.default_ttl, call).map_err(status::rejected)?;
+            let command =
+                convert::lock_command(attempt, self.default_ttl, call).map_err(status::rejected)?;
             let (sender, outcome) = oneshot::channel();
             let (queued, session) = (wait_ms > 0).then(oneshot::channel).unzip();
             let is_first = !abandon.has_proposed();
             let class = is_first.then(|| self.admit_lock(request, &command)).transpose()?;
             if let Some(blocked) = self
-                .submit_lock(command, Caller { result_sender: sender, queued }, class, call, abandon)
+                .submit_lock(
+                    command,
+                    Caller { result_sender: sender, queued },
+                    class,
+                    call,
+                    abandon,
+                )
                 .await?
             {
                 return Ok(blocked);
@@ -100,7 +110,11 @@ impl LocalLeader {
     }
 
     /// Checks the first command of a call against the rate limit, free disk space, the limits on done marks and the leader's load.
-    fn admit_lock(&self, request: &v1::LockRequest, command: &Command) -> Result<CommandClass, Status> {
+    fn admit_lock(
+        &self,
+        request: &v1::LockRequest,
+        command: &Command,
+    ) -> Result<CommandClass, Status> {
         if let Some(rejection) = &request.unless_repeated
             && !self.is_repeat(command)
         {
@@ -148,7 +162,9 @@ impl LocalLeader {
                 self.submit_call(command, origin, class).map_err(|why| self.not_proposed(why))?;
                 abandon.proposed(owner, name, request_id, call);
             }
-            None => self.proposer.follow_up(command, origin).map_err(|why| self.not_proposed(why))?,
+            None => {
+                self.proposer.follow_up(command, origin).map_err(|why| self.not_proposed(why))?
+            }
         }
         Ok(None)
     }
@@ -172,7 +188,9 @@ fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status>
             convert::acquired(convert::ALREADY_HELD, token, remaining_ms, version)
         }
         // The client has canceled the wait, so this poll must not queue again.
-        CallResult::Parked(TableEvent::SessionEnded { cause: EndCause::Closed, .. }) if is_long_poll => {
+        CallResult::Parked(TableEvent::SessionEnded { cause: EndCause::Closed, .. })
+            if is_long_poll =>
+        {
             convert::not_acquired("Lock not acquired: the wait was given up", None)
         }
         // This call is next in line, and the holder's release is about to be committed. Keep `wait_ms` positive, so that the call
@@ -202,7 +220,10 @@ fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status>
 
 /// Waits until the request is queued and `end` has passed, and returns the request's session. Returns `None` if the request is
 /// never queued or `end` is `None`.
-async fn queued_at(end: Option<Instant>, queued: Option<oneshot::Receiver<SessionId>>) -> Option<SessionId> {
+async fn queued_at(
+    end: Option<Instant>,
+    queued: Option<oneshot::Receiver<SessionId>>,
+) -> Option<SessionId> {
     let (end, session) = (end?, queued?.await.ok()?);
     tokio::time::sleep_until(end).await;
     Some(session)

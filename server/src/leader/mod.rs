@@ -138,18 +138,32 @@ impl LocalLeader {
                     ticket.get(),
                     Outcome::Refused { session, ticket, contention },
                 ),
-                None => convert::ticket_error(session.get(), ticket.get(), self.reject(over)).into(),
+                None => {
+                    convert::ticket_error(session.get(), ticket.get(), self.reject(over)).into()
+                }
             };
             self.streams.push(stream, event);
         }
     }
 
-    async fn resume(&self, stream: StreamId, resume: &v1::ResumeSession, secret: &Secret, readable: bool) {
+    async fn resume(
+        &self,
+        stream: StreamId,
+        resume: &v1::ResumeSession,
+        secret: &Secret,
+        readable: bool,
+    ) {
         if readable {
-            let respond = |table: &LockTable| respond_to_resume(table, &self.streams, stream, resume, secret);
+            let respond =
+                |table: &LockTable| respond_to_resume(table, &self.streams, stream, resume, secret);
             self.raft.machine().read(respond).await;
         } else {
-            reject_resume(&self.streams, stream, resume, not_taken_error(CommandRejected::NotLeader));
+            reject_resume(
+                &self.streams,
+                stream,
+                resume,
+                not_taken_error(CommandRejected::NotLeader),
+            );
         }
     }
 }
@@ -195,11 +209,14 @@ impl Leader for Intake<'_> {
             return Err(convert::error(reason::DISK_LOW, status::DISK_LOW.to_owned()));
         }
         let class = self.leader.classify(&command).map_err(not_taken_error)?;
-        let session = if let Origin::Session { session, .. } = origin { Some(session) } else { None };
+        let session =
+            if let Origin::Session { session, .. } = origin { Some(session) } else { None };
         match self.leader.within_quota(&mut command, origin) {
             Ok(origin) => self.leader.streams.while_attached(self.stream, |is_attached| {
                 match session.is_none_or(is_attached) {
-                    true => self.leader.proposer.submit(command, origin, class).map_err(not_taken_error),
+                    true => {
+                        self.leader.proposer.submit(command, origin, class).map_err(not_taken_error)
+                    }
                     false => Err(not_attached()),
                 }
             }),
@@ -229,26 +246,33 @@ impl Leader for Intake<'_> {
 
 /// Handles one operation of a stream, except for a resume. A resume is returned, with the secret that proves ownership of the
 /// session. The caller must then wait for a ReadIndex and call [`respond_to_resume`].
-pub fn take_op(leader: &mut impl Leader, stream: StreamId, op: Op) -> Option<(v1::ResumeSession, Secret)> {
+pub fn take_op(
+    leader: &mut impl Leader,
+    stream: StreamId,
+    op: Op,
+) -> Option<(v1::ResumeSession, Secret)> {
     match op {
         Op::Open(open) => take_open(leader, stream, open),
         Op::Resume(resume) => match convert::secret(&resume.secret) {
             Ok(secret) => return Some((resume, secret)),
-            Err(rejection) => reject_resume(leader.streams(), stream, &resume, convert::op_error(&rejection)),
+            Err(rejection) => {
+                reject_resume(leader.streams(), stream, &resume, convert::op_error(&rejection))
+            }
         },
         Op::Renew(renew) => take_renewal(leader, stream, &renew),
         Op::Acquire(mut acquire) => {
             let (session, ticket) = (acquire.session, acquire.ticket);
             let deferred = acquire.unless_repeated.take();
             let is_job = acquire.marks_done;
-            let command =
-                unless_rejected(leader, convert::acquire_command(acquire), deferred).and_then(|command| {
+            let command = unless_rejected(leader, convert::acquire_command(acquire), deferred)
+                .and_then(|command| {
                     if is_job { leader.admit_job(&command).map(|()| command) } else { Ok(command) }
                 });
             submit(leader, stream, session, ticket, command);
         }
         Op::Cancel(cancel) => {
-            let (session, command) = (SessionId::new(cancel.session), convert::cancel_command(&cancel));
+            let (session, command) =
+                (SessionId::new(cancel.session), convert::cancel_command(&cancel));
             let is_noted = leader.streams().note_cancel(stream, session, cancel.ticket);
             if !submit(leader, stream, cancel.session, cancel.ticket, Ok(command)) && is_noted {
                 leader.streams().forget_cancel(session, cancel.ticket);
@@ -301,7 +325,9 @@ fn take_renewal(leader: &mut impl Leader, stream: StreamId, renew: &v1::RenewSes
         Ok(ttl) => ttl,
         Err(rejection) => {
             for session in &renew.sessions {
-                leader.streams().push(stream, session_error(0, *session, convert::op_error(&rejection)));
+                leader
+                    .streams()
+                    .push(stream, session_error(0, *session, convert::op_error(&rejection)));
             }
             return;
         }
@@ -329,7 +355,9 @@ fn submit(
         false => Err(not_attached()),
     });
     taken
-        .map_err(|error| leader.streams().push(stream, convert::ticket_error(session, ticket, error)))
+        .map_err(|error| {
+            leader.streams().push(stream, convert::ticket_error(session, ticket, error))
+        })
         .is_ok()
 }
 
@@ -344,7 +372,8 @@ pub fn respond_to_resume(
 ) {
     let session = SessionId::new(resume.session);
     let is_older = || {
-        convert::secret(&resume.secret_before_rights).is_ok_and(|secret| table.is_session(session, &secret))
+        convert::secret(&resume.secret_before_rights)
+            .is_ok_and(|secret| table.is_session(session, &secret))
     };
     if !table.is_session(session, secret) && !is_older() {
         return streams.push(stream, convert::lost(resume.key, session, Reason::Expired));
@@ -368,13 +397,16 @@ fn reject_resume(streams: &Streams, stream: StreamId, resume: &v1::ResumeSession
 
 /// The error for a session that is attached to another stream, or to none.
 fn not_attached() -> OpError {
-    let message = "the session is not attached to this stream: resume it first; nothing was executed";
+    let message =
+        "the session is not attached to this stream: resume it first; nothing was executed";
     convert::error(reason::NOT_ATTACHED, message.to_owned())
 }
 
 fn not_taken_error(not_proposed: CommandRejected) -> OpError {
     let (reason, message, retry_after_ms) = match not_proposed {
-        CommandRejected::NotLeader => (reason::NOT_LEADER, "the leader changed; nothing was executed", 50),
+        CommandRejected::NotLeader => {
+            (reason::NOT_LEADER, "the leader changed; nothing was executed", 50)
+        }
         CommandRejected::Full => {
             (reason::QUEUE_BUSY, "the leader's proposal queue is full; nothing was executed", 100)
         }

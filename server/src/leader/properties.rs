@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lock_table::{
-    Batch, CallId, Command, JobSchedule, Limits, LockTable, Outcome, Output, RULES_NEWEST, SessionId,
-    Settings, Token, Ttl,
+    Batch, CallId, Command, JobSchedule, Limits, LockTable, Outcome, Output, RULES_NEWEST,
+    SessionId, Settings, Token, Ttl,
 };
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::{self, OpError};
@@ -42,7 +42,9 @@ struct PolicyWorld {
 }
 
 fn acl_text(token_hash: &str, permission: &str, limits: &str) -> String {
-    format!("[anonymous]\nlock = [\"*\"]\n[a]\ntokens = [\"{token_hash}\"]\n{permission}\n{limits}\n")
+    format!(
+        "[anonymous]\nlock = [\"*\"]\n[a]\ntokens = [\"{token_hash}\"]\n{permission}\n{limits}\n"
+    )
 }
 
 fn quotas() -> String {
@@ -98,8 +100,8 @@ impl PolicyWorld {
     /// Runs the leader's checks, and queues the command if they pass.
     fn submit(&mut self, mut command: Command, deferred: Option<OpError>) -> Result<(), String> {
         let file = self.acl.current();
-        if let Some(error) =
-            deferred.filter(|_| !self.ledgers.is_repeat(self.table.mid_batch(), Some(&file), &command))
+        if let Some(error) = deferred
+            .filter(|_| !self.ledgers.is_repeat(self.table.mid_batch(), Some(&file), &command))
         {
             return Err(error.message);
         }
@@ -122,7 +124,10 @@ impl PolicyWorld {
 
     fn lock(&mut self, mut request: v1::LockRequest) -> Result<(), String> {
         let deferred = self.admit(&mut request)?;
-        self.submit(convert::lock_command(request, Ttl::new(TTL_MS), CallId::NONE).expect("valid"), deferred)
+        self.submit(
+            convert::lock_command(request, Ttl::new(TTL_MS), CallId::NONE).expect("valid"),
+            deferred,
+        )
     }
 
     fn call(&mut self, mut request: impl Guarded) -> Result<(), String> {
@@ -150,10 +155,14 @@ impl PolicyWorld {
     fn check_quotas(&self, seed: u64) {
         let has = self.table.team("a");
         let tickets =
-            self.table.resume(SessionId::new(self.session)).map_or(0, |view| view.finished.len()) as u64;
+            self.table.resume(SessionId::new(self.session)).map_or(0, |view| view.finished.len())
+                as u64;
         assert!(has.locks <= LOCKS, "seed {seed}: {has:?}");
         let slack = self.table.counts().done * DONE_MARK_BYTES;
-        assert!(has.bytes + tickets * 64 <= MEMORY + slack, "seed {seed}: {has:?} and {tickets} tickets");
+        assert!(
+            has.bytes + tickets * 64 <= MEMORY + slack,
+            "seed {seed}: {has:?} and {tickets} tickets"
+        );
     }
 }
 
@@ -190,21 +199,30 @@ async fn run(seed: u64) -> (usize, usize) {
         let name = format!("k{}", random.random_range(0..8));
         let unary = world.token(&name, "a/unary");
         let held = world.table.resume(SessionId::new(session)).expect("it never expires").held;
-        let held =
-            held.get(random.random_range(0..held.len().max(1))).map(|(it, token)| (it.get(), token.get()));
+        let held = held
+            .get(random.random_range(0..held.len().max(1)))
+            .map(|(it, token)| (it.get(), token.get()));
         let keep_ms = if random.random_ratio(1, 8) { TTL_MS } else { 0 };
         // `is_granted` says whether the call concerns a lock or session that the principal already has.
         let (response, is_granted) = match (random.random_range(0..16), held) {
             (0..=2, _) => {
-                let (wait_ms, metadata) = (random.random_range(0..2) * 60_000, metadata(&mut random));
+                let (wait_ms, metadata) =
+                    (random.random_range(0..2) * 60_000, metadata(&mut random));
                 (
-                    world.lock(v1::LockRequest { wait_ms, metadata, ..lock_request(&name, "unary") }),
+                    world.lock(v1::LockRequest {
+                        wait_ms,
+                        metadata,
+                        ..lock_request(&name, "unary")
+                    }),
                     unary.is_some(),
                 )
             }
             (3, _) => {
-                let renew =
-                    v1::RenewRequest { resource_id: name, client_id: "unary".into(), ..Default::default() };
+                let renew = v1::RenewRequest {
+                    resource_id: name,
+                    client_id: "unary".into(),
+                    ..Default::default()
+                };
                 (world.call(renew), unary.is_some())
             }
             (4, _) if random.random_bool(0.5) => {
@@ -220,46 +238,81 @@ async fn run(seed: u64) -> (usize, usize) {
             }
             (4, _) => {
                 let unlock = unlock_request(&name, "unary", String::new());
-                (world.call(v1::UnlockRequest { keep_ms: keep_ms as i64, ..unlock }), unary.is_some())
+                (
+                    world.call(v1::UnlockRequest { keep_ms: keep_ms as i64, ..unlock }),
+                    unary.is_some(),
+                )
             }
             (5 | 6, _) => {
                 let ticket = acquires.len() as u64 + 1;
                 let wait = random.random_bool(0.3).then_some(v1::acquire::Wait::WaitForever(true));
                 let (names, metadata) = (vec![name], metadata(&mut random));
-                let acquire =
-                    v1::Acquire { session, ticket, names, wait, metadata, acked, ..Default::default() };
+                let acquire = v1::Acquire {
+                    session,
+                    ticket,
+                    names,
+                    wait,
+                    metadata,
+                    acked,
+                    ..Default::default()
+                };
                 acquires.push(acquire.clone());
                 (world.op(Op::Acquire(acquire)), false)
             }
-            (7, Some((ticket, _))) => (world.op(Op::Acquire(acquires[ticket as usize - 1].clone())), true),
-            (8, Some((ticket, token))) => {
-                (world.op(Op::Release(v1::Release { session, ticket, token, acked, keep_ms })), true)
+            (7, Some((ticket, _))) => {
+                (world.op(Op::Acquire(acquires[ticket as usize - 1].clone())), true)
             }
+            (8, Some((ticket, token))) => (
+                world.op(Op::Release(v1::Release { session, ticket, token, acked, keep_ms })),
+                true,
+            ),
             (9, Some((ticket, token))) => {
                 let metadata = metadata(&mut random);
-                let _ = world.op(Op::Annotate(v1::Annotate { session, ticket, token, metadata, acked }));
+                let _ = world.op(Op::Annotate(v1::Annotate {
+                    session,
+                    ticket,
+                    token,
+                    metadata,
+                    acked,
+                }));
                 continue;
             }
             (10, _) => {
                 for _ in 0..random.random_range(0..10) {
                     acquires.push(v1::Acquire::default());
-                    let _ =
-                        world.op(Op::Cancel(v1::Cancel { session, ticket: acquires.len() as u64, acked }));
+                    let _ = world.op(Op::Cancel(v1::Cancel {
+                        session,
+                        ticket: acquires.len() as u64,
+                        acked,
+                    }));
                 }
                 (world.op(open()), true)
             }
             (11, _) => {
-                let token =
-                    world.table.get(&name, 1).holders.pop().filter(|it| it.is_done).map(|it| it.token);
-                let (by, lock) =
-                    (lock_table::Owner::new("ann").expect("valid"), convert::name(&name).expect("valid"));
+                let token = world
+                    .table
+                    .get(&name, 1)
+                    .holders
+                    .pop()
+                    .filter(|it| it.is_done)
+                    .map(|it| it.token);
+                let (by, lock) = (
+                    lock_table::Owner::new("ann").expect("valid"),
+                    convert::name(&name).expect("valid"),
+                );
                 world.propose(match (token, world.token(&name, "rival")) {
                     (Some(token), _) => {
                         Command::Revoke { name: lock, token, at_once: true, by, reason: None }
                     }
-                    (_, Some(_)) => unlock_request(&name, "rival", String::new()).command().expect("valid"),
-                    _ => convert::lock_command(lock_request(&name, "rival"), Ttl::new(TTL_MS), CallId::NONE)
-                        .expect("valid"),
+                    (_, Some(_)) => {
+                        unlock_request(&name, "rival", String::new()).command().expect("valid")
+                    }
+                    _ => convert::lock_command(
+                        lock_request(&name, "rival"),
+                        Ttl::new(TTL_MS),
+                        CallId::NONE,
+                    )
+                    .expect("valid"),
                 });
                 continue;
             }
@@ -282,10 +335,17 @@ async fn run(seed: u64) -> (usize, usize) {
             }
             _ => continue,
         };
-        assert!(response.is_ok() || !is_granted, "seed {seed}: a holder was rejected: {response:?}");
-        assert!(!response.as_ref().is_err_and(|error| error.contains("rival")), "seed {seed}: {response:?}");
+        assert!(
+            response.is_ok() || !is_granted,
+            "seed {seed}: a holder was rejected: {response:?}"
+        );
+        assert!(
+            !response.as_ref().is_err_and(|error| error.contains("rival")),
+            "seed {seed}: {response:?}"
+        );
         if !world.may_lock && !is_granted && response.is_ok() {
-            let is_unlock = matches!(world.in_flight.back(), Some((Command::UnaryUnlock { .. }, _)));
+            let is_unlock =
+                matches!(world.in_flight.back(), Some((Command::UnaryUnlock { .. }, _)));
             assert!(is_unlock, "seed {seed}: without permission, a caller may only cancel a wait");
         }
         counts = (
@@ -333,9 +393,14 @@ async fn periodic_jobs_replace_their_own_done_marks_at_the_quota() {
     let mut world = PolicyWorld::new("locks = 2");
     let run = |name: &str, host: &str| {
         let mut command =
-            convert::lock_command(lock_request(name, host), Ttl::new(TTL_MS), CallId::NONE).expect("valid");
+            convert::lock_command(lock_request(name, host), Ttl::new(TTL_MS), CallId::NONE)
+                .expect("valid");
         if let Command::UnaryLock { schedule, .. } = &mut command {
-            *schedule = Some(Box::new(JobSchedule { period_ms: 60_000, min_gap_ms: 50_000, elapsed_ms: 0 }));
+            *schedule = Some(Box::new(JobSchedule {
+                period_ms: 60_000,
+                min_gap_ms: 50_000,
+                elapsed_ms: 0,
+            }));
         }
         command
     };
@@ -359,12 +424,18 @@ async fn periodic_jobs_replace_their_own_done_marks_at_the_quota() {
 #[tokio::test]
 async fn no_response_names_a_holder_to_a_principal_without_read() {
     let mut world = PolicyWorld::new("");
-    let take =
-        convert::lock_command(lock_request("k", "rival"), Ttl::new(TTL_MS), CallId::NONE).expect("valid");
+    let take = convert::lock_command(lock_request("k", "rival"), Ttl::new(TTL_MS), CallId::NONE)
+        .expect("valid");
     world.propose(take);
     world.apply(1);
     let acquire = |ticket, wait| {
-        Op::Acquire(v1::Acquire { session: 1, ticket, names: vec!["k".into()], wait, ..Default::default() })
+        Op::Acquire(v1::Acquire {
+            session: 1,
+            ticket,
+            names: vec!["k".into()],
+            wait,
+            ..Default::default()
+        })
     };
     world.op(acquire(1, None)).expect("permitted");
     world.op(acquire(2, Some(v1::acquire::Wait::WaitForever(true)))).expect("permitted");

@@ -33,13 +33,18 @@ impl LocalLeader {
 
     /// Rejects a command that would exceed its principal's quota. Otherwise reserves quota for the command until its outcome is
     /// delivered to `origin`, the waiting call or stream.
-    pub(super) fn within_quota(&self, command: &mut Command, origin: Origin) -> Result<Origin, OverQuota> {
+    pub(super) fn within_quota(
+        &self,
+        command: &mut Command,
+        origin: Origin,
+    ) -> Result<Origin, OverQuota> {
         match ledger::operation(command).and_then(|_| self.file_with_limits()) {
             None => Ok(origin),
             Some(file) => {
                 let machine = self.raft.machine();
                 machine.name_principals(&file.names);
-                machine.read_unsynchronized(|table| self.ledgers.admit(table, &file, command, origin))
+                machine
+                    .read_unsynchronized(|table| self.ledgers.admit(table, &file, command, origin))
             }
         }
     }
@@ -50,10 +55,13 @@ impl LocalLeader {
     /// This uses a linearizable read. Proposing the command to find out would be unsafe: the lock might be free by then, and
     /// acquiring it would exceed the quota.
     pub(super) async fn blocked_anyway(&self, commands: &[&Command]) -> Vec<Option<Contention>> {
-        let read =
-            |table: &LockTable| commands.iter().map(|command| table.refusal(command)).collect::<Vec<_>>();
+        let read = |table: &LockTable| {
+            commands.iter().map(|command| table.refusal(command)).collect::<Vec<_>>()
+        };
         let machine = self.raft.machine();
-        if machine.read(read).await.iter().any(Option::is_some) && self.raft.read_point().await.is_ok() {
+        if machine.read(read).await.iter().any(Option::is_some)
+            && self.raft.read_point().await.is_ok()
+        {
             return machine.read(read).await;
         }
         vec![None; commands.len()]

@@ -29,7 +29,12 @@ const ELECTION_WAIT: Duration = Duration::from_millis(50);
 const BUSY_WAIT: Duration = Duration::from_millis(100);
 
 /// Builds a status with a reason and an optional retry delay.
-pub fn with_reason(code: Code, reason: &str, message: impl Into<String>, retry: Option<Duration>) -> Status {
+pub fn with_reason(
+    code: Code,
+    reason: &str,
+    message: impl Into<String>,
+    retry: Option<Duration>,
+) -> Status {
     let mut details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::new());
     if let Some(delay) = retry {
         details.set_retry_info(Some(delay));
@@ -51,8 +56,10 @@ pub fn not_leader(leader: Option<&(u64, Member)>) -> Status {
     ]);
     let mut details = ErrorDetails::with_error_info(reason::NOT_LEADER, DOMAIN, hint);
     details.set_retry_info(Some(Duration::ZERO));
-    let message =
-        format!("this server is not the leader (the leader is {}); nothing was executed", node.name);
+    let message = format!(
+        "this server is not the leader (the leader is {}); nothing was executed",
+        node.name
+    );
     Status::with_error_details(Code::Unavailable, message, details)
 }
 
@@ -86,8 +93,7 @@ pub fn too_far_behind() -> Status {
 }
 
 pub fn outcome_unknown() -> Status {
-    let message =
-        "the outcome is unknown: the request may have been executed. Retry with the same request_id";
+    let message = "the outcome is unknown: the request may have been executed. Retry with the same request_id";
     with_reason(Code::DeadlineExceeded, reason::OUTCOME_UNKNOWN, message, Some(ELECTION_WAIT))
 }
 
@@ -115,7 +121,9 @@ pub fn access_denied(error: &AccessDenied) -> Status {
 /// Closes a watch whose credentials were removed from the ACL file. `UNAVAILABLE` makes clients of all versions reconnect, so a
 /// watch survives a credential rotation. A client that has no new credentials is rejected when it reconnects.
 pub fn credentials_removed() -> Status {
-    not_serving("the credentials of this watch were removed from the ACL file; reconnect with current ones")
+    not_serving(
+        "the credentials of this watch were removed from the ACL file; reconnect with current ones",
+    )
 }
 
 /// The request exceeds a quota or rate limit in the ACL file.
@@ -147,7 +155,8 @@ pub fn too_slow() -> Status {
 }
 
 pub fn too_many_headers(max: usize, bytes_max: u32) -> Status {
-    let message = format!("the request exceeds the limit of {max} headers or {bytes_max} bytes of headers");
+    let message =
+        format!("the request exceeds the limit of {max} headers or {bytes_max} bytes of headers");
     with_reason(Code::ResourceExhausted, reason::MESSAGE_TOO_LARGE, message, None)
 }
 
@@ -162,7 +171,8 @@ pub fn too_many_watches_of(error: &AccessDenied) -> Status {
 }
 
 pub fn too_many_watches() -> Status {
-    let message = format!("this server has reached its limit of {WATCHERS_MAX} watches; try another server");
+    let message =
+        format!("this server has reached its limit of {WATCHERS_MAX} watches; try another server");
     with_reason(Code::Unavailable, reason::TOO_MANY_WATCHES, message, Some(BUSY_WAIT))
 }
 
@@ -173,7 +183,8 @@ pub fn changes_missed() -> Status {
 }
 
 pub fn slow_consumer() -> Status {
-    let message = "the client is not reading its stream fast enough; resume the session on a new stream";
+    let message =
+        "the client is not reading its stream fast enough; resume the session on a new stream";
     with_reason(Code::Aborted, reason::SLOW_CONSUMER, message, None)
 }
 
@@ -187,13 +198,13 @@ pub fn read_failed(error: &ReadError, leader: Option<&(u64, Member)>) -> Status 
 
 pub fn rejected(rejection: Rejection) -> Status {
     let (code, retry) = match rejection {
-        Rejection::InvalidArgument { .. } | Rejection::RequestIdReused | Rejection::TicketGap { .. } => {
-            (Code::InvalidArgument, None)
-        }
+        Rejection::InvalidArgument { .. }
+        | Rejection::RequestIdReused
+        | Rejection::TicketGap { .. } => (Code::InvalidArgument, None),
         Rejection::TokenRequired | Rejection::RequestIdFinished => (Code::FailedPrecondition, None),
-        Rejection::QueueFull { .. } | Rejection::LimitReached { .. } | Rejection::TableFull { .. } => {
-            (Code::ResourceExhausted, None)
-        }
+        Rejection::QueueFull { .. }
+        | Rejection::LimitReached { .. }
+        | Rejection::TableFull { .. } => (Code::ResourceExhausted, None),
         Rejection::NotConfigured => (Code::Unavailable, Some(ELECTION_WAIT)),
     };
     with_reason(code, convert::reason(&rejection), rejection.to_string(), retry)

@@ -25,13 +25,22 @@ pub fn ca_expiry(
     let has_signed = |ca: &CertificateDer<'_>| {
         webpki::anchor_from_trusted_cert(ca).is_ok_and(|anchor| {
             let usage = KeyUsage::server_auth();
-            own.verify_for_usage(algorithms, &[anchor], intermediates, UnixTime::now(), usage, None, None)
-                .is_ok()
+            own.verify_for_usage(
+                algorithms,
+                &[anchor],
+                intermediates,
+                UnixTime::now(),
+                usage,
+                None,
+                None,
+            )
+            .is_ok()
         })
     };
     let pem = raftlock::small_file::read(&directory.join("ca.crt")).ok()?;
     let cas =
-        CertificateDer::pem_slice_iter(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem)).flatten();
+        CertificateDer::pem_slice_iter(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem))
+            .flatten();
     // The verifier checks the validity period before it notices that this is not a server's certificate.
     cas.filter(has_signed)
         .filter_map(|ca| expiry(|at| verifier.verify_server_cert(&ca, &[], name, &[], at)))

@@ -30,7 +30,9 @@ tokio::task_local! {
 
 /// Runs a handshake, and also returns the names in the remote certificate, if one was presented. rustls itself does not expose a
 /// certificate that it rejects.
-pub async fn with_presented_names<T>(handshake: impl Future<Output = T>) -> (T, Option<Vec<String>>) {
+pub async fn with_presented_names<T>(
+    handshake: impl Future<Output = T>,
+) -> (T, Option<Vec<String>>) {
     let done = async {
         let done = handshake.await;
         (done, PRESENTED.with(|presented| presented.get().cloned()))

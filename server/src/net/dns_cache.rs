@@ -52,7 +52,11 @@ pub struct DnsCache {
 
 impl DnsCache {
     pub fn new(net: Arc<dyn Net>) -> DnsCache {
-        DnsCache { net, names: CachedNames::default(), slow_lookups: Arc::new(LogThrottle::new(LOG_EVERY)) }
+        DnsCache {
+            net,
+            names: CachedNames::default(),
+            slow_lookups: Arc::new(LogThrottle::new(LOG_EVERY)),
+        }
     }
 
     /// Resolves `name` through the cache, unless it is already an IP address. Cancel safe.
@@ -68,9 +72,10 @@ impl DnsCache {
         Box::pin(async move {
             let started = Instant::now();
             let found = match timeout(LOOKUP_LIMIT, net.resolve(&name)).await {
-                Ok(Ok(found)) if found.is_empty() => {
-                    Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no addresses"))
-                }
+                Ok(Ok(found)) if found.is_empty() => Err(io::Error::new(
+                    io::ErrorKind::NotFound,
+                    "the host name resolved to no addresses",
+                )),
                 Ok(found) => found,
                 Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out")),
             };
@@ -134,12 +139,17 @@ pub fn cached_resolver(resolve: Resolve) -> Resolve {
         let mut entry = names.refresh(&name, || {
             let lookup = timeout(environment::LOOKUP_LIMIT, resolve(name.clone()));
             lookup
-                .map(|found| found.unwrap_or_else(|_| Err(io::Error::other("DNS lookup timed out"))))
+                .map(|found| {
+                    found.unwrap_or_else(|_| Err(io::Error::other("DNS lookup timed out")))
+                })
                 .boxed()
         });
         // If the previous lookup failed, wait for the new one, however slow. A CLI command can do nothing without an address.
         entry.previous = entry.previous.filter(Result::is_ok);
-        entry.addresses().map(|found| found.map_err(|error| io::Error::other(error.to_string()))).boxed()
+        entry
+            .addresses()
+            .map(|found| found.map_err(|error| io::Error::other(error.to_string())))
+            .boxed()
     })
 }
 
@@ -158,11 +168,13 @@ impl CachedNames {
             known => known.and_then(|known| known.lookup.peek().cloned()),
         };
         if previous.is_none() && names.len() >= NAMES_MAX {
-            let oldest = names.iter().min_by_key(|(_, known)| known.started).map(|(name, _)| name.clone());
+            let oldest =
+                names.iter().min_by_key(|(_, known)| known.started).map(|(name, _)| name.clone());
             names.remove(&oldest.expect("the map is full"));
         }
         let last_known = previous.clone().and_then(Result::ok);
-        let lookup = look_up().map(|found| found.or_else(|error| last_known.ok_or_else(|| Arc::new(error))));
+        let lookup =
+            look_up().map(|found| found.or_else(|error| last_known.ok_or_else(|| Arc::new(error))));
         let lookup = lookup.boxed().shared();
         tokio::spawn(lookup.clone());
         let entry = CachedName { lookup, started: Instant::now(), previous };
@@ -184,7 +196,9 @@ impl CachedName {
     /// Waits for the lookup. If there is a previous result, falls back on it after [`FRESH_WAIT`].
     async fn addresses(self) -> io::Result<Vec<String>> {
         let found = match self.previous {
-            Some(previous) => timeout_at(self.started + FRESH_WAIT, self.lookup).await.unwrap_or(previous),
+            Some(previous) => {
+                timeout_at(self.started + FRESH_WAIT, self.lookup).await.unwrap_or(previous)
+            }
             None => self.lookup.await,
         };
         found.map_err(|error| io::Error::new(error.kind(), error))
@@ -225,7 +239,9 @@ mod tests {
             let (delay, address) = *lock(&self.response);
             Box::pin(async move {
                 sleep(delay).await;
-                address.map(|address| vec![address.to_owned()]).ok_or_else(|| io::Error::other("no response"))
+                address
+                    .map(|address| vec![address.to_owned()])
+                    .ok_or_else(|| io::Error::other("no response"))
             })
         }
 
@@ -235,7 +251,8 @@ mod tests {
     }
 
     fn cache(delay: Duration, address: Option<&'static str>) -> (Arc<FakeNet>, DnsCache) {
-        let net = Arc::new(FakeNet { response: Mutex::new((delay, address)), ..FakeNet::default() });
+        let net =
+            Arc::new(FakeNet { response: Mutex::new((delay, address)), ..FakeNet::default() });
         (net.clone(), DnsCache::new(net))
     }
 
@@ -296,7 +313,10 @@ mod tests {
         for expected in [SLOW, FRESH_WAIT] {
             let started = Instant::now();
             let error = cache.resolve(NAME).await.expect_err("it has no address");
-            assert_eq!((error.to_string(), started.elapsed()), ("no response".to_owned(), expected));
+            assert_eq!(
+                (error.to_string(), started.elapsed()),
+                ("no response".to_owned(), expected)
+            );
         }
     }
 
@@ -314,7 +334,9 @@ mod tests {
         let count = AtomicUsize::new(0);
         let resolve = cached_resolver(Arc::new(move |_| {
             let found = ["old", "new"].get(count.fetch_add(1, Ordering::Relaxed));
-            let found = found.map(|&address| vec![address.to_owned()]).ok_or(io::ErrorKind::TimedOut.into());
+            let found = found
+                .map(|&address| vec![address.to_owned()])
+                .ok_or(io::ErrorKind::TimedOut.into());
             sleep(SLOW).map(|()| found).boxed()
         }));
         let addresses = async || resolve("name:1".into()).await.expect("an address");

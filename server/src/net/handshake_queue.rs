@@ -36,7 +36,10 @@ impl QueuedHandshake {
     /// Leaves the queue. An error means that the connection should be closed.
     pub fn start(self) -> io::Result<()> {
         if Arc::strong_count(&self.queue) > LENGTH_MIN && self.since.elapsed() > WAIT_MAX {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "too many TLS handshakes are waiting"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "too many TLS handshakes are waiting",
+            ));
         }
         Ok(())
     }

@@ -85,7 +85,9 @@ impl Net for TcpNet {
     }
 
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
-        Box::pin(async move { Ok(look_up(address).await?.iter().map(ToString::to_string).collect()) })
+        Box::pin(
+            async move { Ok(look_up(address).await?.iter().map(ToString::to_string).collect()) },
+        )
     }
 
     fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listen>>> {
@@ -128,8 +130,10 @@ impl Listen for TcpPort {
             let (stream, peer) = self.listener.accept().await?;
             stream.set_nodelay(true)?;
             // Windows versions before 1709 lack some of these socket options.
-            close_when_dead(&stream).or_else(|error| if cfg!(windows) { Ok(()) } else { Err(error) })?;
-            let remote = RemoteEnd { address: Some(peer.ip().to_canonical()), ..RemoteEnd::default() };
+            close_when_dead(&stream)
+                .or_else(|error| if cfg!(windows) { Ok(()) } else { Err(error) })?;
+            let remote =
+                RemoteEnd { address: Some(peer.ip().to_canonical()), ..RemoteEnd::default() };
             Ok((Box::new(stream) as Connection, remote))
         })
     }

@@ -25,7 +25,9 @@ use tokio_rustls::rustls::{ClientConfig, Error, ServerConfig};
 
 use crate::config::{Config, ConfigError, peer_certificate_name};
 use crate::net::ca_expiry::ca_expiry;
-use crate::net::client_certificates::{self, NameRecorder, SeenCertificates, names, with_presented_names};
+use crate::net::client_certificates::{
+    self, NameRecorder, SeenCertificates, names, with_presented_names,
+};
 use crate::net::handshake_queue::HandshakeQueue;
 use crate::net::tls_start_check::StartCheck;
 use crate::net::{BoxFuture, Connection, Listen, Net, RemoteEnd};
@@ -90,19 +92,25 @@ pub enum Callers {
 
 impl NodeTls {
     /// Loads the certificates, or returns `None` if TLS is not configured. Client handshakes run on `client_threads` threads.
-    pub fn open(config: &Config, client_threads: usize) -> Result<Option<Arc<NodeTls>>, ConfigError> {
+    pub fn open(
+        config: &Config,
+        client_threads: usize,
+    ) -> Result<Option<Arc<NodeTls>>, ConfigError> {
         let Some(directory) = &config.tls else { return Ok(None) };
         let peer_name = ServerName::try_from(peer_certificate_name(&config.cluster_name));
         let peer_name = peer_name.map_err(|_| ConfigError {
             field: "cluster-name",
-            problem: "must contain only letters, digits and dashes, because it is used in certificates"
-                .to_owned(),
+            problem:
+                "must contain only letters, digits and dashes, because it is used in certificates"
+                    .to_owned(),
         })?;
-        let (path, expected, has_tokens) = (directory.clone(), peer_name.clone(), config.auth.is_some());
+        let (path, expected, has_tokens) =
+            (directory.clone(), peer_name.clone(), config.auth.is_some());
         let seen = Arc::<SeenCertificates>::default();
         let recorded = seen.clone();
-        let load =
-            move |files: &TlsFiles| NodeTlsConfigs::new(&path, files, &expected, has_tokens, &recorded);
+        let load = move |files: &TlsFiles| {
+            NodeTlsConfigs::new(&path, files, &expected, has_tokens, &recorded)
+        };
         let validate = load.clone();
         let start_check =
             StartCheck::new(directory.clone(), Box::new(move |files| validate(files).map(drop)));
@@ -141,7 +149,8 @@ impl NodeTls {
 
     /// Logs a warning if this server's certificate is not valid for its advertised address, because clients would reject it.
     pub async fn check_address(&self, address: &str) {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+        let host =
+            address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let current = self.directory.current().await;
         let own = webpki::EndEntityCert::try_from(&current.own);
         if let (Ok(own), Ok(name)) = (own, ServerName::try_from(host))
@@ -193,7 +202,10 @@ impl NodeTls {
             // In TLS 1.3, the peer verifies this server's certificate only after the handshake has completed on this side. So
             // wait for the peer's HTTP/2 settings, which it sends as soon as it accepts the certificate.
             match connection.fill_buf().await {
-                Ok([]) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection")),
+                Ok([]) => Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the peer closed the connection",
+                )),
                 Ok(_) => Ok(Box::new(connection) as Connection),
                 Err(error) => Err(tls::in_words(error)),
             }
@@ -238,7 +250,8 @@ impl NodeTls {
                 return Err(error);
             }
         };
-        let presented = stream.get_ref().1.peer_certificates().and_then(<[CertificateDer<'_>]>::split_first);
+        let presented =
+            stream.get_ref().1.peer_certificates().and_then(<[CertificateDer<'_>]>::split_first);
         if let Some((own, intermediates)) = presented.filter(|_| callers == Callers::Clients) {
             let verify = |at| configs.clients.verify_client_cert(own, intermediates, at);
             self.seen.note(own, || client_certificates::expiry(verify));
@@ -248,7 +261,8 @@ impl NodeTls {
         // cannot pass as a peer.
         let is_peers = |name: &String| name.eq_ignore_ascii_case(&self.peer_name.to_str());
         if callers == Callers::Peers && !names.iter().flatten().any(is_peers) {
-            let error = format!("the peer's certificate is not valid for {}", self.peer_name.to_str());
+            let error =
+                format!("the peer's certificate is not valid for {}", self.peer_name.to_str());
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, error));
         }
         // Cannot fail, because each connection has only one handshake.
@@ -303,8 +317,9 @@ impl NodeTlsConfigs {
         has_tokens: bool,
         seen: &Arc<SeenCertificates>,
     ) -> io::Result<Arc<NodeTlsConfigs>> {
-        let missing =
-            || io::Error::new(io::ErrorKind::NotFound, "a server requires both tls.crt and tls.key");
+        let missing = || {
+            io::Error::new(io::ErrorKind::NotFound, "a server requires both tls.crt and tls.key")
+        };
         let (chain, key) = files.identity()?.ok_or_else(missing)?;
         let (own, intermediates) = chain.split_first().ok_or_else(missing)?;
         let (clients, now) = (files.client_verifier(true)?, UnixTime::now());
@@ -314,16 +329,21 @@ impl NodeTlsConfigs {
         let certificate_end = client_certificates::expiry(|at| {
             servers.verify_server_cert(own, intermediates, peer_name, &[], at)
         });
-        let certificate_end =
-            certificate_end.into_iter().chain(ca_expiry(directory, &chain, &*servers, peer_name)).min();
+        let certificate_end = certificate_end
+            .into_iter()
+            .chain(ca_expiry(directory, &chain, &*servers, peer_name))
+            .min();
         let as_client = clients.verify_client_cert(own, intermediates, now);
         as_client.map_err(|error| tls::wrong_certificate(&error))?;
 
         let accept = |callers: Arc<dyn ClientCertVerifier>, protocols: &[&[u8]]| {
             let accept = ServerConfig::builder_with_provider(tls::provider());
-            let accept = accept.with_protocol_versions(&[&TLS13]).expect("the provider has TLS 1.3");
-            let accept = accept
-                .with_client_cert_verifier(Arc::new(NameRecorder { verifier: callers, seen: seen.clone() }));
+            let accept =
+                accept.with_protocol_versions(&[&TLS13]).expect("the provider has TLS 1.3");
+            let accept = accept.with_client_cert_verifier(Arc::new(NameRecorder {
+                verifier: callers,
+                seen: seen.clone(),
+            }));
             let mut accept =
                 accept.with_single_cert(chain.clone(), key.clone_key()).map_err(tls::wrong_key)?;
             accept.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
@@ -463,7 +483,11 @@ impl AsyncRead for HandshakingConnection {
 }
 
 impl AsyncWrite for HandshakingConnection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         ready!(self.poll_open(cx))?.poll_write(cx, buf)
     }
 

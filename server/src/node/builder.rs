@@ -59,7 +59,12 @@ impl Node {
         let mut config = Config::new("", "");
         config.public_port = false;
         config.peer_listen.clear();
-        NodeBuilder { config, extra: ExtraConfig::default(), name: None, environment: Environment::default() }
+        NodeBuilder {
+            config,
+            extra: ExtraConfig::default(),
+            name: None,
+            environment: Environment::default(),
+        }
     }
 }
 
@@ -293,7 +298,8 @@ fn behind_wildcard(field: &'static str, address: &str) -> Result<Option<String>,
         None => Ok(None),
         Some(0) => {
             let problem =
-                "cannot advertise a wildcard address with port 0: specify a host or a port".to_owned();
+                "cannot advertise a wildcard address with port 0: specify a host or a port"
+                    .to_owned();
             Err(ConfigError { field, problem })
         }
         Some(port) => Ok(Some(format!("{}:{port}", host_name()))),
@@ -377,7 +383,8 @@ mod tests {
 
     #[test]
     fn a_wildcard_address_is_advertised_with_the_host_name() {
-        let config = good().insecure().bind("0.0.0.0:7946").listen("0.0.0.0:50051").config().expect("valid");
+        let config =
+            good().insecure().bind("0.0.0.0:7946").listen("0.0.0.0:50051").config().expect("valid");
         assert_eq!(config.peer_advertise, Some(format!("{}:7946", host_name())));
         assert_eq!(config.advertise, Some(format!("{}:50051", host_name())));
     }

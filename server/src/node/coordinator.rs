@@ -219,7 +219,9 @@ impl Coordinator {
     ) -> Result<Option<FencingToken>, CoordinatorError> {
         let (reach, asked) = (self.reach()?, self.ask(name)?);
         let tried = reach.client.lock(name).ttl(ttl).auto_renew(false).try_acquire().await;
-        tried.map(|guard| guard.map(|guard| asked.granted(guard))).map_err(|error| self.explain(name, error))
+        tried
+            .map(|guard| guard.map(|guard| asked.granted(guard)))
+            .map_err(|error| self.explain(name, error))
     }
 
     /// Sets the lock to expire `ttl` from now, which can extend or shorten the lease.
@@ -235,7 +237,8 @@ impl Coordinator {
         let (token, turn) = self.look(name, HeldName::token_and_turn)?;
         let _turn = turn.lock().await;
         // Another task may have released the lock while this one waited for `turn`.
-        let guard = self.look(name, |held| (held.guard.token() == token).then(|| held.guard.clone()))?;
+        let guard =
+            self.look(name, |held| (held.guard.token() == token).then(|| held.guard.clone()))?;
         let guard = guard.ok_or_else(|| not_held(name, Some(LostReason::Released)))?;
         guard.extend(ttl).await.map_err(|error| self.explain(name, error))
     }
@@ -253,7 +256,8 @@ impl Coordinator {
         self.reach()?;
         let (token, turn) = self.look(name, HeldName::token_and_turn)?;
         let _turn = turn.lock().await;
-        let guard = self.take(name, token).ok_or_else(|| not_held(name, Some(LostReason::Released)))?;
+        let guard =
+            self.take(name, token).ok_or_else(|| not_held(name, Some(LostReason::Released)))?;
         guard.release().await.map_err(|error| self.explain(name, error))
     }
 
@@ -267,7 +271,9 @@ impl Coordinator {
     pub fn locks(&self) -> Vec<CoordinatorLock> {
         let locks = lock(&self.locks);
         let held = locks.iter().filter_map(|(name, slot)| match slot {
-            NameState::Granted(held) => Some((name, &held.guard)).filter(|(_, guard)| guard.is_held()),
+            NameState::Granted(held) => {
+                Some((name, &held.guard)).filter(|(_, guard)| guard.is_held())
+            }
             NameState::Asked(_) => None,
         });
         let view = |(name, guard): (&String, &Arc<LockGuard>)| CoordinatorLock {

@@ -42,7 +42,9 @@ pub async fn check_not_a_copy(store: &Store, net: Arc<dyn Net>) -> Result<(), No
         None => listed_address(store, id).await,
     };
     let Some(address) = address else { return Ok(()) };
-    let Ok(Some(twin)) = timeout(CHECK_LIMIT, find_twin(net, &address, id)).await else { return Ok(()) };
+    let Ok(Some(twin)) = timeout(CHECK_LIMIT, find_twin(net, &address, id)).await else {
+        return Ok(());
+    };
 
     // This directory has a boot that the twin lacks. Either may be the original, because a copy
     // that starts offline also counts boots.
@@ -75,7 +77,9 @@ pub async fn record_boot(
     while views.changed().await.is_ok() {
         let peer_address = match &views.borrow()[..] {
             [_sole_member] => None,
-            members if members.iter().any(|member| member.last_contact.is_some()) => Some(address.to_owned()),
+            members if members.iter().any(|member| member.last_contact.is_some()) => {
+                Some(address.to_owned())
+            }
             // A copy that has started offline must still look for its original at the next start.
             _ => continue,
         };
@@ -99,7 +103,8 @@ impl BootRecord {
     fn load(store: &Store) -> Option<BootRecord> {
         let mut bytes = store.value(LAST_BOOT)?;
         let boot = Boot { count: bytes.try_get_u64().ok()?, nonce: bytes.try_get_u64().ok()? };
-        let peer_address = (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned());
+        let peer_address =
+            (!bytes.is_empty()).then(|| String::from_utf8_lossy(&bytes).into_owned());
         Some(BootRecord { boot, peer_address })
     }
 

@@ -31,9 +31,9 @@ pub async fn open_store(config: &Config, environment: &Environment) -> Result<St
     match options.writer {
         WriterMode::Inline | WriterMode::Behind(_) => Store::open(options),
         // `Store::open` reads the whole log, and must not block an application's runtime.
-        WriterMode::Thread => {
-            tokio::task::spawn_blocking(|| Store::open(options)).await.expect("opening does not panic")
-        }
+        WriterMode::Thread => tokio::task::spawn_blocking(|| Store::open(options))
+            .await
+            .expect("opening does not panic"),
     }
 }
 
@@ -52,7 +52,11 @@ pub fn check_may_restart(store: &Store) -> Result<(), NodeError> {
 
 /// Stores the cluster name, and rejects a change once the server belongs to a cluster. A renamed server would stay in its old
 /// cluster, while new servers would look for a cluster with the new name.
-pub async fn check_cluster_name(store: &Store, name: &str, is_member: bool) -> Result<(), NodeError> {
+pub async fn check_cluster_name(
+    store: &Store,
+    name: &str,
+    is_member: bool,
+) -> Result<(), NodeError> {
     let known = store.value(CLUSTER_NAME);
     if known.as_deref() == Some(name.as_bytes()) {
         return Ok(());

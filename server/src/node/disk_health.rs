@@ -58,7 +58,9 @@ async fn verify(store: &Store, clock: &dyn Clock) {
         while clock.monotonic() < due {
             sleep(PROBE_EVERY).await;
         }
-        store.verify(|bytes| sleep(Duration::from_secs_f64(bytes as f64 / VERIFY_BYTES_PER_SECOND))).await;
+        store
+            .verify(|bytes| sleep(Duration::from_secs_f64(bytes as f64 / VERIFY_BYTES_PER_SECOND)))
+            .await;
     }
 }
 

@@ -40,17 +40,23 @@ pub async fn run(
         let is_emptied = deleted_file.is_some();
         raft.ranks().disk().deleted_file.clone_from(&deleted_file);
         // A deleted directory cannot be measured.
-        let no_space =
-            |error| if is_emptied { Ok(Space { free_bytes: 0, total_bytes: 0 }) } else { Err(error) };
+        let no_space = |error| {
+            if is_emptied { Ok(Space { free_bytes: 0, total_bytes: 0 }) } else { Err(error) }
+        };
         match free.space(store).or_else(no_space) {
             Ok(space) => {
-                let marks =
-                    Watermarks::of(space.total_bytes, config.snapshot_log_bytes, raft.snapshot_bytes());
+                let marks = Watermarks::of(
+                    space.total_bytes,
+                    config.snapshot_log_bytes,
+                    raft.snapshot_bytes(),
+                );
                 let was = raft.disk_is_low();
                 let low = gauge.observe(space, marks) || is_emptied;
                 raft.ranks().note_own_disk(space, low);
                 // Stop writing the optional lock history (`--history`) well before new locks have to be rejected.
-                raft.machine().past().pause(space.free_bytes < marks.high_bytes.saturating_mul(2) || low);
+                raft.machine()
+                    .past()
+                    .pause(space.free_bytes < marks.high_bytes.saturating_mul(2) || low);
                 if !is_emptied {
                     report(was, low, space, marks);
                 } else if emptied.pass().is_some() {
@@ -87,7 +93,9 @@ fn report(was: bool, low: bool, space: Space, marks: Watermarks) {
             "low on disk space: this server rejects new locks and sessions and does not stand for \
              election until space is freed"
         ),
-        (true, false) => tracing::info!(free_bytes, "disk space recovered: accepting new locks again"),
+        (true, false) => {
+            tracing::info!(free_bytes, "disk space recovered: accepting new locks again")
+        }
         _ => {}
     }
 }

@@ -33,7 +33,9 @@ impl ExtraConfig {
         }
         let invalid = |problem: String| Err(ConfigError { field: "jwks", problem });
         if !self.jwks.is_empty() && config.auth.is_none() {
-            return invalid("requires `auth`, because the ACL file maps each JWT to a principal".into());
+            return invalid(
+                "requires `auth`, because the ACL file maps each JWT to a principal".into(),
+            );
         }
         for (at, keys) in self.jwks.iter().enumerate() {
             if self.jwks[..at].iter().any(|earlier| earlier.issuer == keys.issuer) {
@@ -54,7 +56,8 @@ mod tests {
     #[test]
     fn issuers_need_an_acl_file_and_are_listed_once() {
         let mut config = Config::new("n1", "data");
-        let mut extra = ExtraConfig { jwks: vec!["a=1.json".parse().expect("valid")], ..Default::default() };
+        let mut extra =
+            ExtraConfig { jwks: vec!["a=1.json".parse().expect("valid")], ..Default::default() };
         assert!(extra.validate(&config).expect_err("no ACL file").problem.contains("`auth`"));
         config.auth = Some("auth.toml".into());
         assert_eq!(extra.validate(&config), Ok(()));

@@ -22,7 +22,8 @@ const BYTES_UNREAD_MAX: usize = 64 * 1024;
 
 async fn dial(port: mpsc::Sender<Connection>) -> io::Result<Connection> {
     let (near, far) = tokio::io::duplex(BYTES_UNREAD_MAX);
-    let gone = |_| io::Error::new(io::ErrorKind::ConnectionRefused, "the embedded server has stopped");
+    let gone =
+        |_| io::Error::new(io::ErrorKind::ConnectionRefused, "the embedded server has stopped");
     port.send(Box::new(far)).await.map_err(gone)?;
     Ok(Box::new(near))
 }
@@ -67,7 +68,10 @@ impl InProcessClient {
         environment.dial = Arc::new(move |_| Box::pin(dial(dialer.clone())));
         let builder = Client::builder().endpoints(endpoint).owner(owner).default_ttl(default_ttl);
         let builder = builder.environment(environment);
-        (Arc::new(InProcessClient { builder, client: OnceLock::new() }), Box::new(InProcessPort(port)))
+        (
+            Arc::new(InProcessClient { builder, client: OnceLock::new() }),
+            Box::new(InProcessPort(port)),
+        )
     }
 
     /// Returns the client. Every call returns the same one.

@@ -34,9 +34,11 @@ impl Node {
 
     async fn be_removed(&self) -> Result<(), NodeError> {
         let me = self.admin.bootstrap.me().0;
-        let request = ChangeMembersRequest { change: Some(Change::Remove(me.to_string())), force: true };
+        let request =
+            ChangeMembersRequest { change: Some(Change::Remove(me.to_string())), force: true };
         loop {
-            let alone = self.admin.raft.get().is_none_or(|raft| raft.membership().members.len() <= 1);
+            let alone =
+                self.admin.raft.get().is_none_or(|raft| raft.membership().members.len() <= 1);
             if alone || matches!(*self.failed.borrow(), Some(NodeError::Removed)) {
                 return Ok(());
             }

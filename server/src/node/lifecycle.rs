@@ -73,7 +73,8 @@ impl NodeTask {
         let outcome = admin.bootstrap.find(&plan, &links, &*environment.clock).await?;
         let (me, member) = admin.bootstrap.me();
         let identity = Identity { cluster: outcome.cluster, me: *me, boot: self.boot };
-        let links = ClusterLinks { links, guard: Arc::new(PeerGuard::open(identity, self.store.clone())) };
+        let links =
+            ClusterLinks { links, guard: Arc::new(PeerGuard::open(identity, self.store.clone())) };
 
         let streams = Arc::new(Streams::default());
         let (witness, rules) = (environment.witness.clone(), environment.rules);
@@ -123,9 +124,10 @@ impl NodeTask {
         admin.bootstrap.takes_part();
         admin.edge.joined(outcome.cluster);
         let is_bootstrapper = match outcome.initial_members {
-            Some(members) => {
-                raft.initialize(members).await.map_err(|error| NodeError::Raft(error.to_string()))?
-            }
+            Some(members) => raft
+                .initialize(members)
+                .await
+                .map_err(|error| NodeError::Raft(error.to_string()))?,
             None => false,
         };
         if is_bootstrapper {
@@ -167,7 +169,8 @@ impl NodeTask {
             }
         };
         let join_cluster = async {
-            if let Err(error) = join::run(raft, &links.links, &admin.bootstrap, store, seeds).await {
+            if let Err(error) = join::run(raft, &links.links, &admin.bootstrap, store, seeds).await
+            {
                 tracing::error!(%error, "failed to persist this server's membership");
             }
         };
@@ -178,7 +181,9 @@ impl NodeTask {
         };
         let record_boot = async {
             let address = &admin.bootstrap.me().1.peer_address;
-            if let Err(error) = copy_check::record_boot(store, &admin.roster, self.boot, address).await {
+            if let Err(error) =
+                copy_check::record_boot(store, &admin.roster, self.boot, address).await
+            {
                 tracing::error!(%error, "failed to persist this server's peer address");
             }
         };
@@ -245,7 +250,8 @@ impl NodeTask {
     /// Runs the proposer in its own task, so that a commit does not poll the rest of the server's work.
     async fn propose(&self, local: Arc<LocalLeader>) {
         let (clock, config) = (self.environment.clock.clone(), self.config.clone());
-        let run = async move { local.proposer.run(&local.raft, &local.streams, &clock, &config).await };
+        let run =
+            async move { local.proposer.run(&local.raft, &local.streams, &clock, &config).await };
         let ended = AbortOnDropHandle::new(tokio::spawn(run)).await;
         if let Err(Ok(panic)) = ended.map_err(|error| error.try_into_panic()) {
             std::panic::resume_unwind(panic);
@@ -268,7 +274,8 @@ impl NodeTask {
 fn diverged_from(divergence: &Divergence, raft: &RaftHandle) -> NodeError {
     let &Divergence { index, leader, ours, theirs } = divergence;
     let members = raft.positions().members;
-    let known = members.into_iter().find(|member| member.id == leader).map(|member| member.node.name);
+    let known =
+        members.into_iter().find(|member| member.id == leader).map(|member| member.node.name);
     NodeError::Diverged { index, leader: known.unwrap_or_else(|| leader.to_string()), ours, theirs }
 }
 
@@ -305,7 +312,9 @@ async fn report_leader(raft: &RaftHandle) {
         let leader = now.leader.map(|(_, member)| member.name);
         if leader != known {
             match &leader {
-                Some(leader) => tracing::info!(leader, role = now.role, term = now.term, "leader known"),
+                Some(leader) => {
+                    tracing::info!(leader, role = now.role, term = now.term, "leader known")
+                }
                 None => tracing::info!(term = now.term, "no leader known"),
             }
             known = leader;

@@ -74,7 +74,11 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
         "Always 1. Label `version`: the version of this server.",
         [(vec![("version", &*node.version)], 1.0)],
     );
-    page.gauge("raftlock_ready", "1 if this server can serve requests, otherwise 0.", status.ready.into());
+    page.gauge(
+        "raftlock_ready",
+        "1 if this server can serve requests, otherwise 0.",
+        status.ready.into(),
+    );
     page.gauge(
         "raftlock_failed",
         "1 if this server has stopped serving after a fatal error, otherwise 0.",
@@ -116,14 +120,17 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
 
 fn members(page: &mut MetricsPage, status: &StatusResponse) {
     let voters = || status.members.iter().filter(|member| member.role == "voter");
-    let is_healthy = |member: &&MemberStatus| member.state == "alive" && member.disk_problem.is_empty();
+    let is_healthy =
+        |member: &&MemberStatus| member.state == "alive" && member.disk_problem.is_empty();
     let (all, healthy) = (voters().count(), voters().filter(is_healthy).count());
     let count = |role, state| {
-        let members = status.members.iter().filter(|member| member.role == role && member.state == state);
+        let members =
+            status.members.iter().filter(|member| member.role == role && member.state == state);
         (vec![("role", role), ("state", state)], members.count() as f64)
     };
     let states = ["alive", "suspect", "dead"];
-    let members = ["voter", "learner"].into_iter().flat_map(|role| states.map(|state| count(role, state)));
+    let members =
+        ["voter", "learner"].into_iter().flat_map(|role| states.map(|state| count(role, state)));
     page.family(
         "gauge",
         "raftlock_members",
@@ -158,9 +165,12 @@ fn members(page: &mut MetricsPage, status: &StatusResponse) {
     let help = "Round-trip time from this server to a member, as the median of the last 16 pings. Absent for a \
          dead member. Labels: `member` (its name) and `id` (its member ID).";
     page.family("gauge", "raftlock_member_round_trip_seconds", help, round_trips);
-    let help =
-        "1 if `--election-max` is too short for this server's round-trip and fsync times, otherwise 0.";
-    page.gauge("raftlock_election_timeout_too_short", help, (!status.timing_warning.is_empty()).into());
+    let help = "1 if `--election-max` is too short for this server's round-trip and fsync times, otherwise 0.";
+    page.gauge(
+        "raftlock_election_timeout_too_short",
+        help,
+        (!status.timing_warning.is_empty()).into(),
+    );
 }
 
 fn raft_log(page: &mut MetricsPage, status: &StatusResponse) {
@@ -238,13 +248,17 @@ fn activity(page: &mut MetricsPage, activity: &LockActivity) {
          servers.",
         count(&activity.grants),
     );
-    let rejected = activity.rejected().map(|(reason, count)| (vec![("reason", reason)], count as f64));
+    let rejected =
+        activity.rejected().map(|(reason, count)| (vec![("reason", reason)], count as f64));
     let help = "Requests for new locks and sessions that this server rejected as the leader. Label `reason`: \
          `disk` (low disk space) or `table` (the lock table is full), which affect all clients; `quota` \
          (a principal reached its quota); `queue` (a lock has too many waiters); `other` (any other \
          limit).";
     page.family("counter", "raftlock_refused_total", help, rejected);
-    let waits = [("granted", activity.granted_waits.count() as f64), ("timeout", count(&activity.timed_out))];
+    let waits = [
+        ("granted", activity.granted_waits.count() as f64),
+        ("timeout", count(&activity.timed_out)),
+    ];
     let waits = waits.map(|(end, count)| (vec![("end", end)], count));
     page.family(
         "counter",
@@ -256,7 +270,10 @@ fn activity(page: &mut MetricsPage, activity: &LockActivity) {
     let help = "Time that granted requests spent waiting, in cluster time. Excludes requests that were granted \
          immediately. Recorded only by the leader: sum over all servers.";
     page.histogram("raftlock_wait_seconds", help, [(Vec::new(), &activity.granted_waits)]);
-    let ends = [("expired", count(&activity.sessions_expired)), ("closed", count(&activity.sessions_closed))];
+    let ends = [
+        ("expired", count(&activity.sessions_expired)),
+        ("closed", count(&activity.sessions_closed)),
+    ];
     let ends = ends.map(|(cause, count)| (vec![("cause", cause)], count));
     page.family(
         "counter",
@@ -332,8 +349,7 @@ fn disk(page: &mut MetricsPage, status: &StatusResponse) {
         "1 if this server has too little free disk space to accept new locks, otherwise 0.",
         status.disk_low.into(),
     );
-    let help =
-        "How long this server's periodic test write has been waiting for the disk, or 0 if it has finished.";
+    let help = "How long this server's periodic test write has been waiting for the disk, or 0 if it has finished.";
     page.gauge("raftlock_disk_wait_seconds", help, status.disk_wait_ms as f64 / 1e3);
     let help = "1 if this server has found corrupt data in its log or snapshot, until a full check passes. Otherwise 0.";
     page.gauge("raftlock_data_corrupt", help, (!status.corruption.is_empty()).into());
@@ -341,7 +357,8 @@ fn disk(page: &mut MetricsPage, status: &StatusResponse) {
 
 fn traffic(page: &mut MetricsPage, observed: &Observed) {
     let codes = observed.calls.codes();
-    let codes = codes.map(|(method, code, count)| (vec![("method", method), ("code", code)], count as f64));
+    let codes =
+        codes.map(|(method, code, count)| (vec![("method", method), ("code", code)], count as f64));
     page.family(
         "counter",
         "raftlock_calls_total",
@@ -384,8 +401,8 @@ fn traffic(page: &mut MetricsPage, observed: &Observed) {
 
 fn credentials(page: &mut MetricsPage, observed: &Observed) {
     let handshakes = observed.handshakes.iter();
-    let handshakes =
-        handshakes.map(|(port, result, count)| (vec![("port", *port), ("result", *result)], *count as f64));
+    let handshakes = handshakes
+        .map(|(port, result, count)| (vec![("port", *port), ("result", *result)], *count as f64));
     page.family(
         "counter",
         "raftlock_tls_handshakes_total",
@@ -404,7 +421,8 @@ fn credentials(page: &mut MetricsPage, observed: &Observed) {
         "Expiry of this server's TLS certificate, or of its CA if that is earlier, in Unix time. Requires TLS.",
         end,
     );
-    let wrong = observed.files.iter().map(|(flag, wrong)| (vec![("file", *flag)], f64::from(*wrong)));
+    let wrong =
+        observed.files.iter().map(|(flag, wrong)| (vec![("file", *flag)], f64::from(*wrong)));
     let help = "1 if changed files are invalid and the previous version is still in use, otherwise 0. Label \
          `file`: `tls` (the certificate directory), `auth` (the ACL file) or `jwks` (any JWKS file).";
     page.family("gauge", "raftlock_reload_failed", help, wrong);
@@ -467,8 +485,9 @@ fn principals(page: &mut MetricsPage, observed: &Observed) {
         bytes,
     );
     let principals = acl.into_iter().flat_map(|acl| &acl.principals);
-    let ends = principals
-        .filter_map(|usage| Some((vec![("principal", &*usage.name)], usage.certificate_end? as f64)));
+    let ends = principals.filter_map(|usage| {
+        Some((vec![("principal", &*usage.name)], usage.certificate_end? as f64))
+    });
     let name = "raftlock_principal_tls_not_after_timestamp_seconds";
     page.family(
         "gauge",
@@ -481,7 +500,11 @@ fn principals(page: &mut MetricsPage, observed: &Observed) {
 
 fn process(page: &mut MetricsPage, observed: &Observed) {
     if let Some(process) = &observed.process {
-        page.counter("process_cpu_seconds_total", "CPU time used by this process.", process.cpu_seconds);
+        page.counter(
+            "process_cpu_seconds_total",
+            "CPU time used by this process.",
+            process.cpu_seconds,
+        );
         page.gauge(
             "process_resident_memory_bytes",
             "Resident memory of this process.",
@@ -551,7 +574,8 @@ impl MetricsPage {
     fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
         let labels: Vec<String> =
             labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escaped(value))).collect();
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+        let labels =
+            if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
         let _ = writeln!(self.0, "{name}{labels} {value}");
     }
 }
@@ -568,10 +592,14 @@ mod tests {
 
     #[test]
     fn member_names_are_escaped_in_labels() {
-        let member = |name: &str| MemberStatus { name: name.to_owned(), lag: Some(7), ..Default::default() };
+        let member =
+            |name: &str| MemberStatus { name: name.to_owned(), lag: Some(7), ..Default::default() };
         let status = StatusResponse { members: vec![member("a\"} 1\n\\")], ..Default::default() };
         let page = page(&Observed { status, ..Default::default() });
-        let line = page.lines().find(|line| line.starts_with("raftlock_member_lag_entries")).expect("a line");
+        let line = page
+            .lines()
+            .find(|line| line.starts_with("raftlock_member_lag_entries"))
+            .expect("a line");
         assert_eq!(line, r#"raftlock_member_lag_entries{member="a\"} 1\n\\",id="0"} 7"#);
     }
 
@@ -589,7 +617,9 @@ mod tests {
     #[test]
     fn histogram_buckets_are_cumulative_and_end_with_infinity() {
         let observed = Observed::default();
-        [1, 3, 60_000].into_iter().for_each(|ms| observed.batch_times.record(Duration::from_millis(ms)));
+        [1, 3, 60_000]
+            .into_iter()
+            .for_each(|ms| observed.batch_times.record(Duration::from_millis(ms)));
         let page = page(&observed);
         let lines = page.lines().filter_map(|line| line.strip_prefix("raftlock_batch_seconds_"));
         let lines: Vec<&str> = lines.collect();
@@ -603,12 +633,16 @@ mod tests {
 
     #[test]
     fn failures_tolerated_is_negative_without_a_quorum() {
-        let voter =
-            |state: &str| MemberStatus { role: "voter".into(), state: state.into(), ..Default::default() };
+        let voter = |state: &str| MemberStatus {
+            role: "voter".into(),
+            state: state.into(),
+            ..Default::default()
+        };
         let tolerated = |states: [&str; 3]| {
             let status = StatusResponse { members: states.map(voter).into(), ..Default::default() };
             let page = page(&Observed { status, ..Default::default() });
-            let line = page.lines().find_map(|line| line.strip_prefix("raftlock_failures_tolerated "));
+            let line =
+                page.lines().find_map(|line| line.strip_prefix("raftlock_failures_tolerated "));
             line.expect("a line").to_owned()
         };
         assert_eq!(tolerated(["alive", "alive", "alive"]), "1");

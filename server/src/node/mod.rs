@@ -137,7 +137,9 @@ pub enum NodeError {
         source: Arc<std::io::Error>,
     },
     /// The server's identity cannot be read from the data directory.
-    #[error("cannot read the {what} stored in the data directory: replace this server. {CHECK_QUORUM_FIRST}")]
+    #[error(
+        "cannot read the {what} stored in the data directory: replace this server. {CHECK_QUORUM_FIRST}"
+    )]
     Identity {
         /// The name of the unreadable value.
         what: &'static str,
@@ -223,7 +225,10 @@ impl Node {
     /// Fails if the configuration is invalid, the disk or a port is unusable, or the data directory
     /// is a copy of a running server's. A failed start may have written to the data directory, but
     /// has no other effect.
-    pub fn start(config: Config, environment: Environment) -> BoxFuture<'static, Result<Node, NodeError>> {
+    pub fn start(
+        config: Config,
+        environment: Environment,
+    ) -> BoxFuture<'static, Result<Node, NodeError>> {
         Self::start_with(config, ExtraConfig::default(), environment)
     }
 
@@ -249,8 +254,8 @@ impl Node {
         config.validate()?;
         extra.validate(&config)?;
         let thread_count = extra.threads.map_or(0, |threads| threads - 1);
-        let threads =
-            ConnectionThreads::start(thread_count).map_err(|error| NodeError::System(Arc::new(error)))?;
+        let threads = ConnectionThreads::start(thread_count)
+            .map_err(|error| NodeError::System(Arc::new(error)))?;
         let tls = NodeTls::open(&config, thread_count.max(1))?;
         let acl = Acl::open_with(&config, &extra.jwks, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
@@ -316,18 +321,33 @@ impl Node {
         for (port, gate, acl) in [Some(in_process_port), public].into_iter().flatten() {
             let (admin, calls) = (admin.clone(), calls.clone());
             let (port, threads) = ((port, gate), threads.runtimes());
-            tasks.spawn(serve_public(admin, acl, calls, config.reflection, port, threads, ports.clone()));
+            tasks.spawn(serve_public(
+                admin,
+                acl,
+                calls,
+                config.reflection,
+                port,
+                threads,
+                ports.clone(),
+            ));
         }
         if let Some(acl) = acl.clone() {
             let (stop, inline) = (stop.clone(), !matches!(environment.writer, WriterMode::Thread));
-            tasks.spawn(async move { _ = stop.run_until_cancelled(acl.keep_current(inline)).await });
+            tasks
+                .spawn(async move { _ = stop.run_until_cancelled(acl.keep_current(inline)).await });
         }
         if let Some(tls) = admin.tls.clone() {
             let stop = stop.clone();
             tasks.spawn(async move { _ = stop.run_until_cancelled(tls.keep_checking()).await });
         }
         let peer_port = (peer_port, gates[1].clone());
-        tasks.spawn(serve_peers(peers.clone(), admin.clone(), peer_port, threads.runtimes(), ports.clone()));
+        tasks.spawn(serve_peers(
+            peers.clone(),
+            admin.clone(),
+            peer_port,
+            threads.runtimes(),
+            ports.clone(),
+        ));
         let http = http_port.map(|port| {
             let (admin, failed, stop) = (admin.clone(), failed.clone(), stop.clone());
             let fsync_times = store.fsync_times();
@@ -422,7 +442,8 @@ impl Node {
     pub(crate) fn until_ready(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut route = self.admin.edge.watch_route();
         async move {
-            let ready = route.wait_for(|route| !matches!(route, crate::api::edge::Route::Nowhere(_)));
+            let ready =
+                route.wait_for(|route| !matches!(route, crate::api::edge::Route::Nowhere(_)));
             if ready.await.is_err() {
                 std::future::pending().await
             }
@@ -450,7 +471,8 @@ impl Node {
     /// Like [`Node::shutdown`], but keeps the HTTP port open until the `Node` is dropped, so that a failed server can still
     /// report why it is not ready.
     pub async fn stop_serving(&mut self) {
-        let disk_is_sound = self.failed.borrow().as_ref().is_none_or(NodeError::leaves_the_disk_sound);
+        let disk_is_sound =
+            self.failed.borrow().as_ref().is_none_or(NodeError::leaves_the_disk_sound);
         if self.failed.borrow().is_none() {
             self.admin.ranks.note_stopping();
             self.in_process.close().await;
@@ -560,7 +582,8 @@ async fn load_identity(
         boot: boot.count,
         rules,
     };
-    let bootstrap = Bootstrap::open(config.cluster_name.clone(), (id, member), boot.nonce, store.clone());
+    let bootstrap =
+        Bootstrap::open(config.cluster_name.clone(), (id, member), boot.nonce, store.clone());
     let bootstrap = bootstrap.map_err(|_| NodeError::Identity { what: "promise" })?;
     check_cluster_name(store, &config.cluster_name, bootstrap.cluster().is_some()).await?;
     tracing::info!(
@@ -582,5 +605,6 @@ pub(crate) async fn first_some<T: Clone>(watched: &mut watch::Receiver<Option<T>
 /// The message of a panic.
 fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no panic message".to_owned())
+    text.or_else(|| panic.downcast_ref::<String>().cloned())
+        .unwrap_or_else(|| "no panic message".to_owned())
 }

@@ -112,7 +112,8 @@ impl<'a> Placement<'a> {
         // Pings use established connections, which a firewall may spare. To succeed an unreachable leader, this server also needs
         // replication connections to a quorum that excludes that leader.
         let counts = |member: &MemberView| {
-            !ranks.cannot_forward() || (!member.leader && self.raft.prepare_replication(&member.peer_address))
+            !ranks.cannot_forward()
+                || (!member.leader && self.raft.prepare_replication(&member.peer_address))
         };
         ranks.note_quorum(reaches_quorum(self.raft.me(), &self.roster.views().borrow(), counts));
         self.gate_elections();
@@ -138,7 +139,8 @@ impl<'a> Placement<'a> {
 
     fn gate_elections(&mut self) {
         let ranks = self.raft.ranks();
-        let heard = if self.serving().is_some() { Some(Instant::now()) } else { ranks.leader_heard() };
+        let heard =
+            if self.serving().is_some() { Some(Instant::now()) } else { ranks.leader_heard() };
         self.led_until = self.led_until.max(heard.unwrap_or(self.led_until));
         let has_waited = |elections: u32| self.led_until.elapsed() > self.election_max * elections;
         let is_only_voter = || self.raft.membership().voters == BTreeSet::from([self.raft.me()]);
@@ -159,12 +161,14 @@ impl<'a> Placement<'a> {
         let is_better =
             |target: &TransferTarget| target.matched.is_some() && target.rank < LeaderRank::LowDisk;
         // A voter that cannot reach a quorum would end this term, and then lose the election.
-        let can_lead =
-            |target: &TransferTarget| raft.ranks().peer(target.id).is_some_and(|report| !report.cannot_lead);
+        let can_lead = |target: &TransferTarget| {
+            raft.ranks().peer(target.id).is_some_and(|report| !report.cannot_lead)
+        };
         let (able, unable): (Vec<_>, Vec<_>) =
             raft.transfer_targets().into_iter().filter(is_better).partition(can_lead);
-        let best =
-            able.iter().max_by_key(|target| (target.is_connected, target.matched, Reverse(target.rank)));
+        let best = able
+            .iter()
+            .max_by_key(|target| (target.is_connected, target.matched, Reverse(target.rank)));
         let Some(best) = best else {
             return;
         };
@@ -189,7 +193,8 @@ impl<'a> Placement<'a> {
 
     async fn leave_unreachable(&mut self, previous: Option<(ServingTerm, u64)>) {
         // Only a voter that cannot forward has checked that it reaches a quorum without this server.
-        let is_eligible = |report: RankReport| report.cannot_forward && report.rank < LeaderRank::LowDisk;
+        let is_eligible =
+            |report: RankReport| report.cannot_forward && report.rank < LeaderRank::LowDisk;
         let Some(target) = self.successor(previous, is_eligible) else { return };
         tracing::warn!(
             "followers cannot connect to this leader: transferring leadership. Check the firewall and --peer-advertise"
@@ -209,7 +214,9 @@ impl<'a> Placement<'a> {
         self.previous = Some((serving, raft.positions().last_log));
         let membership = raft.membership();
         let mut healthy = match previous {
-            Some((term, last_log)) if term == serving && membership.settled && !membership.joint => {
+            Some((term, last_log))
+                if term == serving && membership.settled && !membership.joint =>
+            {
                 self.healthy(last_log, is_eligible)
             }
             _ => Vec::new(),
@@ -226,7 +233,10 @@ impl<'a> Placement<'a> {
         let to = membership.members.get(&target).map(|member| member.name.as_str());
         match rank {
             LeaderRank::LastResort => {
-                tracing::info!(to, "this server leads only as a last resort: transferring leadership")
+                tracing::info!(
+                    to,
+                    "this server leads only as a last resort: transferring leadership"
+                )
             }
             _ => tracing::warn!(
                 to,
@@ -249,8 +259,12 @@ impl<'a> Placement<'a> {
     /// The eligible voters that could lead and have the log up to `last_log`. That index is from the previous round,
     /// because a distant follower never has the newest entry while writes keep arriving.
     fn healthy(&self, last_log: u64, is_eligible: impl Fn(RankReport) -> bool) -> Vec<u64> {
-        let could_lead =
-            |id| self.raft.ranks().peer(id).is_some_and(|report| is_eligible(report) && !report.cannot_lead);
+        let could_lead = |id| {
+            self.raft
+                .ranks()
+                .peer(id)
+                .is_some_and(|report| is_eligible(report) && !report.cannot_lead)
+        };
         let targets = self.raft.transfer_targets().into_iter();
         targets
             .filter(|target| target.matched >= Some(last_log) && could_lead(target.id))
@@ -282,10 +296,12 @@ impl Successors {
     /// Records which servers are healthy in this round. Returns the successor, preferring one that was tried least.
     fn choose(&mut self, healthy: &[u64]) -> Option<u64> {
         let now = Instant::now();
-        let streak = |id: &u64| (*id, self.streaks.get(id).map_or(1, |rounds| rounds.saturating_add(1)));
+        let streak =
+            |id: &u64| (*id, self.streaks.get(id).map_or(1, |rounds| rounds.saturating_add(1)));
         self.streaks = healthy.iter().map(streak).collect();
         self.pauses.retain(|_, (_, until)| now < *until + BACKOFF_KEPT);
-        let steady = self.streaks.iter().filter(|(_, rounds)| **rounds >= HEALTHY_ROUNDS).map(|(id, _)| *id);
+        let steady =
+            self.streaks.iter().filter(|(_, rounds)| **rounds >= HEALTHY_ROUNDS).map(|(id, _)| *id);
         let due = steady.filter(|id| self.pauses.get(id).is_none_or(|(_, until)| now >= *until));
         due.min_by_key(|id| self.pauses.get(id).map(|(pause, _)| *pause))
     }

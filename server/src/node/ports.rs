@@ -40,9 +40,14 @@ use crate::peers::links::PEER_MESSAGE_BYTES_MAX;
 const EARLY_CANCELLATIONS_MAX: usize = 256;
 
 /// Listens on `address`, which is the value of `field` in the configuration.
-pub async fn listen(net: &dyn Net, field: &'static str, address: &str) -> Result<Box<dyn Listen>, NodeError> {
+pub async fn listen(
+    net: &dyn Net,
+    field: &'static str,
+    address: &str,
+) -> Result<Box<dyn Listen>, NodeError> {
     let listening = net.listen(address).await;
-    let failed = |source| NodeError::Listen { field, address: address.to_owned(), source: Arc::new(source) };
+    let failed =
+        |source| NodeError::Listen { field, address: address.to_owned(), source: Arc::new(source) };
     listening.map_err(failed)
 }
 
@@ -95,11 +100,12 @@ pub async fn serve_public(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let sound = "the descriptor is checked in with the code";
-    let reflected =
-        reflection.then(|| described().build_v1().expect(sound).accept_compressed(CompressionEncoding::Gzip));
+    let reflected = reflection
+        .then(|| described().build_v1().expect(sound).accept_compressed(CompressionEncoding::Gzip));
     // Many tools, including recent ones, support only the older v1alpha reflection API.
-    let reflected_as_before = reflection
-        .then(|| described().build_v1alpha().expect(sound).accept_compressed(CompressionEncoding::Gzip));
+    let reflected_as_before = reflection.then(|| {
+        described().build_v1alpha().expect(sound).accept_compressed(CompressionEncoding::Gzip)
+    });
     let address = &admin.bootstrap.me().1.client_address;
     let advertised = address.rsplit_once(':').map_or("", |(host, _)| host).into();
     let mut routes = Routes::new(health).add_service(lock_server).add_service(admin_server);

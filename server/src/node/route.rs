@@ -48,7 +48,8 @@ async fn follow(
                 }
                 Leadership { leader: Some(leader), .. } if leader.0 != raft.me() => {
                     let connected = RelayLink::connect(leader.clone(), relays.clone()).await;
-                    raft.ranks().note_cannot_forward(matches!(connected, Err(ConnectError::Unreachable)));
+                    raft.ranks()
+                        .note_cannot_forward(matches!(connected, Err(ConnectError::Unreachable)));
                     if let Ok((relay, leading)) = connected {
                         edge.set_route(Route::There(relay.clone()));
                         tokio::select! {
@@ -66,7 +67,8 @@ async fn follow(
                 }
             }
         };
-        let has_moved = |next: &Leadership| (next.serving, &next.leader) != (now.serving, &now.leader);
+        let has_moved =
+            |next: &Leadership| (next.serving, &next.leader) != (now.serving, &now.leader);
         tokio::select! {
             biased;
             moved = leadership.wait_for(has_moved) => if moved.is_err() { return },
@@ -93,7 +95,8 @@ async fn silent(leader: u64, raft: &RaftHandle, roster: &Roster, silence_max: Du
     let mut ping_rounds = roster.views();
     // The sender lives as long as `roster`.
     while ping_rounds.changed().await.is_ok() {
-        let silences = [raft.leader_silence(), roster.contact(leader).map(|contact| contact.silent_for)];
+        let silences =
+            [raft.leader_silence(), roster.contact(leader).map(|contact| contact.silent_for)];
         if silences.iter().all(|silence| silence.is_some_and(|silence| silence >= silence_max)) {
             return;
         }

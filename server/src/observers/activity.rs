@@ -41,9 +41,8 @@ impl Shortage {
 
     fn of(rejection: &Rejection) -> Option<Shortage> {
         match rejection {
-            Rejection::TableFull { .. } | Rejection::LimitReached { what: "sessions" | "locks", .. } => {
-                Some(Shortage::Table)
-            }
+            Rejection::TableFull { .. }
+            | Rejection::LimitReached { what: "sessions" | "locks", .. } => Some(Shortage::Table),
             Rejection::QueueFull { .. } => Some(Shortage::Queue),
             Rejection::LimitReached { .. } => Some(Shortage::Other),
             _ => None,
@@ -99,7 +98,9 @@ impl LockActivity {
         self.rejected[shortage as usize].fetch_add(1, Ordering::Relaxed);
         let why = match shortage {
             Shortage::Disk => "the leader is low on disk space",
-            Shortage::Table => "the lock table is full; run `raftlock teams` to see usage by principal",
+            Shortage::Table => {
+                "the lock table is full; run `raftlock teams` to see usage by principal"
+            }
             Shortage::Quota | Shortage::Queue | Shortage::Other => return,
         };
         if let Some(left_out) = self.full.pass() {
@@ -109,7 +110,9 @@ impl LockActivity {
 
     /// The number of rejected requests for each metric label.
     pub fn rejected(&self) -> [(&'static str, u64); Shortage::ALL.len()] {
-        Shortage::ALL.map(|(shortage, name)| (name, self.rejected[shortage as usize].load(Ordering::Relaxed)))
+        Shortage::ALL.map(|(shortage, name)| {
+            (name, self.rejected[shortage as usize].load(Ordering::Relaxed))
+        })
     }
 
     /// Counts the outputs of a batch. `grants` is how far the batch advanced the fencing token counter, as each grant takes one
@@ -133,8 +136,12 @@ impl LockActivity {
                     continue;
                 }
                 Output::Event(Event::WaitEnded { .. }) => &self.timed_out,
-                Output::Event(Event::SessionEnded { cause: EndCause::Expired, .. }) => &self.sessions_expired,
-                Output::Event(Event::SessionEnded { cause: EndCause::Closed, .. }) => &self.sessions_closed,
+                Output::Event(Event::SessionEnded { cause: EndCause::Expired, .. }) => {
+                    &self.sessions_expired
+                }
+                Output::Event(Event::SessionEnded { cause: EndCause::Closed, .. }) => {
+                    &self.sessions_closed
+                }
                 _ => continue,
             };
             count.fetch_add(1, Ordering::Relaxed);

@@ -119,7 +119,8 @@ mod tests {
             }
             assert!(lock(&ages.0).issued.len() <= RECORDS_MAX);
             for token in 1..=last {
-                let (reported, actual) = (milliseconds(&ages, token), u128::from((last - token) * step_ms));
+                let (reported, actual) =
+                    (milliseconds(&ages, token), u128::from((last - token) * step_ms));
                 assert!(
                     reported <= actual && reported + 10 >= actual.min(20_000) * 99 / 100,
                     "{reported} for {actual}"

@@ -33,7 +33,9 @@ pub struct ClockOffsets {
 
 impl ClockOffsets {
     pub fn push(&mut self, offset: ClockOffset) {
-        for (offsets, tolerance_ms) in [(&mut self.precise, PRECISE_MS), (&mut self.coarse, COARSE_MS)] {
+        for (offsets, tolerance_ms) in
+            [(&mut self.precise, PRECISE_MS), (&mut self.coarse, COARSE_MS)]
+        {
             let is_same = |last: &ClockOffset| {
                 last.is_estimated == offset.is_estimated
                     && last.ahead_ms.abs_diff(offset.ahead_ms) <= tolerance_ms
@@ -50,7 +52,8 @@ impl ClockOffsets {
     /// Converts the cluster time `at` of a grant to Unix time. Also returns whether the result is only an estimate.
     pub fn granted_ms(&self, token: Token, at: u64) -> (i64, bool) {
         let covers = |offset: &ClockOffset| offset.first_token <= token.get();
-        let offsets = if self.precise.front().is_some_and(covers) { &self.precise } else { &self.coarse };
+        let offsets =
+            if self.precise.front().is_some_and(covers) { &self.precise } else { &self.coarse };
         let later = offsets.partition_point(covers);
         let Some(offset) = offsets.get(later.saturating_sub(1)) else { return (i64::MAX, true) };
         (at.cast_signed().saturating_add(offset.ahead_ms), offset.is_estimated || later == 0)

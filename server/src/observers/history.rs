@@ -100,7 +100,11 @@ impl PastState {
         // This server did not see the grants up to `before`, because they came in a snapshot. The current offset is only an
         // estimate for them: there may have been an outage since they were made.
         if before > self.last_token {
-            self.offsets.push(ClockOffset { first_token: self.last_token + 1, ahead_ms, is_estimated: true });
+            self.offsets.push(ClockOffset {
+                first_token: self.last_token + 1,
+                ahead_ms,
+                is_estimated: true,
+            });
         }
         if after > before {
             self.offsets.push(ClockOffset {
@@ -157,7 +161,8 @@ impl Past {
         state.seen_ms = wall_ms.or(state.seen_ms);
         let holds: Vec<PastHold> =
             batch.ended.iter().map(|hold| past_hold(hold, batch, &state, at_ms)).collect();
-        let is_lost = |hold: &&PastHold| ![End::Released as i32, End::Done as i32].contains(&hold.end);
+        let is_lost =
+            |hold: &&PastHold| ![End::Released as i32, End::Done as i32].contains(&hold.end);
         state.lost.extend(holds.iter().filter(is_lost).cloned());
         let too_many = state.lost.len().saturating_sub(LOST_MAX);
         state.lost.drain(..too_many);
@@ -198,7 +203,8 @@ impl Past {
         let (now_ms, state) = (self.clock.unix_ms(), lock(&self.state));
         // If nothing was recorded since startup, the lag begins at the last replayed batch, so that it includes the downtime.
         let seen_ms = state.seen_ms.unwrap_or(state.replayed_ms);
-        (applied < state.committed && now_ms.saturating_sub(seen_ms) > LAG_MS).then_some((seen_ms, now_ms))
+        (applied < state.committed && now_ms.saturating_sub(seen_ms) > LAG_MS)
+            .then_some((seen_ms, now_ms))
     }
 
     /// Pauses or resumes writing to the file. Used when disk space is low.
@@ -210,7 +216,9 @@ impl Past {
     pub async fn close(self: &Arc<Self>) {
         let past = self.clone();
         if past.wants_all() {
-            let _ = tokio::task::spawn_blocking(move || past.file.iter().for_each(HistoryFile::close)).await;
+            let _ =
+                tokio::task::spawn_blocking(move || past.file.iter().for_each(HistoryFile::close))
+                    .await;
         }
     }
 
@@ -257,10 +265,12 @@ impl Past {
     /// The last holds that were lost or revoked, from memory.
     pub fn lost(&self, filter: &HoldFilter) -> PastHolds {
         let state = lock(&self.state);
-        let holds = state.lost.iter().rev().filter(|hold| filter.wants(hold)).take(filter.most).cloned();
+        let holds =
+            state.lost.iter().rev().filter(|hold| filter.wants(hold)).take(filter.most).cloned();
         let first = state.lost.front().filter(|_| state.lost.len() >= LOST_MAX);
         let reaches_back_ms = first.map_or(state.since_ms, |hold| hold.to_ms);
-        let gaps = state.gaps.iter().copied().filter(|(_, to_ms)| *to_ms >= reaches_back_ms).collect();
+        let gaps =
+            state.gaps.iter().copied().filter(|(_, to_ms)| *to_ms >= reaches_back_ms).collect();
         PastHolds { holds: holds.collect(), reaches_back_ms, gaps, is_cut_short: false }
     }
 }
@@ -310,7 +320,9 @@ fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i
         waited_ms: waited_ms.cast_signed(),
         end: end.into(),
         by: revocation.map(|revocation| revocation.by.to_string()),
-        reason: revocation.and_then(|revocation| revocation.reason.as_ref()).map(|reason| reason.to_string()),
+        reason: revocation
+            .and_then(|revocation| revocation.reason.as_ref())
+            .map(|reason| reason.to_string()),
         flags: HoldFlags { start_estimated, end_estimated, done_mark },
     }
 }
@@ -348,10 +360,22 @@ mod tests {
 
     fn expired(token: u64, held_ms: u64) -> EndedHold {
         let (name, owner) = (Name::new("a").expect("good"), Owner::new("ann").expect("good"));
-        EndedHold { name, owner, token: Token::new(token), held_ms, waited_ms: 0, how: HoldEnd::Expired }
+        EndedHold {
+            name,
+            owner,
+            token: Token::new(token),
+            held_ms,
+            waited_ms: 0,
+            how: HoldEnd::Expired,
+        }
     }
 
-    fn batch(wall_ms: u64, cluster_ms: u64, tokens: (u64, u64), ended: Vec<EndedHold>) -> AppliedBatch {
+    fn batch(
+        wall_ms: u64,
+        cluster_ms: u64,
+        tokens: (u64, u64),
+        ended: Vec<EndedHold>,
+    ) -> AppliedBatch {
         let now = ClusterTime::new(cluster_ms);
         AppliedBatch { wall_ms, now, tokens, ended, revoked_marks: Vec::new(), is_recorded: true }
     }
@@ -382,7 +406,12 @@ mod tests {
         // The cluster had no leader for ten minutes, so cluster time did not advance.
         past.note(&batch(1_601_000, 10_000, (1, 2), Vec::new()));
         let released = EndedHold { how: HoldEnd::Released, ..expired(2, 5_000) };
-        past.note(&batch(1_606_000, 15_000, (2, 2), vec![expired(1, 5_000), expired(2, 5_000), released]));
+        past.note(&batch(
+            1_606_000,
+            15_000,
+            (2, 2),
+            vec![expired(1, 5_000), expired(2, 5_000), released],
+        ));
         assert_eq!(
             times(&past),
             [(1_001_000, false, 1_606_000, false), (1_601_000, false, 1_606_000, false)]
@@ -396,7 +425,10 @@ mod tests {
         past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
         past.skipped();
         past.note(&batch(9_000_000, 20_000, (5, 5), vec![expired(1, 10_000), expired(5, 1_000)]));
-        assert_eq!(times(&past), [(1_001_000, false, 9_000_000, false), (8_999_000, true, 9_000_000, false)]);
+        assert_eq!(
+            times(&past),
+            [(1_001_000, false, 9_000_000, false), (8_999_000, true, 9_000_000, false)]
+        );
         assert_eq!(all(&past).gaps, [(1_001_000, 9_000_000)]);
     }
 
@@ -406,7 +438,10 @@ mod tests {
         past.note(&batch(1_001_000, 10_000, (0, 1), Vec::new()));
         past.note(&batch(0, 11_000, (1, 2), vec![expired(1, 1_000)]));
         past.note(&batch(9_001_000, 12_000, (2, 2), vec![expired(2, 1_000)]));
-        assert_eq!(times(&past), [(1_001_000, false, 9_000_000, true), (9_000_000, true, 9_001_000, false)]);
+        assert_eq!(
+            times(&past),
+            [(1_001_000, false, 9_000_000, true), (9_000_000, true, 9_001_000, false)]
+        );
         assert_eq!(all(&past).gaps, [(1_001_000, 9_000_000)]);
     }
 

@@ -271,7 +271,8 @@ mod tests {
     fn each_watcher_gets_the_names_that_it_asked_for_once() {
         let watches = Watches::default();
         let add = |locks: &WatchedLocks| watches.add(locks).expect("there is room");
-        let (one, jobs) = (WatchedLocks::Name(name("jobs/1")), WatchedLocks::Prefix("jobs/".to_owned()));
+        let (one, jobs) =
+            (WatchedLocks::Name(name("jobs/1")), WatchedLocks::Prefix("jobs/".to_owned()));
         let all = WatchedLocks::Prefix(String::new());
         let mut watchers = [&one, &jobs, &all, &all].map(add);
         watches.changed(&["jobs/1", "jobs/2", "ü", "jobs/1", "job"].map(name));
@@ -289,7 +290,9 @@ mod tests {
             [&one, &jobs, &all, &all, &all].map(|locks| watches.remove(locks)),
             [false, false, false, false, true]
         );
-        assert!(lock(&watches.index).by_prefix.is_empty() && lock(&watches.index).by_name.is_empty());
+        assert!(
+            lock(&watches.index).by_prefix.is_empty() && lock(&watches.index).by_name.is_empty()
+        );
         drop(watchers);
         assert_eq!(watches.listed.load(Ordering::Relaxed), 0);
     }
@@ -297,7 +300,8 @@ mod tests {
     #[test]
     fn a_watcher_that_never_reads_uses_bounded_memory() {
         let watches = Watches::default();
-        let (few, all) = (WatchedLocks::Prefix("k1".to_owned()), WatchedLocks::Prefix("k".to_owned()));
+        let (few, all) =
+            (WatchedLocks::Prefix("k1".to_owned()), WatchedLocks::Prefix("k".to_owned()));
         let (mut few, all) = (watches.add(&few).expect("room"), watches.add(&all).expect("room"));
         // Other watchers have used up almost all of `ALL_NAMES_MAX`.
         let others = ALL_NAMES_MAX - 2 * NAMES_FREE;

@@ -78,14 +78,18 @@ impl Identity {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PeerRejection {
     /// No envelope, or one that cannot be read.
-    #[error("this is the peer port; connect to the client port instead (--listen, 50051 by default)")]
+    #[error(
+        "this is the peer port; connect to the client port instead (--listen, 50051 by default)"
+    )]
     NoEnvelope,
     #[error(
         "cluster ID mismatch: the message is from cluster {theirs}, but this server belongs to cluster {ours}"
     )]
     WrongCluster { theirs: String, ours: ClusterId },
     /// The message is for a server that previously had this address. The sender does not know its new address yet.
-    #[error("the message is for server {meant}, which previously had this address, but this is server {me}")]
+    #[error(
+        "the message is for server {meant}, which previously had this address, but this is server {me}"
+    )]
     WrongNode { meant: u64, me: u64 },
     #[error("expected a response from server {asked}, got one from server {responder}")]
     WrongSender { asked: u64, responder: u64 },
@@ -145,7 +149,8 @@ pub struct PeerGuard {
 impl PeerGuard {
     /// Creates the guard, and loads the known boots from `store`.
     pub fn open(identity: Identity, store: Store) -> Self {
-        let boots = store.value(PEER_BOOTS).map(|bytes| boots_from_bytes(&bytes)).unwrap_or_default();
+        let boots =
+            store.value(PEER_BOOTS).map(|bytes| boots_from_bytes(&bytes)).unwrap_or_default();
         let (writing, logged, stale) = Default::default();
         PeerGuard { identity, store, boots: Arc::new(Mutex::new(boots)), writing, logged, stale }
     }
@@ -169,7 +174,11 @@ impl PeerGuard {
     }
 
     /// Checks the reply to a request that was sent to the server `asked`. Cancel safe.
-    pub async fn check_reply(&self, asked: u64, envelope: Option<&Envelope>) -> Result<(), PeerRejection> {
+    pub async fn check_reply(
+        &self,
+        asked: u64,
+        envelope: Option<&Envelope>,
+    ) -> Result<(), PeerRejection> {
         let checked = async {
             let envelope = self.check_cluster_and_target(envelope)?;
             if envelope.sender != asked {
@@ -186,8 +195,8 @@ impl PeerGuard {
     ) -> Result<&'a Envelope, PeerRejection> {
         let envelope = envelope.ok_or(PeerRejection::NoEnvelope)?;
         if envelope.cluster_id != self.identity.cluster.0[..] {
-            let theirs =
-                ClusterId::from_slice(&envelope.cluster_id).map_or("none".into(), |id| id.to_string());
+            let theirs = ClusterId::from_slice(&envelope.cluster_id)
+                .map_or("none".into(), |id| id.to_string());
             return Err(PeerRejection::WrongCluster { theirs, ours: self.identity.cluster });
         }
         if envelope.target != self.identity.me {
@@ -242,7 +251,9 @@ impl PeerGuard {
             return Err(PeerRejection::AbsurdBoot { sender, count: shown.count });
         }
         match lock(&self.boots).get(&sender).copied() {
-            Some(seen) if shown.count < seen.count => Err(PeerRejection::RolledBack { sender, shown, seen }),
+            Some(seen) if shown.count < seen.count => {
+                Err(PeerRejection::RolledBack { sender, shown, seen })
+            }
             Some(seen) if shown.count == seen.count && shown.nonce != seen.nonce => {
                 Err(PeerRejection::Cloned { sender, shown, seen })
             }
@@ -265,8 +276,8 @@ impl PeerGuard {
 
     /// Builds the proof that tells a rejected sender that its data directory is stale.
     pub fn stale_proof(&self, rejection: &PeerRejection) -> Option<StaleStorage> {
-        let (PeerRejection::RolledBack { sender, seen, .. } | PeerRejection::Cloned { sender, seen, .. }) =
-            rejection
+        let (PeerRejection::RolledBack { sender, seen, .. }
+        | PeerRejection::Cloned { sender, seen, .. }) = rejection
         else {
             return None;
         };
@@ -293,7 +304,8 @@ impl PeerGuard {
         if self.check_reply(asked, claim.envelope.as_ref()).await.is_err() {
             return;
         }
-        let (ours, seen) = (self.identity.boot, Boot { count: claim.boot_seen, nonce: claim.nonce_seen });
+        let (ours, seen) =
+            (self.identity.boot, Boot { count: claim.boot_seen, nonce: claim.nonce_seen });
         let later = seen.count > ours.count && seen.count <= BOOT_COUNT_MAX;
         let other = seen.count == ours.count && seen.nonce != ours.nonce;
         if !later && !other {
@@ -327,8 +339,10 @@ fn boot_of(envelope: &Envelope) -> Boot {
 fn boots_from_bytes(bytes: &[u8]) -> Boots {
     let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().expect("8 bytes"));
     let rows = bytes.chunks_exact(24);
-    rows.map(|row| (number(&row[..8]), Boot { count: number(&row[8..16]), nonce: number(&row[16..]) }))
-        .collect()
+    rows.map(|row| {
+        (number(&row[..8]), Boot { count: number(&row[8..16]), nonce: number(&row[16..]) })
+    })
+    .collect()
 }
 
 fn boots_to_bytes(boots: &Boots) -> Bytes {
@@ -341,7 +355,8 @@ mod tests {
     use super::*;
     use crate::store::{StoreOptions, Valve, WriterMode};
 
-    const US: Identity = Identity { cluster: ClusterId([7; 16]), me: 1, boot: Boot { count: 4, nonce: 40 } };
+    const US: Identity =
+        Identity { cluster: ClusterId([7; 16]), me: 1, boot: Boot { count: 4, nonce: 40 } };
 
     fn from(sender: u64, count: u64, nonce: u64, target: u64) -> Option<Envelope> {
         Identity { me: sender, boot: Boot { count, nonce }, ..US }.envelope(target)
@@ -369,7 +384,10 @@ mod tests {
         assert!(matches!(guard.check_request(None).await, Err(PeerRejection::NoEnvelope)));
         let absurd = guard.check_request(from(2, u64::MAX, 0, 1).as_ref()).await;
         assert!(matches!(absurd, Err(PeerRejection::AbsurdBoot { sender: 2, .. })));
-        guard.check_request(from(2, 1, 0, 1).as_ref()).await.expect("the absurd boot was not stored");
+        guard
+            .check_request(from(2, 1, 0, 1).as_ref())
+            .await
+            .expect("the absurd boot was not stored");
     }
 
     #[tokio::test]
@@ -380,8 +398,14 @@ mod tests {
         guard.check_request(from(2, 5, 50, 1).as_ref()).await.expect("the same");
         guard.check_request(from(2, 6, 60, 1).as_ref()).await.expect("a later one");
         let stale = from(2, 5, 50, 1);
-        assert!(matches!(guard.check_request(stale.as_ref()).await, Err(PeerRejection::RolledBack { .. })));
-        assert!(matches!(guard.check_reply(2, stale.as_ref()).await, Err(PeerRejection::RolledBack { .. })));
+        assert!(matches!(
+            guard.check_request(stale.as_ref()).await,
+            Err(PeerRejection::RolledBack { .. })
+        ));
+        assert!(matches!(
+            guard.check_reply(2, stale.as_ref()).await,
+            Err(PeerRejection::RolledBack { .. })
+        ));
     }
 
     #[tokio::test]
@@ -400,12 +424,17 @@ mod tests {
         let (dir, fsync) = (temp_dir(), std::time::Duration::from_secs(3));
         let valve = Valve::with_fsync_time(fsync);
         let writer = WriterMode::Behind(valve.clone());
-        let options =
-            StoreOptions { writer, allow_volatile: true, ballast_bytes: 0, ..StoreOptions::new(dir.path()) };
+        let options = StoreOptions {
+            writer,
+            allow_volatile: true,
+            ballast_bytes: 0,
+            ..StoreOptions::new(dir.path())
+        };
         let guard = PeerGuard::open(US, Store::open(options).expect("a fresh store opens"));
         tokio::spawn(async move { valve.tend().await });
         let envelope = from(2, 5, 50, 1);
-        let attempt = || tokio::time::timeout(fsync * 2 / 3, guard.check_request(envelope.as_ref()));
+        let attempt =
+            || tokio::time::timeout(fsync * 2 / 3, guard.check_request(envelope.as_ref()));
         attempt().await.expect_err("the boot is not on disk yet");
         attempt().await.expect("the retry needs no second write").expect("accepted");
     }
@@ -470,7 +499,8 @@ mod tests {
         guard.stop_if_storage_is_stale(2, &claim(from(2, 2, 20, 1), 9, 0)).await;
         assert_eq!(*guard.stale().borrow(), None);
         guard.stop_if_storage_is_stale(2, &claim(good, US.boot.count, US.boot.nonce + 1)).await;
-        let why = guard.stale().borrow().clone().expect("the same start with another nonce is a clone");
+        let why =
+            guard.stale().borrow().clone().expect("the same start with another nonce is a clone");
         assert!(why.contains(CHECK_QUORUM_FIRST), "{why}");
     }
 }

@@ -199,8 +199,10 @@ impl PeerLinks {
     /// Returns the connection to `address`, and dials if there is none. Cancel safe: the dial continues for other callers.
     pub async fn peer(&self, lane: Lane, address: &str) -> Result<Peer, PeerCallError> {
         let dialed = self.newest_dial(lane, address).await;
-        dialed
-            .map_err(|Unreachable { source, .. }| PeerCallError::Dial { address: address.to_owned(), source })
+        dialed.map_err(|Unreachable { source, .. }| PeerCallError::Dial {
+            address: address.to_owned(),
+            source,
+        })
     }
 
     /// Whether there is an open connection to `address` on which no call has failed. Does not dial.
@@ -265,8 +267,9 @@ impl PeerLinks {
     {
         let until = Instant::now() + limit;
         let timeout = || PeerCallError::Timeout { address: address.to_owned(), limit };
-        let peer =
-            tokio::time::timeout_at(until, self.peer(lane, address)).await.map_err(|_| timeout())??;
+        let peer = tokio::time::timeout_at(until, self.peer(lane, address))
+            .await
+            .map_err(|_| timeout())??;
         match tokio::time::timeout_at(until, call(peer.clone())).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.failed(lane, address, &peer, status)),
@@ -275,7 +278,13 @@ impl PeerLinks {
     }
 
     /// Handles a call that returned an error status or lost its connection: discards the connection, and returns the error.
-    pub fn failed(&self, lane: Lane, address: &str, peer: &Peer, status: tonic::Status) -> PeerCallError {
+    pub fn failed(
+        &self,
+        lane: Lane,
+        address: &str,
+        peer: &Peer,
+        status: tonic::Status,
+    ) -> PeerCallError {
         self.forget(lane, address, peer);
         PeerCallError::Status { address: address.to_owned(), status: Box::new(status) }
     }
@@ -310,10 +319,13 @@ impl PeerLinks {
                 }
             }
             match dialed {
-                Ok(channel) => Ok(Peer { client: sized(channel.clone()), channel, connection, closed }),
-                Err(source) => {
-                    Err(Unreachable { until: Instant::now() + REDIAL_AFTER, source: Arc::new(source) })
+                Ok(channel) => {
+                    Ok(Peer { client: sized(channel.clone()), channel, connection, closed })
                 }
+                Err(source) => Err(Unreachable {
+                    until: Instant::now() + REDIAL_AFTER,
+                    source: Arc::new(source),
+                }),
             }
         };
         let Some(runtime) = self.runtime(lane) else { return dial.boxed().shared() };
@@ -347,8 +359,10 @@ async fn connect(
     closed: CancellationToken,
     on_read: impl Fn(&[u8]) + Clone + Send + 'static,
 ) -> Result<Channel, tonic::transport::Error> {
-    let keepalive_limit = if lane == Lane::Snapshot { BULK_RESPONSE_LIMIT_MIN } else { RESPONSE_LIMIT_MIN };
-    let stream_window = if lane == Lane::Forward { FORWARD_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
+    let keepalive_limit =
+        if lane == Lane::Snapshot { BULK_RESPONSE_LIMIT_MIN } else { RESPONSE_LIMIT_MIN };
+    let stream_window =
+        if lane == Lane::Forward { FORWARD_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
     let to = address.to_owned();
     let connector = tower::service_fn(move |_: Uri| {
         let (net, to, on_read, on_close) =
@@ -357,7 +371,9 @@ async fn connect(
             let _lives_as_long_as_the_socket = &on_close;
             on_read(bytes);
         };
-        async move { net.dial(&to).await.map(|socket| TokioIo::new(InspectReader::new(socket, inspect))) }
+        async move {
+            net.dial(&to).await.map(|socket| TokioIo::new(InspectReader::new(socket, inspect)))
+        }
     });
     Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(DIAL_LIMIT)
@@ -399,7 +415,8 @@ impl ClusterLinks {
         envelope: Option<&Envelope>,
     ) -> Result<(), PeerCallError> {
         let checked = self.guard.check_reply(target, envelope).await;
-        checked.map_err(|rejection| PeerCallError::Rejected { address: address.to_owned(), rejection })
+        checked
+            .map_err(|rejection| PeerCallError::Rejected { address: address.to_owned(), rejection })
     }
 
     /// Stops this server if `target` has proved that this server's data directory is stale. Call it after each failed call to a
@@ -460,13 +477,17 @@ mod tests {
         let (net, links) = links();
         let (_port, address) = port().await;
         // One caller gives up before the dial is over. The others still get the connection.
-        let hasty = tokio::time::timeout(Duration::from_millis(5), links.peer(Lane::Forward, &address));
+        let hasty =
+            tokio::time::timeout(Duration::from_millis(5), links.peer(Lane::Forward, &address));
         let others = (0..20).map(|_| links.peer(Lane::Forward, &address));
         let (hasty, others) = tokio::join!(hasty, join_all(others));
         assert!(hasty.is_err());
         let connections: Vec<u64> =
             others.into_iter().map(|peer| peer.expect("connected").connection).collect();
-        assert!(connections.iter().all(|connection| *connection == connections[0]), "{connections:?}");
+        assert!(
+            connections.iter().all(|connection| *connection == connections[0]),
+            "{connections:?}"
+        );
         assert_eq!(net.0.load(Ordering::Relaxed), 1);
     }
 

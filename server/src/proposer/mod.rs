@@ -186,7 +186,11 @@ impl Proposer {
 
     /// Like [`follow_up`](Self::follow_up), but queues the command after `delay`, if this server is still the leader by then. The
     /// outcome is discarded.
-    pub fn follow_up_after(&self, delay: Duration, command: Command) -> Result<(), CommandRejected> {
+    pub fn follow_up_after(
+        &self,
+        delay: Duration,
+        command: Command,
+    ) -> Result<(), CommandRejected> {
         let mut state = self.0.lock_open()?;
         if !delay.is_zero() && state.later.len() < QUEUED_COMMANDS_MAX {
             state.later.push_back((Instant::now() + delay, command));
@@ -294,7 +298,13 @@ impl Proposer {
 
     /// Proposes batches whenever this server is a serving leader, until Raft stops. A cluster's first leader also proposes the
     /// settings in `config`.
-    pub async fn run(&self, raft: &RaftHandle, streams: &Streams, clock: &Arc<dyn Clock>, config: &Config) {
+    pub async fn run(
+        &self,
+        raft: &RaftHandle,
+        streams: &Streams,
+        clock: &Arc<dyn Clock>,
+        config: &Config,
+    ) {
         let mut leadership = raft.leadership();
         while let Some(serving) = next_serving_term(&mut leadership).await {
             tracing::info!(term = serving.term(), "this server is now the leader");
@@ -331,12 +341,17 @@ impl Proposer {
         // Put this command first, so that no command is applied to a table without limits.
         self.0.state.lock().queue.put_back(batch, vec![Origin::Node]);
         // A new cluster has no older release to downgrade to, so it upgrades its state machine version immediately.
-        raft.machine().supported_version().into_iter().for_each(|rules| self.upgrade_version(rules));
+        raft.machine()
+            .supported_version()
+            .into_iter()
+            .for_each(|rules| self.upgrade_version(rules));
     }
 }
 
 /// Waits until this server is a serving leader. Returns `None` once Raft has stopped.
-pub async fn next_serving_term(leadership: &mut watch::Receiver<Leadership>) -> Option<ServingTerm> {
+pub async fn next_serving_term(
+    leadership: &mut watch::Receiver<Leadership>,
+) -> Option<ServingTerm> {
     leadership.wait_for(|now| now.serving.is_some()).await.ok()?.serving
 }
 

@@ -10,7 +10,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use lock_table::{BATCH_BYTES_MAX, Batch, Command, Renewal, RenewalNumber, SEAL_BYTES_MAX, SessionId, Ttl};
+use lock_table::{
+    BATCH_BYTES_MAX, Batch, Command, Renewal, RenewalNumber, SEAL_BYTES_MAX, SessionId, Ttl,
+};
 use tokio::time::Instant;
 
 use crate::responses::streams::Origin;
@@ -103,7 +105,8 @@ impl ProposalQueue {
     pub fn has_room(&self, class: CommandClass) -> bool {
         let (backlog, max) = (self.backlogs[class as usize], class.backlog_max());
         let is_shed_early = matches!(class, CommandClass::New | CommandClass::Renewal);
-        let is_delayed = || self.commands.front().is_some_and(|oldest| oldest.since.elapsed() >= DELAY_MAX);
+        let is_delayed =
+            || self.commands.front().is_some_and(|oldest| oldest.since.elapsed() >= DELAY_MAX);
         backlog.commands < max.commands
             && backlog.bytes < max.bytes
             && !(is_shed_early && backlog.commands >= ADMITTED_MIN && is_delayed())
@@ -158,7 +161,8 @@ impl ProposalQueue {
             taken.renewals += 1;
         }
         let now = Instant::now();
-        while let Some(queued) = self.commands.pop_front_if(|queued| taken.content.len() + queued.len <= ROOM)
+        while let Some(queued) =
+            self.commands.pop_front_if(|queued| taken.content.len() + queued.len <= ROOM)
         {
             let command = self.taken_bytes..self.taken_bytes + queued.len;
             self.taken_bytes = command.end;
@@ -206,7 +210,11 @@ mod tests {
     use super::*;
 
     fn push(queue: &mut ProposalQueue, session: u64) {
-        queue.push(&Command::Close { session: SessionId::new(session) }, Origin::Node, CommandClass::Upkeep);
+        queue.push(
+            &Command::Close { session: SessionId::new(session) },
+            Origin::Node,
+            CommandClass::Upkeep,
+        );
     }
 
     fn renew(queue: &mut ProposalQueue, number: u64, ttl: Option<u64>) {
@@ -215,7 +223,8 @@ mod tests {
 
     fn batch(queue: &mut ProposalQueue) -> (Batch, Vec<Origin>) {
         let taken = queue.take();
-        let sealed = Batch { renewals_complete: taken.complete, ..Batch::new(150) }.seal(&taken.content);
+        let sealed =
+            Batch { renewals_complete: taken.complete, ..Batch::new(150) }.seal(&taken.content);
         (Batch::decode(&sealed).expect("sealed just now"), taken.origins)
     }
 
@@ -236,8 +245,11 @@ mod tests {
         let close = |session| Command::Close { session: SessionId::new(session) };
         assert_eq!(again.commands, [1, 2, 3, 4].map(close));
         assert_eq!(origins.len(), 4);
-        let newest =
-            Renewal { session: SessionId::new(1), number: RenewalNumber::new(2), ttl: Some(Ttl::new(9_000)) };
+        let newest = Renewal {
+            session: SessionId::new(1),
+            number: RenewalNumber::new(2),
+            ttl: Some(Ttl::new(9_000)),
+        };
         assert_eq!(again.renewals, [newest], "the newest renewal supersedes older ones");
         assert!(queue.encoded.is_empty());
         assert_eq!(queue.backlogs, [Backlog::default(); 4]);
@@ -249,7 +261,10 @@ mod tests {
         renew(&mut queue, 2, Some(60_000));
         renew(&mut queue, 1, Some(5_000));
         let (batch, _) = batch(&mut queue);
-        assert_eq!((batch.renewals[0].number.get(), batch.renewals[0].ttl), (2, Some(Ttl::new(60_000))));
+        assert_eq!(
+            (batch.renewals[0].number.get(), batch.renewals[0].ttl),
+            (2, Some(Ttl::new(60_000)))
+        );
     }
 
     #[test]
@@ -260,7 +275,10 @@ mod tests {
         renew(&mut queue, 2, None);
         queue.put_back(first, origins);
         let (again, _) = batch(&mut queue);
-        assert_eq!((again.renewals[0].number.get(), again.renewals[0].ttl), (2, Some(Ttl::new(5_000))));
+        assert_eq!(
+            (again.renewals[0].number.get(), again.renewals[0].ttl),
+            (2, Some(Ttl::new(5_000)))
+        );
     }
 
     /// Queues commands with this much metadata until the class has no room, and returns their number.

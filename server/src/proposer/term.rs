@@ -154,7 +154,8 @@ impl<'a> Term<'a> {
             self.committed_at = Instant::now();
         }
         let stuck = self.committed_at.elapsed() > COMMIT_LIMIT;
-        let changed = self.shared.stuck.send_if_modified(|was| std::mem::replace(was, stuck) != stuck);
+        let changed =
+            self.shared.stuck.send_if_modified(|was| std::mem::replace(was, stuck) != stuck);
         match (changed, stuck) {
             (true, true) => {
                 tracing::error!(
@@ -199,7 +200,8 @@ impl<'a> Term<'a> {
         // The state machine version must never decrease, and the table does not reflect an upgrade that is still in flight.
         let rules = rules.max(self.shared.rules.load(Ordering::Relaxed));
         let (stamp, wall_ms) = (self.stamp, self.clock.wall_ms());
-        let head = Batch { rules, stamp, wall_ms, renewals_complete: taken.complete, ..Batch::new(dt_ms) };
+        let head =
+            Batch { rules, stamp, wall_ms, renewals_complete: taken.complete, ..Batch::new(dt_ms) };
         Some(head.seal(&taken.content).into())
     }
 
@@ -225,7 +227,8 @@ impl<'a> Term<'a> {
             }
             Err(ProposeError::Paused) => {
                 self.was_last_rejected = true;
-                let batch = Batch::decode(&proposed.bytes).expect("this server just encoded the batch");
+                let batch =
+                    Batch::decode(&proposed.bytes).expect("this server just encoded the batch");
                 self.rejected.push((proposed.stamp, batch, self.streams.take_back(proposed.stamp)));
                 ControlFlow::Continue(())
             }

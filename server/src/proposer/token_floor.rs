@@ -31,7 +31,11 @@ pub async fn commit(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bo
     let batch = Batch { rules, renewals_complete: false, commands, ..Batch::new(0) };
     let is_committed = commit_directly(raft, serving, &batch).await;
     if is_committed {
-        tracing::info!(token_floor = floor.get(), rules, "new fencing tokens are above the token floor");
+        tracing::info!(
+            token_floor = floor.get(),
+            rules,
+            "new fencing tokens are above the token floor"
+        );
     }
     is_committed
 }
@@ -57,7 +61,8 @@ pub async fn commit_directly(raft: &RaftHandle, serving: ServingTerm, batch: &Ba
 /// Commits a pending floor at the start of a serving term, if the state machine version supports that. Returns `false` if the
 /// term ended first.
 pub(super) async fn before_serving(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bool {
-    let is_due = |table: MidBatchView<'_>| is_pending(table, floor) && table.rules() >= RULES_OF_TOKEN_FLOOR;
+    let is_due =
+        |table: MidBatchView<'_>| is_pending(table, floor) && table.rules() >= RULES_OF_TOKEN_FLOOR;
     !raft.machine().read_unsynchronized(is_due) || commit(raft, serving, floor).await
 }
 

@@ -11,7 +11,9 @@ use prost::Message;
 use raftlock_proto::peer;
 
 use super::EncodedBatch;
-use super::types::{Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Vote};
+use super::types::{
+    Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
+};
 
 /// Invalid bytes from a peer or a log row.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -55,7 +57,11 @@ pub const INDEX_MAX: u64 = 1 << 53;
 const TERM_JUMP_MAX: u64 = 1 << 20;
 
 pub fn vote(vote: Vote) -> peer::Vote {
-    peer::Vote { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
+    peer::Vote {
+        term: vote.leader_id.term,
+        node: vote.leader_id.node_id,
+        committed: vote.committed,
+    }
 }
 
 pub fn vote_from_wire(vote: Option<peer::Vote>) -> Result<Vote, Malformed> {
@@ -110,7 +116,8 @@ pub fn membership_from_wire(membership: peer::Membership) -> Result<Membership, 
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    let configs: Vec<BTreeSet<u64>> = configs.into_iter().map(|set| set.ids.into_iter().collect()).collect();
+    let configs: Vec<BTreeSet<u64>> =
+        configs.into_iter().map(|set| set.ids.into_iter().collect()).collect();
     Membership::new(configs, nodes).map_err(|_| Malformed::Missing("membership.nodes"))
 }
 
@@ -128,7 +135,9 @@ pub fn entry_from_wire(entry: peer::Entry) -> Result<Entry, Malformed> {
     let payload = match entry.payload.ok_or(Malformed::Missing("entry.payload"))? {
         peer::entry::Payload::Blank(_) => Payload::Blank,
         peer::entry::Payload::Batch(bytes) => Payload::Normal(EncodedBatch(bytes)),
-        peer::entry::Payload::Membership(members) => Payload::Membership(membership_from_wire(members)?),
+        peer::entry::Payload::Membership(members) => {
+            Payload::Membership(membership_from_wire(members)?)
+        }
     };
     Ok(Entry::new(id, payload))
 }
@@ -139,7 +148,10 @@ pub fn entry_bytes(one: &Entry) -> Bytes {
 }
 
 /// Decodes entries that must follow `prev` and each other without a gap: a server must not acknowledge entries after a gap.
-pub fn entries_from_wire(prev: Option<LogId>, entries: Vec<peer::Entry>) -> Result<Vec<Entry>, Malformed> {
+pub fn entries_from_wire(
+    prev: Option<LogId>,
+    entries: Vec<peer::Entry>,
+) -> Result<Vec<Entry>, Malformed> {
     let mut next = prev.map_or(0, |id| id.index + 1);
     let follows = |entry: peer::Entry| {
         let entry = entry_from_wire(entry)?;
@@ -269,8 +281,9 @@ mod tests {
 
     #[test]
     fn entries_that_leave_a_gap_are_rejected() {
-        let at =
-            |index| entry(&Entry::new(LogId::new(LeaderId { term: 3, node_id: 1 }, index), Payload::Blank));
+        let at = |index| {
+            entry(&Entry::new(LogId::new(LeaderId { term: 3, node_id: 1 }, index), Payload::Blank))
+        };
         let prev = Some(LogId::new(LeaderId { term: 3, node_id: 1 }, 9));
         assert_eq!(entries_from_wire(prev, vec![at(10), at(11)]).map(|taken| taken.len()), Ok(2));
         assert_eq!(entries_from_wire(None, vec![at(0)]).map(|taken| taken.len()), Ok(1));

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lock_table::{
-    CallId, Command, Contention, ContentionKind, Event as TableEvent, HolderView, LeaseVersion, LockMode,
-    LockView, Metadata, Name, NameList, Outcome, Owner, RULES_OF_LEASE_VERSIONS, Rejection, ReleaseCause,
-    RenewalNumber, RequestId, RevocationCause, RevokeReason, RevokedHold, Secret, SessionId, Ticket, Token,
-    Ttl, Wait, WaitedForPlace,
+    CallId, Command, Contention, ContentionKind, Event as TableEvent, HolderView, LeaseVersion,
+    LockMode, LockView, Metadata, Name, NameList, Outcome, Owner, RULES_OF_LEASE_VERSIONS,
+    Rejection, ReleaseCause, RenewalNumber, RequestId, RevocationCause, RevokeReason, RevokedHold,
+    Secret, SessionId, Ticket, Token, Ttl, Wait, WaitedForPlace,
 };
 use prost::Message;
 use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN, METADATA_BYTES_MAX, NAMES_MAX, TTL_MAX, TTL_MIN};
@@ -101,14 +101,21 @@ fn keep(ms: u64) -> Checked<Option<Ttl>> {
     if ms == 0 || (KEEP_MIN..=KEEP_MAX).contains(&Duration::from_millis(ms)) {
         return Ok((ms > 0).then(|| Ttl::new(ms)));
     }
-    Err(invalid("keep_ms", format!("must be between 1 second and 366 days, got {} ms", ms.cast_signed())))
+    Err(invalid(
+        "keep_ms",
+        format!("must be between 1 second and 366 days, got {} ms", ms.cast_signed()),
+    ))
 }
 
 pub fn unary_annotate_command(request: v1::AnnotateRequest) -> Checked<Command> {
     if request.sequence == 0 {
-        return Err(invalid("sequence", "must be 1 for the first update, and higher for each later one"));
+        return Err(invalid(
+            "sequence",
+            "must be 1 for the first update, and higher for each later one",
+        ));
     }
-    let missing = || invalid("fencing_token", "must be the fencing token of your grant, as returned by Lock");
+    let missing =
+        || invalid("fencing_token", "must be the fencing token of your grant, as returned by Lock");
     Ok(Command::UnaryAnnotate {
         owner: owner(&request.client_id)?,
         name: name(&request.resource_id)?,
@@ -120,7 +127,10 @@ pub fn unary_annotate_command(request: v1::AnnotateRequest) -> Checked<Command> 
 
 pub fn revoke_command(request: v1::RevokeRequest) -> Checked<Command> {
     let missing = || {
-        invalid("fencing_token", "must be the fencing token of the holder to revoke, as returned by GetLock")
+        invalid(
+            "fencing_token",
+            "must be the fencing token of the holder to revoke, as returned by GetLock",
+        )
     };
     let reason = Some(request.reason).filter(|reason| !reason.is_empty());
     Ok(Command::Revoke {
@@ -148,7 +158,14 @@ pub fn renew_command(request: v1::RenewRequest, rules: u32) -> Checked<Command> 
         true => (at_least, LeaseVersion::new(request.lease_version)),
         false => (None, LeaseVersion::NONE),
     };
-    Ok(Command::UnaryRenew { owner, name, token: token(request.fencing_token), ttl, at_least, version })
+    Ok(Command::UnaryRenew {
+        owner,
+        name,
+        token: token(request.fencing_token),
+        ttl,
+        at_least,
+        version,
+    })
 }
 
 fn request_id(text: &str) -> Checked<Option<RequestId>> {
@@ -164,7 +181,9 @@ fn ttl(seconds: i64, ms: i64) -> Checked<Option<Ttl>> {
     match (seconds, ms) {
         (0, 0) => Ok(None),
         (0, ms) => ttl_within_bounds("ttl_ms", ms as u64).map(Some),
-        (seconds, 0) => ttl_within_bounds("ttl_seconds", seconds.saturating_mul(1000) as u64).map(Some),
+        (seconds, 0) => {
+            ttl_within_bounds("ttl_seconds", seconds.saturating_mul(1000) as u64).map(Some)
+        }
         _ => Err(invalid("ttl_ms", "set either ttl_seconds or ttl_ms, not both")),
     }
 }
@@ -182,16 +201,19 @@ fn ttl_within_bounds(field: &'static str, ms: u64) -> Checked<Ttl> {
 
 fn mode(mode: i32, permits: u32, capacity: u32) -> Checked<LockMode> {
     match v1::Mode::try_from(mode) {
-        Ok(v1::Mode::Permits) if permits == 0 || permits > capacity => {
-            Err(invalid("permits", format!("must be between 1 and the capacity ({capacity}), got {permits}")))
-        }
+        Ok(v1::Mode::Permits) if permits == 0 || permits > capacity => Err(invalid(
+            "permits",
+            format!("must be between 1 and the capacity ({capacity}), got {permits}"),
+        )),
         Ok(v1::Mode::Permits) => Ok(LockMode::Permits { permits, capacity }),
         Ok(_) if permits != 0 || capacity != 0 => {
             Err(invalid("permits", "can only be used with MODE_PERMITS"))
         }
         Ok(v1::Mode::Shared) => Ok(LockMode::Shared),
         Ok(v1::Mode::Exclusive) => Ok(LockMode::Exclusive),
-        Err(_) => Err(invalid("mode", "must be MODE_EXCLUSIVE (0), MODE_SHARED (1) or MODE_PERMITS (2)")),
+        Err(_) => {
+            Err(invalid("mode", "must be MODE_EXCLUSIVE (0), MODE_SHARED (1) or MODE_PERMITS (2)"))
+        }
     }
 }
 
@@ -200,7 +222,9 @@ fn metadata(entries: BTreeMap<String, String>) -> Checked<Metadata> {
     if bytes > METADATA_BYTES_MAX {
         return Err(invalid(
             "metadata",
-            format!("must be at most {METADATA_BYTES_MAX} bytes in total, counting keys and values"),
+            format!(
+                "must be at most {METADATA_BYTES_MAX} bytes in total, counting keys and values"
+            ),
         ));
     }
     Ok(Metadata::new(entries))
@@ -211,9 +235,15 @@ pub const ACQUIRED: &str = "Lock acquired";
 
 /// The message for a later call by the same holder. It warns threads that share a `client_id` that they do not exclude each
 /// other. Do not reword: servers of different versions compare this text.
-pub const ALREADY_HELD: &str = "Lock acquired (already held by this client_id; its lease was renewed)";
+pub const ALREADY_HELD: &str =
+    "Lock acquired (already held by this client_id; its lease was renewed)";
 
-pub fn acquired(message: &str, token: Token, remaining_ms: u64, version: LeaseVersion) -> v1::LockResponse {
+pub fn acquired(
+    message: &str,
+    token: Token,
+    remaining_ms: u64,
+    version: LeaseVersion,
+) -> v1::LockResponse {
     v1::LockResponse {
         success: true,
         message: message.to_owned(),
@@ -262,7 +292,9 @@ pub fn in_words(contention: &Contention) -> String {
         ContentionKind::Held => {
             format!("held by {}, for {} ms more", contention.owner, contention.remaining_ms)
         }
-        ContentionKind::QueuedBehind => format!("{} waits for it and is served first", contention.owner),
+        ContentionKind::QueuedBehind => {
+            format!("{} waits for it and is served first", contention.owner)
+        }
     }
 }
 
@@ -412,9 +444,12 @@ pub fn acquire_command(acquire: v1::Acquire) -> Checked<Command> {
     if acquire.names.is_empty() || acquire.names.len() > NAMES_MAX {
         return Err(invalid("names", format!("must contain 1 to {NAMES_MAX} lock names")));
     }
-    let names: NameList = acquire.names.iter().map(|name| Name::new(name)).collect::<Checked<_>>()?;
+    let names: NameList =
+        acquire.names.iter().map(|name| Name::new(name)).collect::<Checked<_>>()?;
     let wait = match acquire.wait {
-        None | Some(acquire::Wait::WaitForever(false)) | Some(acquire::Wait::WaitMs(0)) => Wait::None,
+        None | Some(acquire::Wait::WaitForever(false)) | Some(acquire::Wait::WaitMs(0)) => {
+            Wait::None
+        }
         Some(acquire::Wait::WaitMs(ms)) => Wait::Ms(ms),
         Some(acquire::Wait::WaitForever(true)) => Wait::Forever,
     };
@@ -465,7 +500,9 @@ pub fn opened(key: u64, session: SessionId, number: RenewalNumber) -> Event {
 pub fn open_rejected(key: u64, outcome: &Outcome) -> Event {
     let error = match outcome {
         Outcome::Rejected(rejection) => op_error(rejection),
-        other => error(reason::INTERNAL, format!("unexpected result for opening a session: {other:?}")),
+        other => {
+            error(reason::INTERNAL, format!("unexpected result for opening a session: {other:?}"))
+        }
     };
     session_error(key, 0, error)
 }
@@ -523,7 +560,9 @@ pub fn ticket_outcome(session: SessionId, ticket: u64, outcome: Outcome) -> Stre
             let event = ticket_event_of(session.get(), ticket, outcome);
             return StreamEvent::with_metadata(event, contention.metadata);
         }
-        Outcome::Finished { how, .. } => WireOutcome::Finished(v1::Finished { how: wire_how(how).into() }),
+        Outcome::Finished { how, .. } => {
+            WireOutcome::Finished(v1::Finished { how: wire_how(how).into() })
+        }
         Outcome::NotHolder { holder, .. } => {
             let (owner, token) =
                 holder.map(|(owner, token)| (owner.to_string(), token.get())).unwrap_or_default();
@@ -550,10 +589,13 @@ pub fn ticket_revoked(hold: &RevokedHold) -> Event {
 pub fn ticket_event(event: &TableEvent) -> StreamEvent {
     match event {
         TableEvent::WaitEnded { session, ticket, place, contention } => {
-            let metadata = contention.as_ref().map(|what| what.metadata.clone()).unwrap_or_default();
+            let metadata =
+                contention.as_ref().map(|what| what.metadata.clone()).unwrap_or_default();
             let contention = contention.as_ref().map(|what| wire_contention(what, *place));
-            let contention = contention.unwrap_or(v1::Contention { place: *place, ..Default::default() });
-            let event = ticket_event_of(session.get(), ticket.get(), WireOutcome::WaitEnded(contention));
+            let contention =
+                contention.unwrap_or(v1::Contention { place: *place, ..Default::default() });
+            let event =
+                ticket_event_of(session.get(), ticket.get(), WireOutcome::WaitEnded(contention));
             StreamEvent::with_metadata(event, metadata)
         }
         TableEvent::Granted { session, ticket, token, remaining_ms, renewal, .. } => {
@@ -569,7 +611,9 @@ pub fn ticket_event(event: &TableEvent) -> StreamEvent {
             let finished = v1::Finished { how: wire_how(*how).into() };
             ticket_event_of(session.get(), ticket.get(), WireOutcome::Finished(finished)).into()
         }
-        other => unreachable!("only grants and ends of waits are pushed to a ticket, not {other:?}"),
+        other => {
+            unreachable!("only grants and ends of waits are pushed to a ticket, not {other:?}")
+        }
     }
 }
 

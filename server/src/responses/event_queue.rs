@@ -260,8 +260,9 @@ impl EventQueueState {
     }
 
     fn forget_resumed(&mut self, which: impl Fn(SessionId) -> bool) {
-        self.waiting
-            .retain(|waiting| !matches!(waiting, QueuedEvent::Resumed(resumed) if which(resumed.session())));
+        self.waiting.retain(
+            |waiting| !matches!(waiting, QueuedEvent::Resumed(resumed) if which(resumed.session())),
+        );
     }
 }
 
@@ -277,7 +278,10 @@ mod tests {
         Event::Error(SessionError {
             key: 1,
             session: 1,
-            error: Some(raftlock_proto::v1::OpError { message: "x".repeat(100_000), ..Default::default() }),
+            error: Some(raftlock_proto::v1::OpError {
+                message: "x".repeat(100_000),
+                ..Default::default()
+            }),
         })
     }
 
@@ -326,7 +330,8 @@ mod tests {
     const PART: usize = 1_024;
 
     fn resumed(session: u64, locks: usize) -> ResumedSession {
-        let held = (0..locks as u64).map(|at| (Ticket::new(at), Token::new(u64::MAX - at))).collect();
+        let held =
+            (0..locks as u64).map(|at| (Ticket::new(at), Token::new(u64::MAX - at))).collect();
         let view = SessionView {
             revoked: Vec::new(),
             held,
@@ -354,7 +359,10 @@ mod tests {
         while let Some(next) = queue.try_next() {
             let message = next.expect("the client reads, so it is not disconnected");
             assert!(message.encoded_len() <= SESSION_RESPONSE_BYTES_MAX);
-            assert!(lock(&queue.state).bytes.own <= SESSION_RESPONSE_BYTES_MAX, "parts are built lazily");
+            assert!(
+                lock(&queue.state).bytes.own <= SESSION_RESPONSE_BYTES_MAX,
+                "parts are built lazily"
+            );
             received += held(&message);
             last = message.events.into_iter().next_back();
         }
@@ -372,7 +380,11 @@ mod tests {
         leader.end(Ending::Done);
         let relay = async {
             while let Ok(message) = leader.next().await {
-                message.events.into_iter().filter_map(|event| event.event).for_each(|e| follower.push(e));
+                message
+                    .events
+                    .into_iter()
+                    .filter_map(|event| event.event)
+                    .for_each(|e| follower.push(e));
                 assert!(lock(&follower.state).bytes.own <= SESSION_RESPONSE_BYTES_MAX);
                 follower.emptied().await;
             }
@@ -427,7 +439,10 @@ mod tests {
         queue.push_resumed(resumed(1, 10 * PART));
         queue.moved();
         let message = queue.try_next().expect("a Moved event").expect("still open");
-        assert!(matches!(message.events[..], [SessionEvent { event: Some(Event::Moved(_)) }]), "{message:?}");
+        assert!(
+            matches!(message.events[..], [SessionEvent { event: Some(Event::Moved(_)) }]),
+            "{message:?}"
+        );
     }
 
     #[test]

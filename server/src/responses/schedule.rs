@@ -12,13 +12,18 @@ pub fn convert(
     names: usize,
     mode: i32,
 ) -> Result<Option<Box<JobSchedule>>, Rejection> {
-    let Some(v1::Schedule { period_ms, min_gap_ms, elapsed_ms }) = schedule else { return Ok(None) };
+    let Some(v1::Schedule { period_ms, min_gap_ms, elapsed_ms }) = schedule else {
+        return Ok(None);
+    };
     let invalid = |field, problem| Err(Rejection::InvalidArgument { field, problem });
     if names != 1 || mode != i32::from(v1::Mode::Exclusive) {
         return invalid("schedule", "can only be used with a single, exclusive lock".to_owned());
     }
     if !(KEEP_MIN..=KEEP_MAX).contains(&Duration::from_millis(period_ms)) {
-        return invalid("period_ms", format!("must be between 1 second and 366 days, got {period_ms} ms"));
+        return invalid(
+            "period_ms",
+            format!("must be between 1 second and 366 days, got {period_ms} ms"),
+        );
     }
     if min_gap_ms >= period_ms {
         let problem = format!("must be less than the period ({period_ms} ms), got {min_gap_ms} ms");
@@ -43,7 +48,8 @@ mod tests {
 
     #[test]
     fn a_schedule_is_checked_and_gets_the_default_gap() {
-        let of = |period_ms, min_gap_ms| Some(v1::Schedule { period_ms, min_gap_ms, elapsed_ms: 7 });
+        let of =
+            |period_ms, min_gap_ms| Some(v1::Schedule { period_ms, min_gap_ms, elapsed_ms: 7 });
         let expected = JobSchedule { period_ms: 6_000, min_gap_ms: 5_000, elapsed_ms: 7 };
         assert_eq!(convert(of(6_000, 0), 1, 0), Ok(Some(Box::new(expected))));
         for (schedule, names, mode, field) in [

@@ -194,13 +194,18 @@ impl Streams {
             .is_some_and(|(_, by)| *by != stream)
         {
             let message = "a cancellation in this session is being committed; retry the resume";
-            let error =
-                OpError { retry_after_ms: 50, ..convert::error(reason::QUEUE_BUSY, message.to_owned()) };
+            let error = OpError {
+                retry_after_ms: 50,
+                ..convert::error(reason::QUEUE_BUSY, message.to_owned())
+            };
             state.push(stream, convert::session_error(key, session.get(), error));
             return false;
         }
         state.attach(stream, session, attachment, key)
-            && state.streams.get(&stream).is_some_and(|stream| !stream.queue.resumed_again(session, key))
+            && state
+                .streams
+                .get(&stream)
+                .is_some_and(|stream| !stream.queue.resumed_again(session, key))
     }
 
     /// Records a `Cancel` before it is submitted. Returns whether the record is new, in which case the caller must remove it if
@@ -230,7 +235,9 @@ impl Streams {
         submit: impl FnOnce(&dyn Fn(SessionId) -> bool) -> T,
     ) -> T {
         let state = self.0.lock();
-        submit(&|session| state.attached.get(&session).is_some_and(|attached| attached.stream == stream))
+        submit(&|session| {
+            state.attached.get(&session).is_some_and(|attached| attached.stream == stream)
+        })
     }
 
     /// Sends an event to a stream.
@@ -284,8 +291,10 @@ impl Streams {
     /// Session streams are notified separately, by `api/stream`, when it sees that the route to the leader has changed.
     pub fn stop_leading(&self) {
         let mut state = self.0.lock();
-        let callers =
-            std::mem::take(&mut state.batches).into_values().flatten().filter_map(Origin::into_call);
+        let callers = std::mem::take(&mut state.batches)
+            .into_values()
+            .flatten()
+            .filter_map(Origin::into_call);
         let parked = std::mem::take(&mut state.parked).into_values().flatten();
         for caller in callers.chain(parked) {
             let _ = caller.result_sender.send(CallResult::Unknown);
@@ -421,7 +430,8 @@ impl StreamsState {
             Origin::Session { session, ticket } => match outcome {
                 Outcome::Closed { .. } => self.lose(session, Reason::Closed),
                 Outcome::SessionUnknown { .. } => self.lose(session, Reason::Expired),
-                other => self.push_to_session(session, || convert::ticket_outcome(session, ticket, other)),
+                other => self
+                    .push_to_session(session, || convert::ticket_outcome(session, ticket, other)),
             },
         }
     }
@@ -447,7 +457,8 @@ impl StreamsState {
             }
             TableEvent::RenewalUnknown { session } => self.lose(session, Reason::Expired),
             TableEvent::RenewalRejected { session, ref rejection } => {
-                let error = || convert::session_error(0, session.get(), convert::op_error(rejection));
+                let error =
+                    || convert::session_error(0, session.get(), convert::op_error(rejection));
                 self.push_to_session(session, error);
             }
             TableEvent::Renewed { .. } => {} // `deliver` groups these by stream.
@@ -478,7 +489,10 @@ mod tests {
         };
         assert_eq!(after_renewal().await, None);
         (1..1_000).for_each(|_| _ = streams.open(EventQueue::new()));
-        assert_eq!(after_renewal().await, Some(Event::Spread(ReconnectSpread { spread_ms: 1_000 })));
+        assert_eq!(
+            after_renewal().await,
+            Some(Event::Spread(ReconnectSpread { spread_ms: 1_000 }))
+        );
     }
 
     #[test]
@@ -502,7 +516,8 @@ mod tests {
         assert!(streams.resume(old, session, 1, 2));
         assert!(!streams.resume(new, session, 2, 3) && streams.is_attached(old, session));
 
-        let outcome = Outcome::Finished { session, ticket: Ticket::new(1), how: ReleaseCause::Released };
+        let outcome =
+            Outcome::Finished { session, ticket: Ticket::new(1), how: ReleaseCause::Released };
         streams.deliver(1, vec![Output::Outcome { command: 0, outcome }]);
         assert!(streams.resume(new, session, 2, 4));
     }

@@ -134,7 +134,8 @@ impl<F: FileOps> Core<F> {
             reported.store(i64::from(frames), Ordering::Relaxed);
             Ok(())
         };
-        db.wal_hook(Some(hook)).map_err(|e| StoreError::from_sqlite(F::FILE, "watching the WAL", e))?;
+        db.wal_hook(Some(hook))
+            .map_err(|e| StoreError::from_sqlite(F::FILE, "watching the WAL", e))?;
         Ok(Self {
             db: ManuallyDrop::new(db),
             file,
@@ -156,7 +157,8 @@ impl<F: FileOps> Core<F> {
             done(self.read(work));
         }
         let Some(piggyback) = piggyback else { return };
-        let (works, callbacks): (Vec<_>, Vec<_>) = jobs.into_iter().map(|job| (job.work, job.done)).unzip();
+        let (works, callbacks): (Vec<_>, Vec<_>) =
+            jobs.into_iter().map(|job| (job.work, job.done)).unzip();
         match self.write(works, piggyback) {
             Ok(replies) => {
                 lock(&self.stats).jobs += replies.len() as u64;
@@ -186,13 +188,20 @@ impl<F: FileOps> Core<F> {
         }
     }
 
-    fn write(&mut self, works: Vec<F::Work>, piggyback: F::Piggyback) -> Result<WriteReplies<F>, StoreError> {
+    fn write(
+        &mut self,
+        works: Vec<F::Work>,
+        piggyback: F::Piggyback,
+    ) -> Result<WriteReplies<F>, StoreError> {
         if let Some(cause) = &self.unwritable {
             return Err(cause.clone());
         }
         self.transact(works, piggyback).map_err(|cause| {
-            let contained =
-                if F::WRITES_ARE_OPTIONAL { self.contain(cause.clone()) } else { Err(cause.clone()) };
+            let contained = if F::WRITES_ARE_OPTIONAL {
+                self.contain(cause.clone())
+            } else {
+                Err(cause.clone())
+            };
             match contained {
                 Ok(()) => self.unwritable.insert(cause).clone(),
                 Err(cause) => self.fail(cause),
@@ -216,8 +225,10 @@ impl<F: FileOps> Core<F> {
 
     /// Does a bounded part of the background work, in a transaction of its own.
     pub(super) fn idle(&mut self) {
-        let done = self.begin().and_then(|()| self.file.idle(&self.db)).and_then(|()| self.commit());
-        if let Err(cause) = done.or_else(|cause| self.contain(cause)).and_then(|()| self.checkpoint_if_due())
+        let done =
+            self.begin().and_then(|()| self.file.idle(&self.db)).and_then(|()| self.commit());
+        if let Err(cause) =
+            done.or_else(|cause| self.contain(cause)).and_then(|()| self.checkpoint_if_due())
         {
             self.fail(cause);
         }

@@ -31,8 +31,9 @@ pub(super) fn connect(
     let failed = |doing| move |e| StoreError::from_sqlite(file.name, doing, e);
 
     let path = options.dir.join(file.name);
-    let flags =
-        OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
+        | OpenFlags::SQLITE_OPEN_CREATE
+        | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let db = match &options.vfs {
         Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs.as_str()),
         None => Connection::open_with_flags(path, flags),
@@ -42,7 +43,8 @@ pub(super) fn connect(
     // Fail immediately if the file is in use: another server would keep it locked, so waiting is pointless.
     db.busy_timeout(Duration::ZERO).map_err(failed("opening"))?;
     // By default, dropping a connection checkpoints and deletes the WAL. Only `close` may write at shutdown.
-    db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(failed("opening"))?;
+    db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
+        .map_err(failed("opening"))?;
 
     // Must precede the first access. SQLite then locks out other processes, needs no shared memory, and avoids SQLITE_BUSY later.
     set(&db, file.name, "locking_mode", "EXCLUSIVE", &text("exclusive"))?;
@@ -66,7 +68,10 @@ pub(super) fn connect(
     // Disable mmap, which turns an I/O error into a SIGBUS. The PRAGMA returns no row if the VFS cannot map files at all.
     let mapped = pragma(&db, file.name, "PRAGMA mmap_size=0")?;
     if !mapped.iter().all(|row| row == &[Value::Integer(0)]) {
-        return Err(StoreError::Unfit { file: file.name, what: format!("mmap_size is {mapped:?}") });
+        return Err(StoreError::Unfit {
+            file: file.name,
+            what: format!("mmap_size is {mapped:?}"),
+        });
     }
     // The writer runs checkpoints between batches, never inside a COMMIT that a caller waits for.
     set(&db, file.name, "wal_autocheckpoint", "0", &Value::Integer(0))?;
@@ -103,7 +108,11 @@ pub(super) fn restart_wal(db: &Connection, file: &'static str) -> Result<(), Sto
 
 /// Runs `PRAGMA wal_checkpoint(mode)`, and returns whether another connection kept it from completing. If the file is
 /// not in WAL mode, this is an error.
-pub(super) fn checkpoint(db: &Connection, file: &'static str, mode: &str) -> Result<bool, StoreError> {
+pub(super) fn checkpoint(
+    db: &Connection,
+    file: &'static str,
+    mode: &str,
+) -> Result<bool, StoreError> {
     let result = pragma(db, file, &format!("PRAGMA wal_checkpoint({mode})"))?;
     match result.first().map(Vec::as_slice) {
         Some([Value::Integer(busy), Value::Integer(frames), _]) if *frames >= 0 => Ok(*busy != 0),
@@ -117,7 +126,10 @@ pub(super) fn checkpoint(db: &Connection, file: &'static str, mode: &str) -> Res
 fn switch_to_wal(db: &Connection, file: &'static str) -> Result<(), StoreError> {
     let result = pragma(db, file, "PRAGMA journal_mode=WAL")?;
     if result != [[text("wal")]] {
-        return Err(StoreError::Unfit { file, what: format!("journal_mode=WAL returned {result:?}") });
+        return Err(StoreError::Unfit {
+            file,
+            what: format!("journal_mode=WAL returned {result:?}"),
+        });
     }
     if checkpoint(db, file, "PASSIVE")? {
         return Err(StoreError::InUse { file });
@@ -126,13 +138,22 @@ fn switch_to_wal(db: &Connection, file: &'static str) -> Result<(), StoreError> 
 }
 
 /// Sets a PRAGMA and reads it back.
-fn set(db: &Connection, file: &'static str, name: &str, to: &str, reads: &Value) -> Result<(), StoreError> {
+fn set(
+    db: &Connection,
+    file: &'static str,
+    name: &str,
+    to: &str,
+    reads: &Value,
+) -> Result<(), StoreError> {
     pragma(db, file, &format!("PRAGMA {name}={to}"))?;
     let result = pragma(db, file, &format!("PRAGMA {name}"))?;
     if result.first().and_then(|row| row.first()) == Some(reads) {
         Ok(())
     } else {
-        Err(StoreError::Unfit { file, what: format!("{name} is {result:?} after it was set to {to}") })
+        Err(StoreError::Unfit {
+            file,
+            what: format!("{name} is {result:?} after it was set to {to}"),
+        })
     }
 }
 
@@ -159,7 +180,9 @@ mod tests {
     fn every_setting_takes_effect() {
         simdisk::mount("connect-1", Disk::new());
         let db =
-            connect(&schema::RAFT, &StoreOptions::simulated(simdisk::VFS, "connect-1"), &mut Err).unwrap().0;
+            connect(&schema::RAFT, &StoreOptions::simulated(simdisk::VFS, "connect-1"), &mut Err)
+                .unwrap()
+                .0;
         let settings = [
             ("journal_mode", text("wal")),
             ("synchronous", Value::Integer(2)),
@@ -169,7 +192,11 @@ mod tests {
             ("temp_store", Value::Integer(2)),
         ];
         for (name, value) in settings {
-            assert_eq!(pragma(&db, "raft.db", &format!("PRAGMA {name}")).unwrap(), [[value]], "{name}");
+            assert_eq!(
+                pragma(&db, "raft.db", &format!("PRAGMA {name}")).unwrap(),
+                [[value]],
+                "{name}"
+            );
         }
         assert!(db.db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE).unwrap());
         simdisk::unmount("connect-1");
@@ -210,8 +237,9 @@ mod tests {
     #[test]
     fn a_connection_that_falsely_reports_wal_mode_is_detected() {
         // `query_row` steps once and then finalizes, which loses the error of the PRAGMA's internal commit.
-        let stepped =
-            |db: &Connection| db.query_row("PRAGMA journal_mode=WAL", [], |r| r.get::<_, String>(0));
+        let stepped = |db: &Connection| {
+            db.query_row("PRAGMA journal_mode=WAL", [], |r| r.get::<_, String>(0))
+        };
         let mut false_reports = 0;
         for call in 1..20 {
             let (db, result) = switched("connect-4", call, stepped);
@@ -229,7 +257,8 @@ mod tests {
     fn a_first_connection_leaves_the_tables_in_the_main_file() {
         let disk = simdisk::mount("connect-3", Disk::new());
         let (_db, is_new) =
-            connect(&schema::RAFT, &StoreOptions::simulated(simdisk::VFS, "connect-3"), &mut Err).unwrap();
+            connect(&schema::RAFT, &StoreOptions::simulated(simdisk::VFS, "connect-3"), &mut Err)
+                .unwrap();
         assert!(is_new);
         let mut left = disk.lock().unwrap().crash(0, 0);
         assert_eq!(&left.file_mut("raft.db").unwrap()[68..72], b"RLCK");

@@ -77,8 +77,10 @@ impl FileLocation {
             return Ok(Self::Simulated);
         }
         make_private(&options.dir).map_err(denied(&options.dir, "creating the directory"))?;
-        let dir =
-            options.dir.canonicalize().map_err(denied(&options.dir, "resolving the directory's path"))?;
+        let dir = options
+            .dir
+            .canonicalize()
+            .map_err(denied(&options.dir, "resolving the directory's path"))?;
         let magic = file_system(&dir).map_err(denied(&dir, "detecting the file system type"))?;
         match classify(magic, options.allow_volatile, dir.join(schema::RAFT.name).exists()) {
             Suitability::Fit => {}
@@ -118,7 +120,9 @@ impl FileLocation {
         };
         sync(dir).map_err(failed("syncing the data directory"))?;
         match dir.parent() {
-            Some(parent) => sync(parent).map_err(failed("syncing the parent of the data directory")),
+            Some(parent) => {
+                sync(parent).map_err(failed("syncing the parent of the data directory"))
+            }
             None => Ok(()),
         }
     }
@@ -272,8 +276,16 @@ mod tests {
     fn file_systems_are_classified_by_durability() {
         assert_eq!(classify(0xEF53, false, false), Suitability::Fit, "ext4");
         assert_eq!(classify(0x0102_1994, false, false), Suitability::Volatile("tmpfs"));
-        assert_eq!(classify(0x0102_1994, true, false), Suitability::Fit, "tmpfs, explicitly allowed");
-        assert_eq!(classify(0x6969, true, false), Suitability::Remote("NFS"), "NFS cannot be allowed");
+        assert_eq!(
+            classify(0x0102_1994, true, false),
+            Suitability::Fit,
+            "tmpfs, explicitly allowed"
+        );
+        assert_eq!(
+            classify(0x6969, true, false),
+            Suitability::Remote("NFS"),
+            "NFS cannot be allowed"
+        );
         assert_eq!(classify(0x0102_1997, true, false), Suitability::Remote("9p"));
         assert_eq!(classify(0x794C_7630, false, false), Suitability::Overlay);
         for (magic, kind) in [(0x6573_5546, "FUSE"), (0x00C3_6400, "Ceph")] {

@@ -116,13 +116,17 @@ pub enum StoreError {
 
 impl StoreError {
     /// Converts a SQLite error to the variant that says what to do about it.
-    pub(super) fn from_sqlite(file: &'static str, doing: &'static str, error: rusqlite::Error) -> Self {
+    pub(super) fn from_sqlite(
+        file: &'static str,
+        doing: &'static str,
+        error: rusqlite::Error,
+    ) -> Self {
         use rusqlite::Error::{
             FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
         };
         use rusqlite::ErrorCode::{
-            CannotOpen, ConstraintViolation, DatabaseBusy, DatabaseCorrupt, DatabaseLocked, DiskFull,
-            NotADatabase, OutOfMemory, PermissionDenied, ReadOnly,
+            CannotOpen, ConstraintViolation, DatabaseBusy, DatabaseCorrupt, DatabaseLocked,
+            DiskFull, NotADatabase, OutOfMemory, PermissionDenied, ReadOnly,
         };
         let code = match &error {
             // The store writes no row that it cannot read, and none that violates a constraint.

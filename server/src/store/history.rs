@@ -68,7 +68,11 @@ struct Queued {
 
 impl HistoryFile {
     /// Opens or creates the file in `dir`. Its size is limited to about `bytes_max`. `now_ms` reads the wall clock.
-    pub fn open(dir: &Path, bytes_max: u64, now_ms: impl Fn() -> i64 + Send + 'static) -> HistoryFile {
+    pub fn open(
+        dir: &Path,
+        bytes_max: u64,
+        now_ms: impl Fn() -> i64 + Send + 'static,
+    ) -> HistoryFile {
         let path = dir.join(FILE);
         let queue = Arc::<Queue>::default();
         let (file, jobs) = (path.clone(), queue.clone());
@@ -88,7 +92,9 @@ impl HistoryFile {
         let mut left_out = 0;
         for hold in holds {
             let is_short = hold.by.is_none() && hold.to_ms - hold.from_ms < SHORT_MS;
-            if queued.next.holds.len() >= QUEUED_MAX || (is_short && queued.short >= SHORT_PER_WRITE_MAX) {
+            if queued.next.holds.len() >= QUEUED_MAX
+                || (is_short && queued.short >= SHORT_PER_WRITE_MAX)
+            {
                 left_out += 1;
                 continue;
             }
@@ -142,7 +148,14 @@ impl HistoryFile {
         may_continue: impl FnMut() -> bool + Send + 'static,
     ) -> Result<PastHolds, String> {
         let newest = |update: &HistoryUpdate| -> Vec<PastHold> {
-            update.holds.iter().rev().filter(|hold| filter.wants(hold)).take(filter.most).cloned().collect()
+            update
+                .holds
+                .iter()
+                .rev()
+                .filter(|hold| filter.wants(hold))
+                .take(filter.most)
+                .cloned()
+                .collect()
         };
         // Read the queue before the file, so that a hold which is written in between is not missed.
         let mut queued = lock(&self.queue.state);
@@ -193,7 +206,8 @@ impl Queue {
             }
             let (update, is_over) = self.take();
             turns += 1;
-            let is_due = !update.holds.is_empty() || !update.gaps.is_empty() || update.seen_ms != written_ms;
+            let is_due =
+                !update.holds.is_empty() || !update.gaps.is_empty() || update.seen_ms != written_ms;
             if is_due
                 && let Some(open) = &mut writer
                 && let Err(error) = open.write(&update, now_ms())
@@ -207,7 +221,8 @@ impl Queue {
                 written_ms = update.seen_ms;
             } else {
                 // This update is lost, so the next one records a gap instead.
-                let until_ms = update.gaps.iter().map(|(_, to_ms)| *to_ms).chain(update.seen_ms).max();
+                let until_ms =
+                    update.gaps.iter().map(|(_, to_ms)| *to_ms).chain(update.seen_ms).max();
                 queued.next.gaps.extend(until_ms.map(|until_ms| (None, until_ms)));
             }
             if is_over {
@@ -220,9 +235,11 @@ impl Queue {
     fn take(&self) -> (Arc<HistoryUpdate>, bool) {
         let mut queued = lock(&self.state);
         queued.has_started = true;
-        let waited =
-            self.wake.wait_timeout_while(queued, WRITE_EVERY, |queued| !queued.is_over && !queued.is_asked);
-        let mut queued = waited.map_or_else(|poisoned| poisoned.into_inner().0, |(queued, _)| queued);
+        let waited = self
+            .wake
+            .wait_timeout_while(queued, WRITE_EVERY, |queued| !queued.is_over && !queued.is_asked);
+        let mut queued =
+            waited.map_or_else(|poisoned| poisoned.into_inner().0, |(queued, _)| queued);
         (queued.short, queued.is_asked) = (0, false);
         let next = HistoryUpdate { seen_ms: queued.next.seen_ms, ..Default::default() };
         queued.writing = Arc::new(std::mem::replace(&mut queued.next, next));
@@ -283,7 +300,11 @@ mod tests {
         assert!(found.holds.iter().all(|hold| hold.to_ms >= found.reaches_back_ms));
         let size = std::fs::metadata(&path).expect("there").len();
         assert!(size <= bytes_max * 5 / 4, "{size}");
-        assert!(size / found.holds.len() as u64 <= 200, "{size} bytes for {} holds", found.holds.len());
+        assert!(
+            size / found.holds.len() as u64 <= 200,
+            "{size} bytes for {} holds",
+            found.holds.len()
+        );
     }
 
     #[test]
@@ -339,7 +360,8 @@ mod tests {
         let mut writer = HistoryWriter::open(&path, 32 << 20, 0).expect("a new file");
         for round in 0..10 {
             let times = (round * 5_000..(round + 1) * 5_000).map(|n| n * 1_000);
-            let holds: Vec<_> = times.map(|at| hold(&format!("job:{}", at * 7919 % 1_009), at)).collect();
+            let holds: Vec<_> =
+                times.map(|at| hold(&format!("job:{}", at * 7919 % 1_009), at)).collect();
             let now_ms = (round + 1) * 5_000_000;
             writer.write(&update(&holds, now_ms), now_ms).expect("room");
         }
@@ -348,14 +370,21 @@ mod tests {
         // Stop each search after 3 calls of its `may_continue` callback. A scan of all rows would make more than 20 calls.
         let search = |filter: HoldFilter| {
             let mut turns = 0..3;
-            let found = read(&path, &filter, &[], move || turns.next().is_some()).expect("readable");
-            (found.holds.iter().map(|hold| hold.to_ms / 1_000).collect::<Vec<_>>(), found.is_cut_short)
+            let found =
+                read(&path, &filter, &[], move || turns.next().is_some()).expect("readable");
+            (
+                found.holds.iter().map(|hold| hold.to_ms / 1_000).collect::<Vec<_>>(),
+                found.is_cut_short,
+            )
         };
         assert_eq!(search(all(2)), (vec![50_000, 49_999], false));
         let recent = HoldFilter { since_ms: 49_999_000, ..all(100) };
         assert_eq!(search(recent.clone()), (vec![50_000, 49_999], false));
         assert_eq!(search(HoldFilter { holder: "nobody".to_owned(), ..recent }), (vec![], false));
-        assert_eq!(search(HoldFilter { prefix: "lo".to_owned(), ..all(100) }), (vec![50_000], false));
+        assert_eq!(
+            search(HoldFilter { prefix: "lo".to_owned(), ..all(100) }),
+            (vec![50_000], false)
+        );
         let common_prefix = HoldFilter { prefix: "job:".to_owned(), ..all(2) };
         assert_eq!(search(common_prefix), (vec![49_999, 49_998], false));
         let common_holder = HoldFilter { holder: "team/".to_owned(), ..all(2) };
@@ -391,7 +420,8 @@ mod tests {
         let mut writer = HistoryWriter::open(&path, 1 << 20, 15_000).expect("the same file");
         writer.write(&update(&[hold("a", 20_000)], 20_000), 20_000).expect("room");
         insert(2, 30_000);
-        let holds = read_now(&path, &HoldFilter { since_ms: 10_000, ..all(10) }).expect("readable").holds;
+        let holds =
+            read_now(&path, &HoldFilter { since_ms: 10_000, ..all(10) }).expect("readable").holds;
         assert_eq!(holds, [30_000, 20_000, 10_000].map(|at| hold("a", at)));
     }
 
@@ -410,7 +440,10 @@ mod tests {
         other.execute_batch("ROLLBACK").expect("the transaction is open");
         let written = || read_now(&path, &all(10)).expect("readable");
         raftlock_testing::wait::until("it is written again", || !written().gaps.is_empty());
-        assert_eq!((written().holds, written().gaps), (vec![hold("before", 9_000)], vec![(10_000, 50_000)]));
+        assert_eq!(
+            (written().holds, written().gaps),
+            (vec![hold("before", 9_000)], vec![(10_000, 50_000)])
+        );
     }
 
     #[test]

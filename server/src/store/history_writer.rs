@@ -61,7 +61,9 @@ impl HistoryWriter {
         now_ms: &impl Fn() -> i64,
     ) -> rusqlite::Result<HistoryWriter> {
         let opened = HistoryWriter::open(path, bytes_max, now_ms());
-        let Some(error) = opened.as_ref().err().filter(|error| is_damage(error)) else { return opened };
+        let Some(error) = opened.as_ref().err().filter(|error| is_damage(error)) else {
+            return opened;
+        };
         tracing::warn!(%error, file = FILE, "the lock history is corrupt: renamed it to {FILE}.damaged and started a new one");
         let _ = std::fs::rename(path, format!("{}.damaged", path.display()));
         for ending in ["-wal", "-shm"] {
@@ -93,9 +95,11 @@ impl HistoryWriter {
                                              PRIMARY KEY (part, token, to_ms)) WITHOUT ROWID;",
         )?;
         db.execute("INSERT OR IGNORE INTO seen VALUES (1, ?1)", [now_ms])?;
-        let newest = db.query_row("SELECT number, bytes FROM part ORDER BY number DESC LIMIT 1", [], |row| {
-            Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?.cast_unsigned()))
-        });
+        let newest = db.query_row(
+            "SELECT number, bytes FROM part ORDER BY number DESC LIMIT 1",
+            [],
+            |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?.cast_unsigned())),
+        );
         let (part, part_bytes) = newest.optional()?.unwrap_or_default();
         let mut writer = HistoryWriter { db, bytes_max, part, part_bytes };
         if !has_object(&writer.db, &HoldClass::Short.index(part))? {
@@ -141,14 +145,19 @@ impl HistoryWriter {
     }
 
     fn insert_holds(&mut self, holds: &[PastHold]) -> rusqlite::Result<()> {
-        let insert =
-            format!("INSERT OR REPLACE INTO hold{} VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)", self.part);
+        let insert = format!(
+            "INSERT OR REPLACE INTO hold{} VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)",
+            self.part
+        );
         let mut insert = self.db.prepare_cached(&insert)?;
-        let mut flag = self.db.prepare_cached("INSERT OR REPLACE INTO flag VALUES (?1, ?2, ?3, ?4)")?;
+        let mut flag =
+            self.db.prepare_cached("INSERT OR REPLACE INTO flag VALUES (?1, ?2, ?3, ?4)")?;
         for hold in holds {
-            let PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason, flags } = hold;
+            let PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason, flags } =
+                hold;
             let token = token.cast_signed();
-            insert.execute(params![name, to_ms, token, from_ms, waited_ms, owner, end, by, reason])?;
+            insert
+                .execute(params![name, to_ms, token, from_ms, waited_ms, owner, end, by, reason])?;
             // The name counts twice, because the index stores it too.
             let texts = [Some(name), Some(name), Some(owner), by.as_ref(), reason.as_ref()];
             self.part_bytes +=
@@ -182,7 +191,8 @@ impl HistoryWriter {
                 self.db.query_row("SELECT min(number), sum(bytes) FROM part", [], |row| {
                     Ok((row.get(0)?, row.get(1)?))
                 })?;
-            if bytes.cast_unsigned() <= self.bytes_max / PARTS * (PARTS - 1) || oldest == self.part {
+            if bytes.cast_unsigned() <= self.bytes_max / PARTS * (PARTS - 1) || oldest == self.part
+            {
                 return Ok(());
             }
             self.db.execute_batch(&format!(

@@ -68,8 +68,9 @@ impl LogFile {
             self.begin = Some(*first);
         }
         let failed = |e| StoreError::from_sqlite(Self::FILE, "appending", e);
-        let mut insert =
-            db.prepare_cached("INSERT INTO log(idx, crc, data) VALUES(?1, ?2, ?3)").map_err(failed)?;
+        let mut insert = db
+            .prepare_cached("INSERT INTO log(idx, crc, data) VALUES(?1, ?2, ?3)")
+            .map_err(failed)?;
         for (index, data) in rows {
             insert
                 .execute(params![to_sql(*index)?, checksum_at(*index, data), data.as_ref()])
@@ -121,7 +122,8 @@ impl LogFile {
         if before.is_none() {
             values(db)?;
         }
-        let has_gap = |pair: &&[(u64, Bytes)]| Some(pair[0].0) > self.begin && pair[0].0 != pair[1].0 + 1;
+        let has_gap =
+            |pair: &&[(u64, Bytes)]| Some(pair[0].0) > self.begin && pair[0].0 != pair[1].0 + 1;
         match rows.windows(2).find(has_gap) {
             Some(pair) => Err(StoreError::bad_row(Self::FILE, "log", pair[0].0 - 1, "is missing")),
             None => Ok(rows),
@@ -163,7 +165,11 @@ impl FileOps for LogFile {
         self.delete_purged_rows(db)
     }
 
-    fn write_piggyback(&mut self, db: &Connection, piggyback: LogPiggyback) -> Result<(), StoreError> {
+    fn write_piggyback(
+        &mut self,
+        db: &Connection,
+        piggyback: LogPiggyback,
+    ) -> Result<(), StoreError> {
         if let Some(committed) = piggyback.committed {
             put(db, COMMITTED, &committed)?;
         }
@@ -191,7 +197,8 @@ pub(super) fn checked_row(row: &Row<'_>, wanted: u64) -> Result<Bytes, StoreErro
 /// Reads and verifies all named values.
 pub(super) fn values(db: &Connection) -> Result<BTreeMap<String, Bytes>, StoreError> {
     let failed = |e| StoreError::from_sqlite(LogFile::FILE, "reading the values", e);
-    let mut select = db.prepare("SELECT name, crc, data FROM value ORDER BY name").map_err(failed)?;
+    let mut select =
+        db.prepare("SELECT name, crc, data FROM value ORDER BY name").map_err(failed)?;
     let mut rows = select.query([]).map_err(failed)?;
     let mut values = BTreeMap::new();
     while let Some(row) = rows.next().map_err(failed)? {
@@ -205,8 +212,9 @@ fn checked_value(row: &Row<'_>) -> Result<(String, Bytes), StoreError> {
     let columns = || -> rusqlite::Result<(&str, i64, &[u8])> {
         Ok((row.get_ref(0)?.as_str()?, row.get(1)?, row.get_ref(2)?.as_blob()?))
     };
-    let (name, crc, data) = columns()
-        .map_err(|e| StoreError::bad_row(LogFile::FILE, "value", "?", format!("unreadable ({e})")))?;
+    let (name, crc, data) = columns().map_err(|e| {
+        StoreError::bad_row(LogFile::FILE, "value", "?", format!("unreadable ({e})"))
+    })?;
     if crc != checksum(name.as_bytes(), data) {
         return Err(StoreError::bad_row(LogFile::FILE, "value", name, "checksum mismatch"));
     }
@@ -219,7 +227,8 @@ fn read(db: &Connection, range: Range<u64>, bytes_max: usize) -> Result<Entries,
     let mut select = db
         .prepare_cached("SELECT idx, crc, data FROM log WHERE idx >= ?1 AND idx < ?2 ORDER BY idx")
         .map_err(failed)?;
-    let mut rows = select.query(params![to_sql(range.start)?, to_sql(range.end)?]).map_err(failed)?;
+    let mut rows =
+        select.query(params![to_sql(range.start)?, to_sql(range.end)?]).map_err(failed)?;
     let (mut found, mut bytes) = (Vec::new(), 0);
     for wanted in range {
         let Some(row) = rows.next().map_err(failed)? else {
@@ -242,8 +251,9 @@ fn last_to_delete(
     rows_max: i64,
     bytes_max: i64,
 ) -> rusqlite::Result<Option<i64>> {
-    let mut select =
-        db.prepare_cached("SELECT idx, length(data) FROM log WHERE idx <= ?1 ORDER BY idx LIMIT ?2")?;
+    let mut select = db.prepare_cached(
+        "SELECT idx, length(data) FROM log WHERE idx <= ?1 ORDER BY idx LIMIT ?2",
+    )?;
     let mut rows = select.query(params![floor, rows_max])?;
     let (mut last, mut bytes) = (None, 0);
     while let Some(row) = rows.next()? {
@@ -259,7 +269,8 @@ fn last_to_delete(
 fn put(db: &Connection, name: &str, data: &[u8]) -> Result<(), StoreError> {
     let sql = "INSERT INTO value(name, crc, data) VALUES(?1, ?2, ?3)
                ON CONFLICT(name) DO UPDATE SET crc = excluded.crc, data = excluded.data";
-    LogFile::run(db, "writing a value", sql, params![name, checksum(name.as_bytes(), data), data]).map(drop)
+    LogFile::run(db, "writing a value", sql, params![name, checksum(name.as_bytes(), data), data])
+        .map(drop)
 }
 
 #[cfg(test)]
@@ -287,7 +298,8 @@ mod tests {
         let (db, mut file) = file_with_purged_rows(1000, 10);
         file.delete_purged_rows(&db).unwrap();
         assert_eq!(rows_left(&db), 1000 - PURGE_ROWS);
-        let first = db.query_row("SELECT min(idx) FROM log", [], |r| r.get(0).map(from_sql)).unwrap();
+        let first =
+            db.query_row("SELECT min(idx) FROM log", [], |r| r.get(0).map(from_sql)).unwrap();
         assert_eq!(first, PURGE_ROWS);
         // A large append raises the limit to twice the number of appended rows.
         file.fresh_rows = 300;

@@ -189,7 +189,10 @@ struct StoreShared {
 /// Copies the data of a stopped server into the directory `to`, and returns when the server last wrote.
 pub(crate) fn copy(dir: &Path, to: &Path) -> io::Result<SystemTime> {
     if !has_data(dir) {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "the directory contains no server data"));
+        return Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "the directory contains no server data",
+        ));
     }
     let mut written = None;
     for file in [schema::RAFT.name, schema::SNAPSHOTS.name] {
@@ -225,12 +228,16 @@ impl Store {
     }
 
     /// Like [`open`](Self::open), but `on_loss` may accept a corrupt WAL or schema. A server must never do that.
-    pub(crate) fn open_with(options: StoreOptions, on_loss: OnLoss<'_>) -> Result<Self, StoreError> {
+    pub(crate) fn open_with(
+        options: StoreOptions,
+        on_loss: OnLoss<'_>,
+    ) -> Result<Self, StoreError> {
         let location = FileLocation::prepare(&options)?;
         let log_db = open_file(&schema::RAFT, &options, &location, on_loss)?;
         let (memory, log) = scan::scan(&log_db, options.cache_bytes)?;
         let snapshot_db = open_file(&schema::SNAPSHOTS, &options, &location, on_loss)?;
-        let snapshots = SnapshotFile::open(&snapshot_db, memory.pointer.as_ref().map(|p| p.id.as_str()))?;
+        let snapshots =
+            SnapshotFile::open(&snapshot_db, memory.pointer.as_ref().map(|p| p.id.as_str()))?;
 
         location.sync_names()?;
         location.make_ballast(options.ballast_bytes);

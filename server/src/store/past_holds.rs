@@ -45,11 +45,17 @@ pub struct HoldFlags {
 
 impl HoldFlags {
     pub(super) fn bits(self) -> u8 {
-        u8::from(self.start_estimated) | (u8::from(self.end_estimated) << 1) | (u8::from(self.done_mark) << 2)
+        u8::from(self.start_estimated)
+            | (u8::from(self.end_estimated) << 1)
+            | (u8::from(self.done_mark) << 2)
     }
 
     fn from_bits(bits: u8) -> HoldFlags {
-        HoldFlags { start_estimated: bits & 1 != 0, end_estimated: bits & 2 != 0, done_mark: bits & 4 != 0 }
+        HoldFlags {
+            start_estimated: bits & 1 != 0,
+            end_estimated: bits & 2 != 0,
+            done_mark: bits & 4 != 0,
+        }
     }
 }
 
@@ -145,13 +151,16 @@ pub(super) fn read(
     // Sort in memory, because a read-only root file system has no directory for temporary files.
     db.execute_batch("PRAGMA temp_store=MEMORY; BEGIN")?;
     let mut parts: Vec<HistoryPart> = db
-        .prepare("SELECT number, begins, lead(begins) OVER (ORDER BY number) FROM part ORDER BY number")?
+        .prepare(
+            "SELECT number, begins, lead(begins) OVER (ORDER BY number) FROM part ORDER BY number",
+        )?
         .query_map([], |row| {
             Ok(HistoryPart { number: row.get(0)?, begins_ms: row.get(1)?, ends_ms: row.get(2)? })
         })?
         .collect::<rusqlite::Result<_>>()?;
     let reaches_back_ms = parts.first().map_or(0, |part| part.begins_ms);
-    let mut found = PastHolds { reaches_back_ms, gaps: gaps(&db, queued_gaps)?, ..Default::default() };
+    let mut found =
+        PastHolds { reaches_back_ms, gaps: gaps(&db, queued_gaps)?, ..Default::default() };
     found.gaps.retain(|(from_ms, to_ms)| from_ms < to_ms && *to_ms >= reaches_back_ms);
     // Search the likeliest parts first, in case the search is stopped early. That is usually newest first. A search for a single
     // moment goes oldest first, because most holds that were active at that moment ended soon after it.
@@ -173,7 +182,8 @@ fn gaps(db: &Connection, queued: &[(Option<i64>, i64)]) -> rusqlite::Result<Vec<
         .prepare("SELECT begins, ends FROM gap")?
         .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?
         .collect::<rusqlite::Result<_>>()?;
-    let seen_ms: Option<i64> = db.query_row("SELECT at FROM seen", [], |row| row.get(0)).optional()?;
+    let seen_ms: Option<i64> =
+        db.query_row("SELECT at FROM seen", [], |row| row.get(0)).optional()?;
     gaps.extend(queued.iter().filter_map(|(from_ms, to_ms)| Some((from_ms.or(seen_ms)?, *to_ms))));
     gaps.sort_by_key(|(from_ms, to_ms)| (*from_ms, Reverse(*to_ms)));
     gaps.dedup_by_key(|(from_ms, _)| *from_ms);
@@ -202,7 +212,8 @@ fn search(
     // If the whole part is within the time range, the time index excludes no rows. A filter by name prefix is then faster with
     // the primary key, which starts with the name. A filter by holder is faster with a table scan.
     let is_selective = !filter.prefix.is_empty() || !filter.holder.is_empty();
-    let is_in_range = |found: &PastHolds| since_ms(found) <= part.begins_ms && filter.until_ms == i64::MAX;
+    let is_in_range =
+        |found: &PastHolds| since_ms(found) <= part.begins_ms && filter.until_ms == i64::MAX;
     let can_use_time = has_indexes && filter.name.is_none();
     if can_use_time && is_selective && is_in_range(found) {
         search_newest(db, part.number, filter, found)?;
@@ -223,12 +234,15 @@ fn search_newest(
 ) -> rusqlite::Result<()> {
     let next_one = format!("LIMIT 1 OFFSET {NEWEST_HOLDS}");
     // SQLite sorts a blob after all text.
-    let names = format!("SELECT 1 FROM hold{part} WHERE name >= ?1 AND name < coalesce(?2, x'') {next_one}");
+    let names = format!(
+        "SELECT 1 FROM hold{part} WHERE name >= ?1 AND name < coalesce(?2, x'') {next_one}"
+    );
     if !db.prepare(&names)?.exists((&filter.prefix, after_all_with(&filter.prefix)))? {
         return Ok(());
     }
     for class in HoldClass::ALL {
-        let source = format!("hold{part} INDEXED BY {} WHERE {}", class.index(part), class.condition());
+        let source =
+            format!("hold{part} INDEXED BY {} WHERE {}", class.index(part), class.condition());
         let times = format!("SELECT to_ms FROM {source} ORDER BY to_ms DESC {next_one}");
         let next_ms: Option<i64> = db.query_row(&times, [], |row| row.get(0)).optional()?;
         let since_ms = next_ms.unwrap_or(i64::MIN).max(filter.since_ms);
@@ -286,7 +300,8 @@ fn select(
         ":holder": filter.holder, ":most": i64::try_from(filter.most).unwrap_or(i64::MAX),
     };
     let mut holds = Vec::new();
-    let result = rows.query_map(arguments, hold_of)?.try_for_each(|hold| hold.map(|hold| holds.push(hold)));
+    let result =
+        rows.query_map(arguments, hold_of)?.try_for_each(|hold| hold.map(|hold| holds.push(hold)));
     found.merge(holds, filter.most);
     result
 }

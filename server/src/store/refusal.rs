@@ -15,7 +15,8 @@ pub(super) const MARKER: &str = "raft.db-corrupt";
 pub(super) fn check(dir: &Path, wal: Result<(), StoreError>) -> Result<(), StoreError> {
     let marker = dir.join(MARKER);
     if let Err(StoreError::Corrupt { .. }) = wal
-        && let Err(error) = File::create(&marker).and_then(|file| file.sync_all()).and_then(|()| sync(dir))
+        && let Err(error) =
+            File::create(&marker).and_then(|file| file.sync_all()).and_then(|()| sync(dir))
     {
         tracing::error!(%error, "failed to create {MARKER}: do not open raft.db with any tool, or the next start will accept it");
     }

@@ -37,7 +37,8 @@ pub(super) const RAFT: DatabaseFile = DatabaseFile {
 /// see `snapshot_rows`; chunks whose snapshot has no row are garbage.
 pub(super) const SNAPSHOTS: DatabaseFile = DatabaseFile {
     name: "snapshots.db",
-    tables: "CREATE TABLE snapshot(number INTEGER PRIMARY KEY, id TEXT NOT NULL UNIQUE, chunks INTEGER,
+    tables:
+        "CREATE TABLE snapshot(number INTEGER PRIMARY KEY, id TEXT NOT NULL UNIQUE, chunks INTEGER,
                                    crc INTEGER NOT NULL, meta BLOB NOT NULL);
              CREATE TABLE chunk(at INTEGER PRIMARY KEY, crc INTEGER NOT NULL, data BLOB NOT NULL);",
     small_table: "snapshot",
@@ -52,10 +53,14 @@ const APPLICATION_ID: i64 = 0x524C_434B;
 
 /// Whether no transaction was ever committed to the file. Rejects a file that is not ours or has a newer format. Changes nothing.
 pub(super) fn is_new(db: &Connection, file: &DatabaseFile) -> Result<bool, StoreError> {
-    let number = |sql: &'static str| match pragma(db, file.name, sql)?.first().and_then(|row| row.first()) {
-        Some(Value::Integer(n)) => Ok(*n),
-        other => Err(StoreError::Unfit { file: file.name, what: format!("{sql} returned {other:?}") }),
-    };
+    let number =
+        |sql: &'static str| match pragma(db, file.name, sql)?.first().and_then(|row| row.first()) {
+            Some(Value::Integer(n)) => Ok(*n),
+            other => Err(StoreError::Unfit {
+                file: file.name,
+                what: format!("{sql} returned {other:?}"),
+            }),
+        };
     let (application, format) = (number("PRAGMA application_id")?, number("PRAGMA user_version")?);
     if application == APPLICATION_ID {
         return match format {
@@ -75,7 +80,8 @@ pub(super) fn create(db: &Connection, file: &DatabaseFile) -> Result<(), StoreEr
         "BEGIN IMMEDIATE; {} PRAGMA application_id={APPLICATION_ID}; PRAGMA user_version={FORMAT}; COMMIT;",
         file.tables
     );
-    db.execute_batch(&sql).map_err(|e| StoreError::from_sqlite(file.name, "creating the tables", e))?;
+    db.execute_batch(&sql)
+        .map_err(|e| StoreError::from_sqlite(file.name, "creating the tables", e))?;
     if !db.is_autocommit() {
         let what = "the transaction is still open after the first COMMIT".to_owned();
         return Err(StoreError::Unfit { file: file.name, what });
@@ -98,16 +104,26 @@ pub(super) fn check(db: &Connection, file: &DatabaseFile) -> Result<(), StoreErr
 }
 
 /// Checks the structure of a table's pages. If `scope` is a number, checks the whole file, and reports that many errors.
-pub(super) fn quick_check(db: &Connection, file: &'static str, scope: &str) -> Result<(), StoreError> {
+pub(super) fn quick_check(
+    db: &Connection,
+    file: &'static str,
+    scope: &str,
+) -> Result<(), StoreError> {
     let health = pragma(db, file, &format!("PRAGMA quick_check({scope})"))?;
     match health == [[Value::Text("ok".to_owned())]] {
         true => Ok(()),
-        false => Err(StoreError::bad_file(file, format!("quick_check returned {:?}", health.first()))),
+        false => {
+            Err(StoreError::bad_file(file, format!("quick_check returned {:?}", health.first())))
+        }
     }
 }
 
 /// Steps a statement to completion, because some errors appear only at the last step, and returns its rows.
-pub(super) fn pragma(db: &Connection, file: &'static str, sql: &str) -> Result<Vec<Vec<Value>>, StoreError> {
+pub(super) fn pragma(
+    db: &Connection,
+    file: &'static str,
+    sql: &str,
+) -> Result<Vec<Vec<Value>>, StoreError> {
     let run = || -> rusqlite::Result<Vec<Vec<Value>>> {
         let mut statement = db.prepare_cached(sql)?;
         let columns = statement.column_count();
@@ -123,7 +139,8 @@ pub(super) fn pragma(db: &Connection, file: &'static str, sql: &str) -> Result<V
 
 /// Converts to SQLite's signed integers. A number above `i64::MAX` is not a valid index, so it is rejected rather than wrapped.
 pub(super) fn to_sql(number: u64) -> Result<i64, StoreError> {
-    i64::try_from(number).map_err(|_| StoreError::Misuse(format!("{number} exceeds the maximum index")))
+    i64::try_from(number)
+        .map_err(|_| StoreError::Misuse(format!("{number} exceeds the maximum index")))
 }
 
 /// The inverse of [`to_sql`]. The store never writes a negative number, and a corrupt one becomes so large that every check
@@ -187,7 +204,8 @@ mod tests {
         assert_eq!(decode_floor(encode_floor(&floor)), Some(floor));
         assert_eq!(decode_floor(Bytes::from_static(b"short")), None);
         for covers in [None, Some(0), Some(u64::MAX)] {
-            let pointer = SnapshotPointer { id: "a-1".to_owned(), covers, meta: Bytes::from_static(b"m") };
+            let pointer =
+                SnapshotPointer { id: "a-1".to_owned(), covers, meta: Bytes::from_static(b"m") };
             assert_eq!(decode_pointer(encode_pointer(&pointer)), Some(pointer.clone()));
             let cut = encode_pointer(&pointer).slice(..18);
             assert_eq!(decode_pointer(cut), None);

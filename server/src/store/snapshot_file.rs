@@ -60,7 +60,12 @@ impl SnapshotFile {
         Ok(Self { snapshots, garbage, number_next })
     }
 
-    fn begin(&mut self, db: &Connection, id: String, meta: Bytes) -> Result<SnapshotInfo, StoreError> {
+    fn begin(
+        &mut self,
+        db: &Connection,
+        id: String,
+        meta: Bytes,
+    ) -> Result<SnapshotInfo, StoreError> {
         if let Some(SnapshotHead { info, .. }) = self.snapshots.get(&id) {
             if info.finished || info.meta == meta {
                 return Ok(info.clone());
@@ -69,16 +74,29 @@ impl SnapshotFile {
         }
         let number = self.number_next;
         self.number_next += 1;
-        let sql = "INSERT INTO snapshot(number, id, chunks, crc, meta) VALUES(?1, ?2, NULL, ?3, ?4)";
+        let sql =
+            "INSERT INTO snapshot(number, id, chunks, crc, meta) VALUES(?1, ?2, NULL, ?3, ?4)";
         let crc = row_checksum(&id, None, &meta);
-        Self::run(db, "beginning a snapshot", sql, params![to_sql(number)?, id, crc, meta.as_ref()])?;
+        Self::run(
+            db,
+            "beginning a snapshot",
+            sql,
+            params![to_sql(number)?, id, crc, meta.as_ref()],
+        )?;
         let info = SnapshotInfo { id: id.clone(), meta, chunks: 0, bytes: 0, finished: false };
         self.snapshots.insert(id, SnapshotHead { number, info: info.clone() });
         Ok(info)
     }
 
-    fn append(&mut self, db: &Connection, id: &str, seq: u64, data: &[u8]) -> Result<(), StoreError> {
-        let SnapshotHead { number, info } = self.snapshots.get_mut(id).ok_or_else(|| missing(id))?;
+    fn append(
+        &mut self,
+        db: &Connection,
+        id: &str,
+        seq: u64,
+        data: &[u8],
+    ) -> Result<(), StoreError> {
+        let SnapshotHead { number, info } =
+            self.snapshots.get_mut(id).ok_or_else(|| missing(id))?;
         if seq < info.chunks {
             // A retried chunk, for example after a lost response, is accepted if its bytes are the same.
             let there = chunk(db, *number, seq)?;
@@ -96,18 +114,29 @@ impl SnapshotFile {
         }
         let at = *number * CHUNKS_MAX + seq;
         let sql = "INSERT INTO chunk(at, crc, data) VALUES(?1, ?2, ?3)";
-        Self::run(db, "appending to a snapshot", sql, params![to_sql(at)?, checksum_at(at, data), data])?;
+        Self::run(
+            db,
+            "appending to a snapshot",
+            sql,
+            params![to_sql(at)?, checksum_at(at, data), data],
+        )?;
         info.chunks += 1;
         info.bytes += data.len() as u64;
         Ok(())
     }
 
     fn finish(&mut self, db: &Connection, id: &str) -> Result<SnapshotInfo, StoreError> {
-        let SnapshotHead { number, info } = self.snapshots.get_mut(id).ok_or_else(|| missing(id))?;
+        let SnapshotHead { number, info } =
+            self.snapshots.get_mut(id).ok_or_else(|| missing(id))?;
         if !info.finished {
             let crc = row_checksum(id, Some(info.chunks), &info.meta);
             let sql = "UPDATE snapshot SET chunks = ?2, crc = ?3 WHERE number = ?1";
-            Self::run(db, "finishing a snapshot", sql, params![to_sql(*number)?, to_sql(info.chunks)?, crc])?;
+            Self::run(
+                db,
+                "finishing a snapshot",
+                sql,
+                params![to_sql(*number)?, to_sql(info.chunks)?, crc],
+            )?;
             info.finished = true;
         }
         Ok(info.clone())
@@ -135,13 +164,21 @@ impl FileOps for SnapshotFile {
         !matches!(work, SnapshotWork::Read(..) | SnapshotWork::Look(_) | SnapshotWork::Verify(_))
     }
 
-    fn perform(&mut self, db: &Connection, work: SnapshotWork) -> Result<SnapshotReply, StoreError> {
+    fn perform(
+        &mut self,
+        db: &Connection,
+        work: SnapshotWork,
+    ) -> Result<SnapshotReply, StoreError> {
         use SnapshotReply::{Chunk, Done, Rows, Snapshot};
         match work {
-            SnapshotWork::Begin(id, meta) => self.begin(db, id, meta).map(|info| Snapshot(Some(info))),
+            SnapshotWork::Begin(id, meta) => {
+                self.begin(db, id, meta).map(|info| Snapshot(Some(info)))
+            }
             SnapshotWork::Append(id, seq, data) => self.append(db, &id, seq, &data).map(|()| Done),
             SnapshotWork::Finish(id) => self.finish(db, &id).map(|info| Snapshot(Some(info))),
-            SnapshotWork::Look(id) => Ok(Snapshot(self.snapshots.get(&id).map(|head| head.info.clone()))),
+            SnapshotWork::Look(id) => {
+                Ok(Snapshot(self.snapshots.get(&id).map(|head| head.info.clone())))
+            }
             SnapshotWork::Read(id, seq) => {
                 let head = self.snapshots.get(&id).filter(|head| seq < head.info.chunks);
                 let head = head.ok_or_else(|| missing(&format!("{id}, chunk {seq}")))?;

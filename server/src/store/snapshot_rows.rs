@@ -45,7 +45,9 @@ pub(super) fn load(db: &Connection) -> Result<BTreeMap<String, SnapshotHead>, St
         .prepare("SELECT number, id, chunks, crc, meta FROM snapshot WHERE chunks IS NOT NULL")
         .map_err(failed)?;
     let mut count = db
-        .prepare("SELECT count(*), coalesce(sum(length(data)), 0) FROM chunk WHERE at >= ?1 AND at < ?2")
+        .prepare(
+            "SELECT count(*), coalesce(sum(length(data)), 0) FROM chunk WHERE at >= ?1 AND at < ?2",
+        )
         .map_err(failed)?;
     let mut rows = select.query([]).map_err(failed)?;
     let mut snapshots = BTreeMap::new();
@@ -67,9 +69,16 @@ pub(super) fn load(db: &Connection) -> Result<BTreeMap<String, SnapshotHead>, St
 /// Decodes and verifies the row of a finished snapshot. The caller fills in the total size of its chunks.
 fn checked_row(row: &Row<'_>) -> Result<SnapshotHead, StoreError> {
     let columns = || -> rusqlite::Result<(i64, &str, i64, i64, &[u8])> {
-        Ok((row.get(0)?, row.get_ref(1)?.as_str()?, row.get(2)?, row.get(3)?, row.get_ref(4)?.as_blob()?))
+        Ok((
+            row.get(0)?,
+            row.get_ref(1)?.as_str()?,
+            row.get(2)?,
+            row.get(3)?,
+            row.get_ref(4)?.as_blob()?,
+        ))
     };
-    let bad = |row: String, what: String| StoreError::bad_row(SNAPSHOTS.name, "snapshot", row, what);
+    let bad =
+        |row: String, what: String| StoreError::bad_row(SNAPSHOTS.name, "snapshot", row, what);
     let (number, id, chunks, crc, meta) =
         columns().map_err(|e| bad("?".to_owned(), format!("unreadable ({e})")))?;
     let chunks = from_sql(chunks);
@@ -87,7 +96,8 @@ pub(super) fn chunk(db: &Connection, number: u64, seq: u64) -> Result<Bytes, Sto
         let mut select = db.prepare_cached("SELECT crc, data FROM chunk WHERE at = ?1")?;
         select.query_row([at.cast_signed()], |r| Ok((r.get(0)?, r.get(1)?))).optional()
     };
-    let found = read().map_err(|e| StoreError::from_sqlite(SNAPSHOTS.name, "reading a snapshot", e))?;
+    let found =
+        read().map_err(|e| StoreError::from_sqlite(SNAPSHOTS.name, "reading a snapshot", e))?;
     match found {
         Some((crc, data)) if crc == checksum_at(at, &data) => Ok(data.into()),
         Some(_) => Err(StoreError::bad_row(SNAPSHOTS.name, "chunk", at, "checksum mismatch")),

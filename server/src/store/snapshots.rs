@@ -66,12 +66,15 @@ impl Store {
         floor: Option<Floor>,
     ) -> Result<(), StoreError> {
         if !self.snapshot(&pointer.id).await?.is_some_and(|info| info.finished) {
-            return Err(StoreError::Missing { what: format!("a finished snapshot {}", pointer.id) });
+            return Err(StoreError::Missing {
+                what: format!("a finished snapshot {}", pointer.id),
+            });
         }
         if let Some(floor) = &floor {
             to_sql(floor.index.saturating_add(1))?;
             if pointer.covers.is_none_or(|covers| covers < floor.index) {
-                let what = format!("snapshot {} does not cover the log up to {}", pointer.id, floor.index);
+                let what =
+                    format!("snapshot {} does not cover the log up to {}", pointer.id, floor.index);
                 return Err(StoreError::Misuse(what));
             }
         }

@@ -74,7 +74,8 @@ pub struct SpaceGauge {
 impl SpaceGauge {
     /// Records a measurement and returns whether the server is low on disk space.
     pub fn observe(&mut self, space: Space, marks: Watermarks) -> bool {
-        self.is_low = space.free_bytes < if self.is_low { marks.high_bytes } else { marks.low_bytes };
+        self.is_low =
+            space.free_bytes < if self.is_low { marks.high_bytes } else { marks.low_bytes };
         self.is_low
     }
 }
@@ -95,6 +96,9 @@ mod tests {
     #[test]
     fn watermarks_are_capped_on_a_small_disk() {
         let marks = Watermarks::of(64 * MIB, 64 * MIB, 0);
-        assert_eq!((marks.low_bytes, marks.high_bytes, marks.critical_bytes), (8 * MIB, 16 * MIB, 4 * MIB));
+        assert_eq!(
+            (marks.low_bytes, marks.high_bytes, marks.critical_bytes),
+            (8 * MIB, 16 * MIB, 4 * MIB)
+        );
     }
 }

@@ -36,7 +36,10 @@ impl Valve {
     /// Creates an open valve behind which each transaction takes `fsync_time`. Jobs queued in the meantime wait for the next
     /// transaction.
     pub fn with_fsync_time(fsync_time: Duration) -> Valve {
-        Valve(Arc::new(Mutex::new(ValveState { fsync_time, ..ValveState::default() })), Arc::default())
+        Valve(
+            Arc::new(Mutex::new(ValveState { fsync_time, ..ValveState::default() })),
+            Arc::default(),
+        )
     }
 
     /// Makes queued jobs wait from now on.

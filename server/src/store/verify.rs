@@ -56,7 +56,8 @@ mod tests {
         store.begin_snapshot(id, Bytes::new()).await?;
         store.append_chunk(id, 0, vec![7; 6_000].into()).await?;
         store.finish_snapshot(id).await?;
-        let pointer = SnapshotPointer { id: id.to_owned(), covers: Some(floor), meta: Bytes::new() };
+        let pointer =
+            SnapshotPointer { id: id.to_owned(), covers: Some(floor), meta: Bytes::new() };
         store.switch_snapshot(pointer, Some(Floor { index: floor, data: Bytes::new() })).await?;
         store.keep_snapshots(&[]).await?;
         store.probe(floor).await
@@ -74,14 +75,17 @@ mod tests {
         let (healthy, mut found) = (disk.lock().unwrap().crash(0, 100), 0);
         let seeds = raftlock_harness::sweep_size(300, 1_500);
         for seed in 0..seeds {
-            let (disk, mut random) = (simdisk::mount(DISK, Disk::boot(healthy.clone())), SplitMix(seed));
+            let (disk, mut random) =
+                (simdisk::mount(DISK, Disk::boot(healthy.clone())), SplitMix(seed));
             let store = Store::open(options.clone()).unwrap();
             // In `raft.db`, the first page and the third, which holds the vote, are needed for every write.
-            let (file, pages) = [("raft.db", &[1, 3, 4, 5, 6][..]), ("snapshots.db", &[0, 1, 2, 3, 4])]
-                [random.below(2) as usize];
+            let (file, pages) =
+                [("raft.db", &[1, 3, 4, 5, 6][..]), ("snapshots.db", &[0, 1, 2, 3, 4])]
+                    [random.below(2) as usize];
             let page = 4096 * pages[random.below(pages.len() as u64) as usize];
             // A page's structure is at its two ends.
-            let at = page + [random.below(64), 4095 - random.below(512)][random.below(2) as usize] as usize;
+            let at = page
+                + [random.below(64), 4095 - random.below(512)][random.below(2) as usize] as usize;
             let (is_zeroed, bit) = (random.below(4) == 0, random.below(8));
             disk.lock().unwrap().corrupt(file, |bytes| match is_zeroed {
                 true => bytes[at / 512 * 512..][..512].fill(0),

@@ -43,7 +43,8 @@ pub(super) fn check(db: &Connection) -> Result<(), StoreError> {
     while read(db, at, &mut frame)? {
         let (head, page) = frame.split_at(FRAME_HEADER_BYTES);
         let is_intact = word(head, 8) == salt
-            && checksum(is_big_endian, checksum(is_big_endian, stored, &head[..8]), page) == word(head, 16);
+            && checksum(is_big_endian, checksum(is_big_endian, stored, &head[..8]), page)
+                == word(head, 16);
         match first_bad {
             None if !is_intact => first_bad = Some(at),
             Some(bad) if is_intact && follows_commit => {

@@ -202,7 +202,9 @@ impl<F: FileOps> Writer<F> {
     /// Starts the queued jobs and waits for a reply.
     pub(super) async fn start_and_wait<T>(&self, reply: Reply<T>) -> Result<T, StoreError> {
         self.start_jobs();
-        reply.await.unwrap_or_else(|_| Err(self.shared.poison.error().unwrap_or(StoreError::Closed)))
+        reply
+            .await
+            .unwrap_or_else(|_| Err(self.shared.poison.error().unwrap_or(StoreError::Closed)))
     }
 
     /// Finishes the waiting jobs, checkpoints and closes the file.
@@ -318,7 +320,8 @@ impl<F: FileOps> WriterShared<F> {
             (Turn::Batch(jobs, piggyback), Some(core)) => core.batch(jobs, piggyback),
             (Turn::Idle, Some(core)) => core.idle(),
             (Turn::End(End::Close(done), piggyback), slot) => {
-                let closed = slot.take().map_or(Err(StoreError::Closed), |core| core.close(piggyback));
+                let closed =
+                    slot.take().map_or(Err(StoreError::Closed), |core| core.close(piggyback));
                 // The caller of `close` may be gone; the file is closed anyway.
                 drop(done.send(closed));
             }

@@ -182,7 +182,11 @@ mod tests {
         assert_eq!(leader.close_batch(true), DT_MAX.as_millis() as u64);
         for _ in 0..100 {
             clock.advance(1_000);
-            assert_eq!(leader.close_batch(true), 1, "later batches add only their own elapsed time");
+            assert_eq!(
+                leader.close_batch(true),
+                1,
+                "later batches add only their own elapsed time"
+            );
         }
         assert_eq!(leader.stalls(), 1);
         clock.advance(5_000_000);

@@ -52,7 +52,10 @@ struct ConnectionThread {
 
 impl ConnectionThreads {
     pub fn start(count: usize) -> io::Result<ConnectionThreads> {
-        (0..count).map(|_| ConnectionThread::start()).collect::<io::Result<_>>().map(ConnectionThreads)
+        (0..count)
+            .map(|_| ConnectionThread::start())
+            .collect::<io::Result<_>>()
+            .map(ConnectionThreads)
     }
 
     pub fn runtimes(&self) -> Vec<Handle> {
@@ -85,7 +88,10 @@ impl ConnectionThread {
         std::thread::Builder::new().name("raftlock-conn".into()).spawn(move || {
             let _exits = exits;
             let mut builder = Builder::new_current_thread();
-            builder.enable_all().on_thread_park(notify_now).global_queue_interval(REMOTE_WAKE_INTERVAL);
+            builder
+                .enable_all()
+                .on_thread_park(notify_now)
+                .global_queue_interval(REMOTE_WAKE_INTERVAL);
             match builder.build() {
                 Ok(runtime) => {
                     let _ = started.send(Ok(runtime.handle().clone()));
@@ -169,7 +175,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_notification_is_deferred_and_arrives_even_if_the_thread_is_never_idle() {
-        let (threads, notify) = (ConnectionThreads::start(1).expect("a thread"), Arc::new(Notify::new()));
+        let (threads, notify) =
+            (ConnectionThreads::start(1).expect("a thread"), Arc::new(Notify::new()));
         let runtime = &threads.runtimes()[0];
         runtime.spawn(async {
             loop {

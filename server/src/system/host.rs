@@ -103,7 +103,8 @@ fn group_limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64
         let directories = group.ancestors().take_while(|directory| directory.starts_with(root));
         // Without a limit, the file contains "max" or a number larger than any real memory size.
         limits.extend(
-            directories.filter_map(|directory| read(&directory.join(file))?.trim().parse::<u64>().ok()),
+            directories
+                .filter_map(|directory| read(&directory.join(file))?.trim().parse::<u64>().ok()),
         );
     }
     limits
@@ -132,7 +133,8 @@ mod tests {
     #[test]
     fn this_process_has_memory_and_started_after_2020() {
         let usage = process_usage();
-        let is_plausible = |usage: &ProcessUsage| usage.memory_bytes > 1 << 16 && usage.started > 1.577e9;
+        let is_plausible =
+            |usage: &ProcessUsage| usage.memory_bytes > 1 << 16 && usage.started > 1.577e9;
         assert_eq!(usage.as_ref().is_some_and(is_plausible), cfg!(target_os = "linux"));
     }
 }

@@ -27,7 +27,11 @@ pub struct PriorityGuard<'a, T> {
 
 impl<T> PriorityMutex<T> {
     pub fn new(value: T) -> PriorityMutex<T> {
-        PriorityMutex { among_connections: Mutex::new(()), next: Mutex::new(()), value: Mutex::new(value) }
+        PriorityMutex {
+            among_connections: Mutex::new(()),
+            next: Mutex::new(()),
+            value: Mutex::new(value),
+        }
     }
 
     /// Ignores poisoning, as [`lock`] does.

@@ -24,9 +24,14 @@ pub fn bytes(text: &str) -> Result<u64, String> {
         "KiB" | "Ki" | "K" => 1 << 10,
         "MiB" | "Mi" | "M" => 1 << 20,
         "GiB" | "Gi" | "G" => 1 << 30,
-        _ => return Err("expected a number of bytes or a size such as 64KiB, 64MiB or 1GiB".to_owned()),
+        _ => {
+            return Err(
+                "expected a number of bytes or a size such as 64KiB, 64MiB or 1GiB".to_owned()
+            );
+        }
     };
-    let count: u64 =
-        digits.parse().map_err(|_| "expected a number of bytes or a size such as 64MiB".to_owned())?;
+    let count: u64 = digits
+        .parse()
+        .map_err(|_| "expected a number of bytes or a size such as 64MiB".to_owned())?;
     count.checked_mul(unit).ok_or_else(|| "the size is too large".to_owned())
 }

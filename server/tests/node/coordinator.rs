@@ -93,7 +93,8 @@ async fn lock_waits_for_another_holder_and_try_lock_does_not() {
         async move { coordinator.lock("k", LONG).await }
     });
     let client = coordinator.client().expect("connected");
-    eventually("it waits", async || (client.get("k").await.ok()?.queue_length == 1).then_some(())).await;
+    eventually("it waits", async || (client.get("k").await.ok()?.queue_length == 1).then_some(()))
+        .await;
     assert!(matches!(coordinator.lock("k", LONG).await, Err(CoordinatorError::InUse { .. })));
     assert!(is_not_held(coordinator.release("k").await), "the lock is not granted yet");
     let token = other.token();
@@ -110,10 +111,13 @@ async fn a_dropped_lock_call_leaves_the_queue_and_can_be_retried() {
     let coordinator = single_server(dir.path()).await;
     let client = coordinator.client().expect("connected");
     let other = client.lock("k").await.expect("granted");
-    let waited = tokio::time::timeout(Duration::from_millis(100), coordinator.lock("k", LONG)).await;
+    let waited =
+        tokio::time::timeout(Duration::from_millis(100), coordinator.lock("k", LONG)).await;
     assert!(waited.is_err(), "it is held by another");
-    eventually("the queue empties", async || (client.get("k").await.ok()?.queue_length == 0).then_some(()))
-        .await;
+    eventually("the queue empties", async || {
+        (client.get("k").await.ok()?.queue_length == 0).then_some(())
+    })
+    .await;
     other.release().await.expect("released");
     in_time(coordinator.lock("k", LONG)).await.expect("the lock can be requested again");
     coordinator.shutdown().await;
@@ -144,7 +148,8 @@ async fn concurrent_renewals_and_a_release_run_in_call_order() {
 #[tokio::test]
 async fn calls_fail_while_disconnected_and_work_after_reconnecting() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let coordinator = Arc::new(Coordinator::new("127.0.0.1:0", Vec::<String>::new(), config(dir.path())));
+    let coordinator =
+        Arc::new(Coordinator::new("127.0.0.1:0", Vec::<String>::new(), config(dir.path())));
     let is_not_connected = |error| matches!(error, CoordinatorError::NotConnected);
     assert!(is_not_connected(coordinator.lock("k", LONG).await.expect_err("no server")));
     assert!(is_not_connected(coordinator.client().expect_err("no server")));
@@ -157,7 +162,10 @@ async fn calls_fail_while_disconnected_and_work_after_reconnecting() {
         async move { coordinator.lock("other", LONG).await }
     });
     let client = coordinator.client().expect("connected");
-    eventually("it waits", async || (client.get("other").await.ok()?.queue_length == 1).then_some(())).await;
+    eventually("it waits", async || {
+        (client.get("other").await.ok()?.queue_length == 1).then_some(())
+    })
+    .await;
 
     in_time(coordinator.shutdown()).await;
     assert!(is_not_connected(in_time(waiting).await.expect("no panic").expect_err("shut down")));
@@ -192,7 +200,8 @@ async fn a_coordinator_can_be_shut_down_during_cluster_discovery() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     // No server listens at the seed address.
     let seeds = raftlock_testing::wires::FreePorts::take(1);
-    let coordinator = Arc::new(Coordinator::new("127.0.0.1:0", &seeds.addresses, config(dir.path())));
+    let coordinator =
+        Arc::new(Coordinator::new("127.0.0.1:0", &seeds.addresses, config(dir.path())));
     let connecting = tokio::spawn({
         let coordinator = coordinator.clone();
         async move { coordinator.connect().await }
@@ -205,7 +214,8 @@ async fn a_coordinator_can_be_shut_down_during_cluster_discovery() {
 
 #[tokio::test]
 async fn connect_reports_an_invalid_server_configuration() {
-    let coordinator = Coordinator::new("nowhere", ["127.0.0.1:7946"], Node::builder().data_dir("x"));
+    let coordinator =
+        Coordinator::new("nowhere", ["127.0.0.1:7946"], Node::builder().data_dir("x"));
     let error = coordinator.connect().await.expect_err("an invalid address");
     assert!(error.to_string().contains("bind"), "{error}");
 }

@@ -55,12 +55,16 @@ async fn one_flipped_byte_in_a_log_row_keeps_the_server_from_starting() {
     {
         let connection = Connection::open(&raft).expect("a SQLite file");
         let select = "SELECT data FROM log WHERE idx = ?1";
-        let mut data: Vec<u8> = connection.query_row(select, [row], |row| row.get(0)).expect("the row");
+        let mut data: Vec<u8> =
+            connection.query_row(select, [row], |row| row.get(0)).expect("the row");
         let middle = data.len() / 2;
         data[middle] ^= 1;
-        connection.execute("UPDATE log SET data = ?1 WHERE idx = ?2", (data, row)).expect("changed");
+        connection
+            .execute("UPDATE log SET data = ?1 WHERE idx = ?2", (data, row))
+            .expect("changed");
     }
-    let error = Node::start(config.clone(), Environment::default()).await.err().expect("startup fails");
+    let error =
+        Node::start(config.clone(), Environment::default()).await.err().expect("startup fails");
     assert!(matches!(error, NodeError::Store(_)), "{error}");
     let message = error.to_string();
     assert!(message.contains("raft.db") && message.contains(&row.to_string()), "{message}");
@@ -84,7 +88,8 @@ async fn a_restarted_server_keeps_its_locks_and_its_identity() {
 /// Returns the log index of that batch.
 fn tamper(data: &Path, change: impl Fn(Batch) -> Option<Batch>) -> u64 {
     let connection = Connection::open(data.join("raft.db")).expect("a SQLite file");
-    let mut rows = connection.prepare("SELECT idx, data FROM log ORDER BY idx DESC").expect("a log");
+    let mut rows =
+        connection.prepare("SELECT idx, data FROM log ORDER BY idx DESC").expect("a log");
     let rows: Vec<(i64, Vec<u8>)> = rows
         .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))
         .expect("a log")
@@ -127,7 +132,9 @@ async fn a_server_whose_lock_table_diverges_from_the_leader_stops() {
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader).await;
     for n in 0..20 {
-        assert!(client.lock(request(format!("early-{n}"))).await.expect("granted").into_inner().success);
+        assert!(
+            client.lock(request(format!("early-{n}"))).await.expect("granted").into_inner().success
+        );
     }
     let diverged = cluster.follower().await;
     let applied = cluster.status(leader).applied_index;
@@ -162,7 +169,14 @@ async fn a_server_whose_lock_table_diverges_from_the_leader_stops() {
 
     for at in (0..3).filter(|at| *at != diverged) {
         let mut client = cluster.client(at).await;
-        assert!(client.lock(request(format!("after-{at}"))).await.expect("granted").into_inner().success);
+        assert!(
+            client
+                .lock(request(format!("after-{at}")))
+                .await
+                .expect("granted")
+                .into_inner()
+                .success
+        );
     }
     cluster.end().await;
 }

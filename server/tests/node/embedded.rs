@@ -36,13 +36,17 @@ async fn a_leader_crash_loses_only_the_guards_of_its_own_client() {
     let mut guards = Vec::new();
     for (at, client) in clients.iter().enumerate() {
         let ttl = if at == leader { Duration::from_secs(3) } else { LONG };
-        guards.push(in_time(client.lock(format!("of-{at}")).ttl(ttl).into_future()).await.expect("granted"));
+        guards.push(
+            in_time(client.lock(format!("of-{at}")).ttl(ttl).into_future()).await.expect("granted"),
+        );
     }
     trio.kill(leader).await;
 
     let orphan = guards.remove(leader);
     let survivor = (leader + 1) % 3;
-    let next = in_time(clients[survivor].lock(orphan.name()).ttl(LONG).into_future()).await.expect("granted");
+    let next = in_time(clients[survivor].lock(orphan.name()).ttl(LONG).into_future())
+        .await
+        .expect("granted");
     assert!(!orphan.is_held(), "the old guard must be lost before the next grant");
     assert!(next.token() > orphan.token());
     for guard in &guards {
@@ -64,8 +68,10 @@ async fn a_server_that_shuts_down_releases_its_locks_to_waiters() {
     let waiter = trio.node(staying).client();
     let waiting = tokio::spawn(async move { waiter.lock("k").ttl(LONG).await });
     let watcher = trio.node(staying).client();
-    eventually("a waiter is queued", async || (watcher.get("k").await.ok()?.queue_length == 1).then_some(()))
-        .await;
+    eventually("a waiter is queued", async || {
+        (watcher.get("k").await.ok()?.queue_length == 1).then_some(())
+    })
+    .await;
 
     let node = trio.nodes[leaving].take().expect("it is up");
     in_time(tokio::spawn(node.shutdown())).await.expect("no panic");
@@ -79,7 +85,13 @@ async fn a_server_that_shuts_down_releases_its_locks_to_waiters() {
 async fn a_partitioned_server_loses_its_guards_before_the_locks_are_granted_again() {
     let trio = Cluster::start(3).await;
     let partitioned = trio.leader().await;
-    let guard = trio.node(partitioned).client().lock("k").ttl(Duration::from_secs(2)).await.expect("granted");
+    let guard = trio
+        .node(partitioned)
+        .client()
+        .lock("k")
+        .ttl(Duration::from_secs(2))
+        .await
+        .expect("granted");
     trio.isolate(partitioned);
     let other = trio.node((partitioned + 1) % 3).client();
     let next = in_time(other.lock("k").ttl(LONG).into_future()).await.expect("granted");
@@ -88,7 +100,8 @@ async fn a_partitioned_server_loses_its_guards_before_the_locks_are_granted_agai
     assert!(next.token() > guard.token());
     trio.heal();
     // The client still works after it has lost its guard.
-    let late = in_time(trio.node(partitioned).client().lock("late").into_future()).await.expect("granted");
+    let late =
+        in_time(trio.node(partitioned).client().lock("late").into_future()).await.expect("granted");
     drop((late, next));
     trio.end().await;
 }
@@ -138,7 +151,8 @@ async fn the_client_port_is_opened_only_if_configured() {
     assert_eq!(node.client_address(), "");
     node.shutdown().await;
 
-    let node = embedded(&dir.path().join("open")).bind("127.0.0.1:0").listen("127.0.0.1:0").name("open");
+    let node =
+        embedded(&dir.path().join("open")).bind("127.0.0.1:0").listen("127.0.0.1:0").name("open");
     let node = node.start().await.expect("it starts");
     let outside = in_time(Client::connect(node.client_address())).await.expect("connected");
     let guard = in_time(node.client().lock("k").into_future()).await.expect("granted");
@@ -156,7 +170,8 @@ async fn member_events_report_joins_and_leader_changes() {
     let mut events = trio.node(other).member_events();
     let mut joined = Vec::new();
     while joined.len() < 3 {
-        if let MemberEvent::Joined(member) = in_time(events.next()).await.expect("the server is up") {
+        if let MemberEvent::Joined(member) = in_time(events.next()).await.expect("the server is up")
+        {
             joined.push(member.name);
         }
     }
@@ -213,13 +228,17 @@ async fn the_client_of_a_leader_with_a_stalled_disk_keeps_its_lock() {
     let writers = disks.clone().map(WriterMode::Behind);
     // Any election during the stall would strand the client, so a busy machine must not cause one.
     let patient = |config: &mut Config| {
-        (config.election_min, config.election_max) = (Duration::from_secs(3), Duration::from_secs(4))
+        (config.election_min, config.election_max) =
+            (Duration::from_secs(3), Duration::from_secs(4))
     };
-    let trio =
-        Cluster::start_on(3, patient, move |at, rest| Environment { writer: writers[at].clone(), ..rest })
-            .await;
+    let trio = Cluster::start_on(3, patient, move |at, rest| Environment {
+        writer: writers[at].clone(),
+        ..rest
+    })
+    .await;
     let leader = trio.leader().await;
-    let guard = trio.node(leader).client().lock("k").ttl(Duration::from_secs(9)).await.expect("granted");
+    let guard =
+        trio.node(leader).client().lock("k").ttl(Duration::from_secs(9)).await.expect("granted");
     disks[leader].shut();
     let stall = Duration::from_secs(raftlock_harness::sweep_size(30, 60));
     tokio::time::timeout(stall, guard.lost()).await.expect_err("the lock stays held");

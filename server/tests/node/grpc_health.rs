@@ -11,7 +11,8 @@ use crate::coordinator::in_time;
 
 async fn connect(cluster: &Cluster) -> HealthClient<raftlock::ServerChannel> {
     let target = ConnectTarget::named(cluster.endpoints().trim_start_matches("http://"));
-    let connection = (ClientEnvironment::production().dial)(target.clone()).await.expect("it listens");
+    let connection =
+        (ClientEnvironment::production().dial)(target.clone()).await.expect("it listens");
     HealthClient::new(raftlock::channel(connection, &target, None, PATIENCE).await.expect("HTTP/2"))
 }
 
@@ -39,6 +40,9 @@ async fn a_watch_of_an_unknown_service_reports_that_and_stays_open() {
     let mut watch = health.watch(request("other")).await.expect("a stream").into_inner();
     let first = in_time(watch.message()).await.expect("no error").expect("a status");
     assert_eq!(first.status(), ServingStatus::ServiceUnknown);
-    assert_eq!(health.check(request("other")).await.expect_err("unknown").code(), tonic::Code::NotFound);
+    assert_eq!(
+        health.check(request("other")).await.expect_err("unknown").code(),
+        tonic::Code::NotFound
+    );
     assert!(watch.message().now_or_never().is_none(), "the stream has closed");
 }

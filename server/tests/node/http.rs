@@ -44,7 +44,8 @@ async fn a_failed_server_is_live_and_reports_why_it_is_not_ready() {
         config.data_dir = "http-fails".into();
         with_port(config);
     };
-    let simulated = |_, environment| Environment { vfs: Some(simdisk::VFS.to_owned()), ..environment };
+    let simulated =
+        |_, environment| Environment { vfs: Some(simdisk::VFS.to_owned()), ..environment };
     let mut cluster = TestCluster::start_on(1, change, simulated).await;
     let mut node = cluster.nodes[0].take().expect("it is up");
     let port = port(&node);

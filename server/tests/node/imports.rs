@@ -18,8 +18,10 @@ struct Modules<'a> {
 /// Builds the graph from `(path, code)` pairs, with paths relative to the crate's source directory. Dependencies between a
 /// `mod.rs` (or the crate root) and its own submodules are allowed in both directions, and so are left out.
 pub fn uses<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Uses {
-    let code: BTreeMap<Path, &str> = files.into_iter().map(|(name, code)| (module(name), code)).collect();
-    let imports = code.iter().map(|(module, code)| (module.clone(), paths_after("use ", code))).collect();
+    let code: BTreeMap<Path, &str> =
+        files.into_iter().map(|(name, code)| (module(name), code)).collect();
+    let imports =
+        code.iter().map(|(module, code)| (module.clone(), paths_after("use ", code))).collect();
     let modules = Modules { code, imports };
     let mut uses = Uses::new();
     for (user, code) in &modules.code {
@@ -46,7 +48,9 @@ impl Modules<'_> {
     fn module_of(&self, user: &[String], path: &[String]) -> Option<Path> {
         let is_module = |path: &Path| self.code.contains_key(path);
         let mut found = if path[0] == "crate" { Path::new() } else { user.to_vec() };
-        if !["crate", "super", "self"].contains(&path[0].as_str()) && !is_module(&below(user, &path[0])) {
+        if !["crate", "super", "self"].contains(&path[0].as_str())
+            && !is_module(&below(user, &path[0]))
+        {
             return None;
         }
         for name in path {
@@ -57,8 +61,9 @@ impl Modules<'_> {
                 _ => {
                     // A `mod.rs` may re-export the item from one of its submodules.
                     let mut imports = self.imports[&found].iter();
-                    let from =
-                        imports.find(|from| from.last() == Some(name) && is_module(&below(&found, &from[0])));
+                    let from = imports.find(|from| {
+                        from.last() == Some(name) && is_module(&below(&found, &from[0]))
+                    });
                     return from.and_then(|from| self.module_of(&found, from)).or(Some(found));
                 }
             }

@@ -38,7 +38,10 @@ fn a_power_cut_during_a_checkpoint_or_wal_reuse_loses_nothing() {
             rig.boot(media.crash(at as u64, [0, 50, 100][at % 3]));
             let store = rig.open().unwrap_or_else(|e| panic!("event {at}: {e}"));
             let len = store.log_state().last.unwrap() + 1;
-            assert!(len == acked || len == acked + 1, "event {at}: {len} rows, {acked} acknowledged");
+            assert!(
+                len == acked || len == acked + 1,
+                "event {at}: {len} rows, {acked} acknowledged"
+            );
             images += 1;
         }
     }
@@ -76,7 +79,10 @@ fn a_corrupt_wal_is_never_replayed_over_newer_pages() {
             media.file_mut("raft.db-wal").unwrap()[byte] ^= 1;
             rig.boot(media);
             let store = rig.open().unwrap_or_else(|e| panic!("{what}, byte {byte}: {e}"));
-            assert!(whole_log(&store) == expected, "{what}, byte {byte} of the WAL: the log differs");
+            assert!(
+                whole_log(&store) == expected,
+                "{what}, byte {byte} of the WAL: the log differs"
+            );
             store.abandon();
         }
     }
@@ -100,7 +106,10 @@ fn a_failed_checkpoint_poisons_the_store_after_acknowledging_the_commit() {
     rig.disk.lock().unwrap().fail_at(last, Fault::Eio);
     calls(&rig, &store);
     assert_eq!(store.stats().log.checkpoints, 1);
-    assert!(store.poisoned().borrow().is_some(), "the store is poisoned after acknowledging the write");
+    assert!(
+        store.poisoned().borrow().is_some(),
+        "the store is poisoned after acknowledging the write"
+    );
     rig.power_cut(1, 0);
     assert_eq!(rig.open().unwrap().log_state().last, Some(7));
 }
@@ -169,7 +178,10 @@ fn a_failed_snapshot_write_also_stops_log_writes() {
     let ops = rig.ops();
     rig.disk.lock().unwrap().fail_at(ops + 1, Fault::Enospc);
     assert!(now(store.append_chunk("s", 0, bytes("x"))).is_err());
-    assert!(matches!(*store.poisoned().borrow(), Some(StoreError::DiskFull { file: "snapshots.db", .. })));
+    assert!(matches!(
+        *store.poisoned().borrow(),
+        Some(StoreError::DiskFull { file: "snapshots.db", .. })
+    ));
     assert!(matches!(now(store.save_vote(bytes("v"))), Err(StoreError::Poisoned(_))));
 }
 
@@ -182,7 +194,11 @@ fn an_abandoned_or_dropped_store_writes_nothing() {
         let ops = rig.ops();
         leave(&store);
         drop(store);
-        assert_eq!(rig.ops(), ops, "a connection that is dropped would checkpoint and delete the WAL");
+        assert_eq!(
+            rig.ops(),
+            ops,
+            "a connection that is dropped would checkpoint and delete the WAL"
+        );
         rig.power_cut(1, 0);
         assert_eq!(whole_log(&rig.open().unwrap()), rows(0..3, 10));
     }
@@ -208,7 +224,8 @@ async fn a_slow_transaction_omits_a_commit_index_that_was_set_after_it_began() {
     let (rig, fsync) = (Rig::new(), std::time::Duration::from_millis(100));
     let valve = raftlock_server::store::Valve::with_fsync_time(fsync);
     let store =
-        Store::open(StoreOptions { writer: WriterMode::Behind(valve.clone()), ..rig.options() }).unwrap();
+        Store::open(StoreOptions { writer: WriterMode::Behind(valve.clone()), ..rig.options() })
+            .unwrap();
     tokio::spawn(async move { valve.tend().await });
     let meanwhile = async {
         tokio::time::sleep(fsync / 2).await;
@@ -218,5 +235,8 @@ async fn a_slow_transaction_omits_a_commit_index_that_was_set_after_it_began() {
     tokio::join!(store.save_vote(bytes("vote")), meanwhile).0.unwrap();
     store.abandon();
     let store = rig.open().unwrap();
-    assert_eq!((store.vote(), store.log_state().last, store.committed()), (Some(bytes("vote")), None, None));
+    assert_eq!(
+        (store.vote(), store.log_state().last, store.committed()),
+        (Some(bytes("vote")), None, None)
+    );
 }

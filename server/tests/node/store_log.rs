@@ -58,8 +58,10 @@ fn an_append_is_readable_immediately_and_acknowledged_after_commit() {
     let first = Box::new(move |reply: Result<(), StoreError>| {
         reply.unwrap();
         let acked = Arc::clone(&log);
-        now(inner
-            .append(rows(1..2, 10), Box::new(move |_| acked.lock().unwrap().push("second acknowledged"))))
+        now(inner.append(
+            rows(1..2, 10),
+            Box::new(move |_| acked.lock().unwrap().push("second acknowledged")),
+        ))
         .unwrap();
         assert_eq!(now(inner.read_range(0..9, 1000)).unwrap(), rows(0..2, 10));
         log.lock().unwrap().push("second readable");

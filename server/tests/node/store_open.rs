@@ -55,7 +55,9 @@ fn a_corrupt_log_row_is_reported_with_its_index() {
     let (mut rig, mut media) = closed();
     flip(&mut media, "raft.db", &rows(13..14, 200)[0].1);
     let error = open_error(&mut rig, media);
-    let StoreError::Corrupt { file: "raft.db", table: "log", row, .. } = &error else { panic!("{error:?}") };
+    let StoreError::Corrupt { file: "raft.db", table: "log", row, .. } = &error else {
+        panic!("{error:?}")
+    };
     assert_eq!(row, "13");
     let text = error.to_string();
     assert!(text.contains("row 13") && text.contains("replace the server"), "{text}");
@@ -63,7 +65,9 @@ fn a_corrupt_log_row_is_reported_with_its_index() {
 
 #[test]
 fn a_corrupt_value_is_reported_with_its_name() {
-    for (needle, name) in [("the vote of term 7", "raft/vote"), ("the name of the node", "node/identity")] {
+    for (needle, name) in
+        [("the vote of term 7", "raft/vote"), ("the name of the node", "node/identity")]
+    {
         let (mut rig, mut media) = closed();
         flip(&mut media, "raft.db", needle.as_bytes());
         let error = open_error(&mut rig, media);
@@ -108,7 +112,10 @@ fn a_file_in_a_newer_format_is_rejected_and_left_unchanged() {
         let error = open_error(&mut rig, media.clone());
         assert!(matches!(error, StoreError::Newer { found: 2, known: 1, .. }), "{error:?}");
         assert!(error.to_string().contains(file), "{error}");
-        assert_eq!(rig.disk.lock().unwrap().file(file).unwrap(), media.file_mut(file).unwrap().as_slice());
+        assert_eq!(
+            rig.disk.lock().unwrap().file(file).unwrap(),
+            media.file_mut(file).unwrap().as_slice()
+        );
     }
 }
 
@@ -169,7 +176,10 @@ fn opening_fails_if_wal_mode_cannot_be_enabled() {
         // power cut can lose the last commit.
         append(&store, rows(0..1, 10));
         assert!(rig.disk.lock().unwrap().file("raft.db-journal").is_none(), "call {call}");
-        assert!(rig.disk.lock().unwrap().file("raft.db-wal").is_some_and(|f| !f.is_empty()), "call {call}");
+        assert!(
+            rig.disk.lock().unwrap().file("raft.db-wal").is_some_and(|f| !f.is_empty()),
+            "call {call}"
+        );
         rig.power_cut(call, 0);
         assert_eq!(whole_log(&rig.open().unwrap()), rows(0..1, 10), "call {call}");
     }

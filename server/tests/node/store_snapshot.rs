@@ -95,8 +95,9 @@ fn a_duplicate_chunk_is_accepted_and_an_invalid_one_is_rejected() {
     let store = rig.open().unwrap();
     write(&store, "s", 2, 100);
     now(store.append_chunk("s", 0, chunk(0, 100))).unwrap();
-    let misuse =
-        |result: Result<(), StoreError>| assert!(matches!(result, Err(StoreError::Misuse(_))), "{result:?}");
+    let misuse = |result: Result<(), StoreError>| {
+        assert!(matches!(result, Err(StoreError::Misuse(_))), "{result:?}")
+    };
     misuse(now(store.append_chunk("s", 0, chunk(9, 100))));
     misuse(now(store.append_chunk("s", 3, chunk(3, 100))));
     misuse(now(store.append_chunk("s", 2, chunk(2, CHUNK_BYTES_MAX + 1))));

@@ -9,15 +9,22 @@ use super::imports::{self, is_word};
 
 /// The path (relative to the workspace root) and text of each product source file.
 fn sources() -> Vec<(String, String)> {
-    let found =
-        sources_in(&["server/src", "server/cli/src", "server/lock-table/src", "client/src", "fence/src"]);
+    let found = sources_in(&[
+        "server/src",
+        "server/cli/src",
+        "server/lock-table/src",
+        "client/src",
+        "fence/src",
+    ]);
     assert!(found.len() > 50, "the sources moved: update the list of directories");
     found
 }
 
 fn sources_in(dirs: &[&str]) -> Vec<(String, String)> {
-    let root =
-        Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("server/ is in the workspace").to_owned();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("server/ is in the workspace")
+        .to_owned();
     let mut found = Vec::new();
     for dir in dirs {
         collect(&root, &root.join(dir), &mut found);
@@ -26,8 +33,10 @@ fn sources_in(dirs: &[&str]) -> Vec<(String, String)> {
 }
 
 fn collect(root: &Path, dir: &Path, found: &mut Vec<(String, String)>) {
-    let mut entries: Vec<PathBuf> =
-        fs::read_dir(dir).expect("a source directory").map(|entry| entry.expect("an entry").path()).collect();
+    let mut entries: Vec<PathBuf> = fs::read_dir(dir)
+        .expect("a source directory")
+        .map(|entry| entry.expect("an entry").path())
+        .collect();
     entries.sort();
     for path in entries {
         if path.is_dir() {
@@ -42,7 +51,10 @@ fn collect(root: &Path, dir: &Path, found: &mut Vec<(String, String)>) {
 /// The lines of a file without comments, up to its unit tests.
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let product = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-    product.lines().enumerate().map(|(at, line)| (at + 1, line.split("//").next().unwrap_or_default()))
+    product
+        .lines()
+        .enumerate()
+        .map(|(at, line)| (at + 1, line.split("//").next().unwrap_or_default()))
 }
 
 /// Fails if `word` is used as a path (`word::`, `use word`) outside of `allowed`.
@@ -100,8 +112,17 @@ fn tonic_is_used_only_in_network_facing_code() {
 
 #[test]
 fn the_lock_table_has_no_io_or_nondeterminism() {
-    let outside =
-        ["tokio", "tracing", "std::time", "std::fs", "std::net", "std::thread", "rand", "HashMap", "HashSet"];
+    let outside = [
+        "tokio",
+        "tracing",
+        "std::time",
+        "std::fs",
+        "std::net",
+        "std::thread",
+        "rand",
+        "HashMap",
+        "HashSet",
+    ];
     let mut wrong = Vec::new();
     for (name, text) in sources() {
         if !name.starts_with("server/lock-table/") {
@@ -121,8 +142,13 @@ fn the_lock_table_has_no_io_or_nondeterminism() {
 #[test]
 fn clocks_are_read_in_the_clock_files_only() {
     let clock_files = ["server/src/system/clock.rs", "client/src/system/steady.rs"];
-    let reads =
-        ["std::time::Instant::now", "SystemTime::now", "clock_gettime", "CLOCK_BOOTTIME", "UNIX_EPOCH"];
+    let reads = [
+        "std::time::Instant::now",
+        "SystemTime::now",
+        "clock_gettime",
+        "CLOCK_BOOTTIME",
+        "UNIX_EPOCH",
+    ];
     let mut wrong = Vec::new();
     for (name, text) in sources() {
         // The command line may show the current time to its users.
@@ -131,8 +157,9 @@ fn clocks_are_read_in_the_clock_files_only() {
         }
         let std_instant = text.contains("use std::time::{") && text.contains("Instant");
         for (line, code) in code_lines(&text) {
-            let from_std =
-                std_instant && code.contains(" Instant::now") && !text.contains("tokio::time::{Instant");
+            let from_std = std_instant
+                && code.contains(" Instant::now")
+                && !text.contains("tokio::time::{Instant");
             if reads.iter().any(|read| code.contains(read))
                 || from_std && !text.contains("tokio::time::Instant")
             {
@@ -147,7 +174,10 @@ fn clocks_are_read_in_the_clock_files_only() {
 fn uses(crate_dir: &str, sources: &[(String, String)]) -> imports::Uses {
     let of_crate = |(name, text): &(String, String)| {
         let name = name.strip_prefix(crate_dir)?.strip_prefix('/')?;
-        Some((name.to_owned(), code_lines(text).flat_map(|(_, code)| [code, "\n"]).collect::<String>()))
+        Some((
+            name.to_owned(),
+            code_lines(text).flat_map(|(_, code)| [code, "\n"]).collect::<String>(),
+        ))
     };
     let files: Vec<(String, String)> = sources.iter().filter_map(of_crate).collect();
     imports::uses(files.iter().map(|(name, code)| (name.as_str(), code.as_str())))
@@ -176,13 +206,17 @@ fn each_server_layer_uses_only_lower_layers() {
 #[test]
 fn each_sdk_layer_uses_only_lower_layers() {
     let api = "stub locker builder client watch lock guard sigterm";
-    assert_layers("client/src", &format!("{api} keeper events session net error info schedule system"));
+    assert_layers(
+        "client/src",
+        &format!("{api} keeper events session net error info schedule system"),
+    );
 }
 
 #[test]
 fn each_gateway_layer_uses_only_those_below_it_in_the_crates_documentation() {
-    let rows =
-        include_str!("../../../gateway/src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! | `"));
+    let rows = include_str!("../../../gateway/src/lib.rs")
+        .lines()
+        .filter_map(|line| line.strip_prefix("//! | `"));
     let modules: String = rows.filter_map(|row| row.split('|').next()).collect();
     assert_layers("gateway/src", &modules.replace(['`', ','], ""));
 }
@@ -190,7 +224,10 @@ fn each_gateway_layer_uses_only_those_below_it_in_the_crates_documentation() {
 /// `order` lists a crate's modules from top to bottom. Each may use only those below it.
 fn assert_layers(crate_dir: &str, order: &str) {
     let layer = |name: &str| {
-        order.split(' ').position(|other| other == name).unwrap_or_else(|| panic!("{name} has no layer"))
+        order
+            .split(' ')
+            .position(|other| other == name)
+            .unwrap_or_else(|| panic!("{name} has no layer"))
     };
     let mut up = Vec::new();
     for (user, others) in &uses(crate_dir, &sources_in(&[crate_dir]))[""] {
@@ -245,7 +282,11 @@ fn a_dependency_cycle_is_detected() {
     for way in ways_to_b {
         assert_eq!(cycle(way, ""), 0, "{way}");
         assert_eq!(cycle(way, "use super::a::A;"), 3, "{way}");
-        assert_eq!(cycle(way, "// super::a\n#[cfg(test)]\nmod tests { use super::super::a; }"), 0, "{way}");
+        assert_eq!(
+            cycle(way, "// super::a\n#[cfg(test)]\nmod tests { use super::super::a; }"),
+            0,
+            "{way}"
+        );
     }
     assert_eq!(cycle("use super::g::c::C;", ""), 2, "a directory and a sibling file");
     assert_eq!(

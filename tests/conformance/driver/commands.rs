@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use raftlock::{CancellationToken, Client, Error, GuardState, LockBuilder, LockGuard, LockInfo, LostReason};
+use raftlock::{
+    CancellationToken, Client, Error, GuardState, LockBuilder, LockGuard, LockInfo, LostReason,
+};
 use raftlock_testing::Stub;
 use tokio::sync::{mpsc, oneshot};
 
@@ -45,7 +47,11 @@ impl Driver {
     }
 
     /// Executes a command, and returns its final output line, if it has one.
-    pub async fn run(self: Arc<Self>, id: &str, command: &[&str]) -> anyhow::Result<Option<String>> {
+    pub async fn run(
+        self: Arc<Self>,
+        id: &str,
+        command: &[&str],
+    ) -> anyhow::Result<Option<String>> {
         let client = &self.client;
         Ok(Some(match *command {
             ["lock", names, ref options @ ..] => {
@@ -72,12 +78,14 @@ impl Driver {
                 "blocked".into()
             }
             [order @ ("finish" | "fail")] => {
-                let _ = locked(&self.waiting).remove(id).map(|waiting| waiting.send(order == "finish"));
+                let _ =
+                    locked(&self.waiting).remove(id).map(|waiting| waiting.send(order == "finish"));
                 return Ok(None);
             }
             ["get", name] => state(&client.get(name).await?),
             [kind @ ("watch" | "watchall"), name] => {
-                let mut watch = if kind == "watch" { client.watch(name) } else { client.watch_all(name) };
+                let mut watch =
+                    if kind == "watch" { client.watch(name) } else { client.watch_all(name) };
                 loop {
                     match watch.next().await? {
                         lock if kind == "watch" => println!("{id} {}", state(&lock)),
@@ -87,8 +95,12 @@ impl Driver {
             }
             ["list", prefix] => {
                 let locks = client.list(prefix).await?.into_iter();
-                let token = |token: Option<raftlock::FencingToken>| token.map_or(0, |token| token.get());
-                format!("locks {}", joined(locks.map(|lock| format!("{}={}", lock.name, token(lock.token)))))
+                let token =
+                    |token: Option<raftlock::FencingToken>| token.map_or(0, |token| token.get());
+                format!(
+                    "locks {}",
+                    joined(locks.map(|lock| format!("{}={}", lock.name, token(lock.token))))
+                )
             }
             ["revoke", name, token, reason] => {
                 format!(
@@ -122,10 +134,14 @@ impl Driver {
         let take = || locked(&self.held).remove(id).ok_or(Error::Lost(LostReason::Released));
         Ok(match *command {
             ["check"] => {
-                if self.ask(id, LockGuard::is_held).unwrap_or(false) { "valid" } else { "invalid" }.into()
+                if self.ask(id, LockGuard::is_held).unwrap_or(false) { "valid" } else { "invalid" }
+                    .into()
             }
             ["remaining"] => {
-                format!("remaining {}", self.ask(id, LockGuard::remaining).unwrap_or_default().as_millis())
+                format!(
+                    "remaining {}",
+                    self.ask(id, LockGuard::remaining).unwrap_or_default().as_millis()
+                )
             }
             ["extend", ms] => {
                 let ttl = millis(ms)?;
@@ -194,8 +210,15 @@ impl Driver {
             driver.work(&id, guard, is_stubborn).await
         };
         let outcome = match kind {
-            "block" => request.lock.with_lock(work).await.unwrap_or_else(|error| Err(error.into())).map(Some),
-            "lead" => request.lock.lead(work).await.unwrap_or_else(|error| Err(error.into())).map(Some),
+            "block" => request
+                .lock
+                .with_lock(work)
+                .await
+                .unwrap_or_else(|error| Err(error.into()))
+                .map(Some),
+            "lead" => {
+                request.lock.lead(work).await.unwrap_or_else(|error| Err(error.into())).map(Some)
+            }
             "once" => request.lock.once(request.keep, work).await,
             _ => request.lock.every(request.schedule, work).await,
         };
@@ -204,7 +227,9 @@ impl Driver {
             Ok(None) if kind == "once" => "done".into(),
             Ok(None) => format!("done {}", self.last_run(name).await?.as_millis()),
             Err(JobError::Failed) => "failed".into(),
-            Err(JobError::Lock(Error::Lost(LostReason::ClientClosed) | Error::Closed)) => "cancelled".into(),
+            Err(JobError::Lock(Error::Lost(LostReason::ClientClosed) | Error::Closed)) => {
+                "cancelled".into()
+            }
             Err(JobError::Lock(Error::Lost(_) | Error::MayRunAgain(_))) => "unsure".into(),
             Err(JobError::Lock(error)) => return Err(error.into()),
         })
@@ -224,8 +249,11 @@ impl Driver {
         let (waiting, order) = oneshot::channel();
         locked(&self.waiting).insert(id.to_owned(), waiting);
         println!("{id} working {}", guard.token());
-        let order =
-            if is_stubborn { tokio::task::block_in_place(|| order.blocking_recv()) } else { order.await };
+        let order = if is_stubborn {
+            tokio::task::block_in_place(|| order.blocking_recv())
+        } else {
+            order.await
+        };
         if order == Ok(true) { Ok(()) } else { Err(JobError::Failed) }
     }
 }

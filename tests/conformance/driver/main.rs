@@ -10,7 +10,8 @@ use std::sync::Arc;
 use raftlock::Error;
 
 fn main() -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let is_fixture = std::env::var_os("DRIVER_FIXTURE").is_some();
     let fixture = is_fixture.then(|| runtime.block_on(raftlock_testing::Servers::start(1)));
     let driver = Arc::new(setup::driver(fixture.as_ref())?);

@@ -29,7 +29,8 @@ pub fn request(client: &Client, names: &str, options: &[&str]) -> anyhow::Result
             ("renew", flag) => lock = lock.auto_renew(flag != "0"),
             ("shared", _) => lock = lock.shared(),
             ("permits", permits) => {
-                let (permits, capacity) = permits.split_once('/').context("permits are N/CAPACITY")?;
+                let (permits, capacity) =
+                    permits.split_once('/').context("permits are N/CAPACITY")?;
                 lock = lock.permits(permits.parse()?, capacity.parse()?);
             }
             ("meta", entry) => {

@@ -30,7 +30,9 @@ pub fn driver(fixture: Option<&Servers>) -> anyhow::Result<Driver> {
     }
     if let Some(directory) = variable("TLS_PEM") {
         let read = |file| std::fs::read(Path::new(&directory).join(file));
-        builder = builder.tls_ca_pem(read("ca.crt")?).tls_identity_pem(read("tls.crt")?, read("tls.key")?);
+        builder = builder
+            .tls_ca_pem(read("ca.crt")?)
+            .tls_identity_pem(read("tls.crt")?, read("tls.key")?);
     }
     if variable("TLS_SYSTEM").is_some() {
         builder = builder.tls_system_roots();

@@ -69,14 +69,16 @@ pub struct Args {
 /// # Errors
 /// The client could not start.
 pub fn live(args: Args) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let mut client = Client::builder().endpoints(args.endpoints.as_str()).owner(&args.name);
         if let Some(dir) = &args.tls {
             client = client.tls(dir);
         }
         let client = client.lazy()?;
-        let shared = Shared { args, client, reporter: Arc::new(Reporter::new()), writes: Arc::default() };
+        let shared =
+            Shared { args, client, reporter: Arc::new(Reporter::new()), writes: Arc::default() };
         let (orders, told) = mpsc::channel(64);
         let listener = shared.clone();
         std::thread::spawn(move || listen(&listener, &orders));
@@ -155,7 +157,9 @@ impl App {
         self.calm().await;
         while let Some(order) = told.recv().await {
             match order {
-                HarnessCommand::Keep { name, ttl_ms } => self.keep(name, Duration::from_millis(ttl_ms)).await,
+                HarnessCommand::Keep { name, ttl_ms } => {
+                    self.keep(name, Duration::from_millis(ttl_ms)).await
+                }
                 HarnessCommand::Close => return self.close().await,
                 HarnessCommand::Calm | HarnessCommand::Wrote { .. } => {}
             }
@@ -216,8 +220,11 @@ impl App {
         let (name, asked) = (self.some_lock(), now());
         match self.shared.client.get(&name).await {
             Ok(info) => {
-                let token =
-                    info.holders.first().filter(|holder| !holder.done).map(|holder| holder.token.get());
+                let token = info
+                    .holders
+                    .first()
+                    .filter(|holder| !holder.done)
+                    .map(|holder| holder.token.get());
                 self.report(ClientReport::Read { name, token, asked });
             }
             Err(error) => self.failed("get", &error),
@@ -268,7 +275,11 @@ impl App {
     async fn lead(&mut self) {
         let (name, ttl, client) = (self.some_lock(), self.some_ttl(), self.shared.client.clone());
         let managed = tokio::sync::Mutex::new(ManagedWork::new(self, &name));
-        let led = client.lock(&name).ttl(ttl).lead(async |term| managed.lock().await.run(term).await).await;
+        let led = client
+            .lock(&name)
+            .ttl(ttl)
+            .lead(async |term| managed.lock().await.run(term).await)
+            .await;
         let ask = managed.into_inner().end().await;
         match led {
             Ok(_) => self.count("lead calls completed"),
@@ -310,7 +321,8 @@ impl App {
         let first = self.rng.usize(0..locks - 1);
         let names = vec![format!("lock-{first}"), format!("lock-{}", first + 1)];
         let (ask, ttl) = (self.asks(&names), self.some_ttl());
-        let guard = self.shared.client.lock_all(names.clone()).ttl(ttl).wait(Duration::from_secs(3)).await;
+        let guard =
+            self.shared.client.lock_all(names.clone()).ttl(ttl).wait(Duration::from_secs(3)).await;
         self.hold(names, guard.map(Some), ask).await;
     }
 
@@ -345,7 +357,9 @@ impl App {
         let at = now();
         let left = guard.remaining();
         if !left.is_zero() {
-            self.shared.reporter.report_at(at, ClientReport::Held { hold, left: left.as_nanos() as u64 });
+            self.shared
+                .reporter
+                .report_at(at, ClientReport::Held { hold, left: left.as_nanos() as u64 });
         }
         !left.is_zero()
     }
@@ -360,7 +374,11 @@ impl App {
         let guard = match guard {
             Ok(Some(guard)) => guard,
             Ok(None) => {
-                return self.report(ClientReport::Rejected { call: ask.call, names, asked: ask.asked });
+                return self.report(ClientReport::Rejected {
+                    call: ask.call,
+                    names,
+                    asked: ask.asked,
+                });
             }
             Err(error) => return self.not_granted(&error, ask),
         };
@@ -394,7 +412,11 @@ impl App {
         if self.rng.u8(0..6) == 0 && guard.annotate([("step", "2/3")]).await.is_ok() {
             self.count("annotations");
         }
-        if may_mark_done && self.rng.u8(0..16) == 0 && self.should_mark_done() && self.is_held(hold, &guard) {
+        if may_mark_done
+            && self.rng.u8(0..16) == 0
+            && self.should_mark_done()
+            && self.is_held(hold, &guard)
+        {
             return self.finish(hold, guard).await;
         }
         self.release(hold, guard).await;

@@ -28,7 +28,8 @@ impl App {
     pub(super) async fn lock_in_batch(&mut self) {
         let endpoints: Vec<String> = self.args().endpoints.split(',').map(str::to_owned).collect();
         let endpoint = &endpoints[self.rng.usize(0..endpoints.len())];
-        let Ok(Ok(channel)) = timeout(LIMIT, connect(endpoint, self.args().tls.as_deref())).await else {
+        let Ok(Ok(channel)) = timeout(LIMIT, connect(endpoint, self.args().tls.as_deref())).await
+        else {
             return;
         };
         let (mut server, name) = (RaftLockClient::new(channel), self.some_lock());
@@ -42,12 +43,16 @@ impl App {
             ..Default::default()
         };
         let (ask, sent) = (self.asks(from_ref(&name)), now());
-        let Ok(Ok(response)) = timeout(LIMIT, batch::lock(&mut server, request)).await else { return };
+        let Ok(Ok(response)) = timeout(LIMIT, batch::lock(&mut server, request)).await else {
+            return;
+        };
         if !response.success {
             let token = Some(response.fencing_token).filter(|token| *token != 0);
             return self.report(match response.done {
                 true => ClientReport::FoundDone { call: ask.call, name, token, asked: ask.asked },
-                false => ClientReport::Rejected { call: ask.call, names: vec![name], asked: ask.asked },
+                false => {
+                    ClientReport::Rejected { call: ask.call, names: vec![name], asked: ask.asked }
+                }
             });
         }
         // A tenth of the lease is reserved for clock drift.
@@ -66,10 +71,14 @@ impl App {
         self.report_at(at, ClientReport::Held { hold, left: left(at).as_nanos() as u64 });
         self.report(ClientReport::Releasing { hold });
         let fencing_token = response.fencing_token;
-        let unlock = UnlockRequest { resource_id: name, client_id, request_id, fencing_token, keep_ms: 0 };
+        let unlock =
+            UnlockRequest { resource_id: name, client_id, request_id, fencing_token, keep_ms: 0 };
         // Send the unlock twice, to simulate a retry.
-        let released = timeout(LIMIT, batch::outcomes(&mut server, vec![Operation::Unlock(unlock); 2])).await;
-        if let Ok(Ok([Outcome::Unlock(_), ..])) = released.as_ref().map(|outcomes| outcomes.as_deref()) {
+        let released =
+            timeout(LIMIT, batch::outcomes(&mut server, vec![Operation::Unlock(unlock); 2])).await;
+        if let Ok(Ok([Outcome::Unlock(_), ..])) =
+            released.as_ref().map(|outcomes| outcomes.as_deref())
+        {
             self.report(ClientReport::Released { hold });
         }
     }

@@ -137,10 +137,17 @@ impl Pace {
 
 impl Clients {
     /// Creates an empty set of clients.
-    pub(crate) fn new(seed: u64, ttl: Duration, binary: &Path, dir: &Path, tls: Option<PathBuf>) -> Clients {
+    pub(crate) fn new(
+        seed: u64,
+        ttl: Duration,
+        binary: &Path,
+        dir: &Path,
+        tls: Option<PathBuf>,
+    ) -> Clients {
         let clock = Arc::new(AtomicU64::new(0));
         let read = clock.clone();
-        let history = History::with_clock(move || Duration::from_nanos(read.load(Ordering::Relaxed)));
+        let history =
+            History::with_clock(move || Duration::from_nanos(read.load(Ordering::Relaxed)));
         let seen = Arc::new(Seen { history, clock, state: Mutex::default() });
         Clients {
             seed,
@@ -182,12 +189,19 @@ impl Clients {
         command.args(["client", "--name", &name, "--endpoints", &endpoints.join(",")]);
         command.args(self.tls.iter().flat_map(|dir| [Path::new("--tls"), dir]));
         command.args(["--seed", &(self.seed ^ ((number as u64 + 1) << 32)).to_string()]);
-        command.args(["--locks", &LOCKS.to_string(), "--ttl-ms", &self.ttl.as_millis().to_string()]);
+        command.args([
+            "--locks",
+            &LOCKS.to_string(),
+            "--ttl-ms",
+            &self.ttl.as_millis().to_string(),
+        ]);
         command.args(["--write-ms", &self.write_time.as_millis().to_string()]);
         command.arg("--binary").arg(&self.binary);
         command.args(self.revokes.then_some("--revokes"));
         command.args(self.ends.then_some("--ends"));
-        command.envs(self.environment.get(&host).into_iter().flatten().map(|(name, value)| (name, value)));
+        command.envs(
+            self.environment.get(&host).into_iter().flatten().map(|(name, value)| (name, value)),
+        );
         let errors = std::fs::File::create(self.dir.join(format!("{name}.log")))?;
         // The child's stdin becomes a blocking pipe, so that any thread can write to it. Messages are short, so writes return
         // quickly.
@@ -234,8 +248,11 @@ impl Clients {
 
     /// Kills a client with `kill -9`, and starts a new one on the same host.
     pub(crate) async fn kill(&mut self, host: Host) -> anyhow::Result<()> {
-        let at =
-            self.clients.iter().position(|client| client.host == host).context("the host has no client")?;
+        let at = self
+            .clients
+            .iter()
+            .position(|client| client.host == host)
+            .context("the host has no client")?;
         self.clients[at].child.kill().await?;
         self.seen.count("clients killed");
         self.replace(at).await
@@ -256,8 +273,13 @@ impl Clients {
     /// Makes a client acquire one more lock and hold it until it closes. Waits until the client has the lock.
     pub(crate) async fn keep(&self, host: Host, name: &str, ttl: Duration) -> anyhow::Result<()> {
         let client = self.client(host)?;
-        client.tell(&HarnessCommand::Keep { name: name.to_owned(), ttl_ms: ttl.as_millis() as u64 })?;
-        let kept = within(CALM_LIMIT, async || lock(&self.seen.state).kept.contains_key(name).then_some(()));
+        client.tell(&HarnessCommand::Keep {
+            name: name.to_owned(),
+            ttl_ms: ttl.as_millis() as u64,
+        })?;
+        let kept = within(CALM_LIMIT, async || {
+            lock(&self.seen.state).kept.contains_key(name).then_some(())
+        });
         kept.await.with_context(|| format!("{} did not get {name} to keep", client.name))
     }
 
@@ -297,7 +319,11 @@ impl Clients {
             let status = ended.with_context(|| format!("{} did not exit", client.name))??;
             client.listener.await?;
             ensure!(status.success(), "{} exited with {status}", client.name);
-            ensure!(lock(&self.seen.state).closed.contains(&client.name), "{} did not close", client.name);
+            ensure!(
+                lock(&self.seen.state).closed.contains(&client.name),
+                "{} did not close",
+                client.name
+            );
         }
         Ok(())
     }
@@ -422,7 +448,8 @@ impl Seen {
             }
             ClientReport::Extending { hold, ttl } => {
                 let held = state.hold(key(hold));
-                let extending = |id: &HoldId| self.history.extending(*id, Duration::from_nanos(ttl));
+                let extending =
+                    |id: &HoldId| self.history.extending(*id, Duration::from_nanos(ttl));
                 held.extensions.extend(held.ids.iter().map(extending));
             }
             ClientReport::Extended { hold } => {
@@ -438,7 +465,9 @@ impl Seen {
             ClientReport::Finished { hold, keep } => {
                 state.tally.add("work finished", 1);
                 let held = state.hold(key(hold));
-                held.ids.iter().for_each(|id| self.history.finished(*id, Duration::from_nanos(keep)));
+                held.ids
+                    .iter()
+                    .for_each(|id| self.history.finished(*id, Duration::from_nanos(keep)));
             }
             ClientReport::FoundDone { call, name, token, asked } => {
                 state.tally.add("locks found marked done", 1);
@@ -469,14 +498,18 @@ impl Seen {
                 let highest = state.resources.entry(name.clone()).or_default();
                 let accepted = token >= *highest;
                 *highest = token.max(*highest);
-                state.tally.add(if accepted { "writes accepted" } else { "stale writes rejected" }, 1);
+                state
+                    .tally
+                    .add(if accepted { "writes accepted" } else { "stale writes rejected" }, 1);
                 self.history.wrote(&name, client, token, accepted);
                 drop(state);
                 // Sending fails if the client has been killed meanwhile.
                 let _ = tell(responses, &HarnessCommand::Wrote { number, accepted });
             }
             ClientReport::Served => drop(state.served.insert(client.to_owned())),
-            ClientReport::Unserved { name } => state.unserved.push(format!("{client} did not get {name}")),
+            ClientReport::Unserved { name } => {
+                state.unserved.push(format!("{client} did not get {name}"))
+            }
             ClientReport::Closed => drop(state.closed.insert(client.to_owned())),
         }
     }

@@ -43,7 +43,9 @@ impl App {
                     let token = Some(token).filter(|token| *token != 0);
                     ClientReport::FoundDone { call: ask.call, name, token, asked: ask.asked }
                 }
-                false => ClientReport::Rejected { call: ask.call, names: vec![name], asked: ask.asked },
+                false => {
+                    ClientReport::Rejected { call: ask.call, names: vec![name], asked: ask.asked }
+                }
             });
         }
         // The client cannot tell when during the wait the lease began. So it renews, and counts the lease from before the
@@ -57,7 +59,8 @@ impl App {
             tokio::time::sleep(Duration::from_millis(self.rng.u64(0..200))).await;
             let at = now();
             if left(at).is_zero() {
-                return self.report(ClientReport::Lost { hold, why: "its lease is over".to_owned() });
+                return self
+                    .report(ClientReport::Lost { hold, why: "its lease is over".to_owned() });
             }
             self.report_at(at, ClientReport::Held { hold, left: left(at).as_nanos() as u64 });
             self.report(ClientReport::Releasing { hold });

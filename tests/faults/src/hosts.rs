@@ -101,7 +101,10 @@ pub(crate) fn enter() -> anyhow::Result<()> {
     if std::env::var_os(INSIDE).is_some() {
         return make_hosts();
     }
-    ensure!(rustix::process::geteuid().is_root(), "chaos needs root to create network namespaces and mounts");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "chaos needs root to create network namespaces and mounts"
+    );
     let mut again = Command::new("unshare");
     again.args([
         "--net",
@@ -113,7 +116,9 @@ pub(crate) fn enter() -> anyhow::Result<()> {
         "--kill-child",
         "--mount-proc",
     ]);
-    again.arg(std::env::current_exe().context("the path of this binary")?).args(std::env::args_os().skip(1));
+    again
+        .arg(std::env::current_exe().context("the path of this binary")?)
+        .args(std::env::args_os().skip(1));
     // `exec` keeps the process ID, so killing this process terminates the whole run.
     Err(again.env(INSIDE, "1").exec()).context("unshare, of util-linux")
 }
@@ -143,8 +148,12 @@ fn make_hosts() -> anyhow::Result<()> {
 /// Runs `ip` with one command per line.
 fn batch(options: &[&str], lines: &str) -> anyhow::Result<()> {
     let mut ip = Command::new("ip");
-    let mut ip =
-        ip.args(options).args(["-batch", "-"]).stdin(Stdio::piped()).spawn().context("ip, of iproute2")?;
+    let mut ip = ip
+        .args(options)
+        .args(["-batch", "-"])
+        .stdin(Stdio::piped())
+        .spawn()
+        .context("ip, of iproute2")?;
     ip.stdin.take().expect("it is piped").write_all(lines.as_bytes())?;
     ensure!(ip.wait()?.success(), "ip rejected:\n{lines}");
     Ok(())
@@ -154,7 +163,11 @@ fn batch(options: &[&str], lines: &str) -> anyhow::Result<()> {
 pub(crate) fn run(command: &mut Command) -> anyhow::Result<()> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     if !output.status.success() {
-        bail!("{command:?} ended with {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+        bail!(
+            "{command:?} ended with {}: {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     Ok(())
 }

@@ -74,11 +74,13 @@ pub fn scenarios() -> impl Iterator<Item = (&'static str, &'static str)> {
 pub fn run(binary: &Path, only: &[String], seed: u64, scale: f64) -> anyhow::Result<Tally> {
     let known = |name: &String| scenarios().any(|(known, _)| known == name);
     ensure!(only.iter().all(known), "there is no such scenario among {only:?}");
-    let binary =
-        binary.canonicalize().with_context(|| format!("{}: the server's binary", binary.display()))?;
+    let binary = binary
+        .canonicalize()
+        .with_context(|| format!("{}: the server's binary", binary.display()))?;
     tools::probe()?;
     hosts::enter()?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
         let links = Links::open(seed).await?;
         let (mut all, mut failed) = (Tally::default(), Vec::new());
@@ -89,7 +91,8 @@ pub fn run(binary: &Path, only: &[String], seed: u64, scale: f64) -> anyhow::Res
             let began = tokio::time::Instant::now();
             // The seed selects which half of the scenarios use TLS. P11 never does, because its clock jumps invalidate the
             // certificates.
-            let has_tls = (at as u64 / 2).wrapping_add(seed).is_multiple_of(2) && scenario.name != "P11";
+            let has_tls =
+                (at as u64 / 2).wrapping_add(seed).is_multiple_of(2) && scenario.name != "P11";
             let played = scenario.play(&binary, &links, seed, scale, has_tls).await;
             let took = began.elapsed().as_secs();
             match played {
@@ -101,7 +104,10 @@ pub fn run(binary: &Path, only: &[String], seed: u64, scale: f64) -> anyhow::Res
                     all.add("chaos seconds", took);
                 }
                 Err(error) => {
-                    println!("{:4} {took:>4} s: FAILED: {}: {error:#}", scenario.name, scenario.what);
+                    println!(
+                        "{:4} {took:>4} s: FAILED: {}: {error:#}",
+                        scenario.name, scenario.what
+                    );
                     failed.push(scenario.name);
                 }
             }
@@ -113,7 +119,9 @@ pub fn run(binary: &Path, only: &[String], seed: u64, scale: f64) -> anyhow::Res
             failed.join(",")
         );
         let missing = REQUIRED_FEATURES.iter().find(|what| all.get(what) == 0);
-        if let Some(what) = missing.filter(|_| all.get("chaos scenarios") >= SCENARIOS_FOR_ALL_FEATURES) {
+        if let Some(what) =
+            missing.filter(|_| all.get("chaos scenarios") >= SCENARIOS_FOR_ALL_FEATURES)
+        {
             bail!("invalid: {what}: none; {all}");
         }
         Ok(all)

@@ -61,7 +61,11 @@ impl Links {
     /// Creates links without faults, and without any proxy.
     pub fn new(seed: u64) -> Links {
         let rng = Arc::new(Mutex::new(fastrand::Rng::with_seed(seed)));
-        Links { by_direction: Arc::new(watch::Sender::new(FaultMap::new())), tally: Arc::default(), rng }
+        Links {
+            by_direction: Arc::new(watch::Sender::new(FaultMap::new())),
+            tally: Arc::default(),
+            rng,
+        }
     }
 
     /// Starts a proxy for the client port and the peer port of every server.
@@ -70,7 +74,8 @@ impl Links {
         for host in Host::servers() {
             for port in [CLIENT_PORT, PEER_PORT] {
                 let address = SocketAddr::from((host.shared(), port));
-                let listener = TcpListener::bind(address).await.with_context(|| address.to_string())?;
+                let listener =
+                    TcpListener::bind(address).await.with_context(|| address.to_string())?;
                 tokio::spawn(links.clone().serve(listener, host, port));
             }
         }
@@ -170,7 +175,8 @@ impl Direction {
     async fn open(&self) {
         let pair = (self.from, self.to);
         let mut by_direction = self.links.by_direction.subscribe();
-        let is_open = |by_direction: &FaultMap| !by_direction.get(&pair).is_some_and(|faults| faults.blocked);
+        let is_open =
+            |by_direction: &FaultMap| !by_direction.get(&pair).is_some_and(|faults| faults.blocked);
         if !is_open(&by_direction.borrow()) {
             self.links.count("pieces and connections held up");
         }
@@ -199,7 +205,12 @@ impl Direction {
 }
 
 /// Copies one direction until its sender closes it. Cancels `cut` if the whole connection must end.
-async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, direction: Direction, cut: CancellationToken) {
+async fn pump(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    direction: Direction,
+    cut: CancellationToken,
+) {
     let (queue, mut queued) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_IN_TRANSIT);
     let take_in = async {
         let mut latest = Instant::now();

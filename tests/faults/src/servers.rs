@@ -72,7 +72,8 @@ impl Tls {
             "app",
         ]);
         run(&mut cert)?;
-        let tls = Tls { server: dir.join("node"), client: dir.join("app"), auth: dir.join("auth.toml") };
+        let tls =
+            Tls { server: dir.join("node"), client: dir.join("app"), auth: dir.join("auth.toml") };
         std::fs::write(&tls.auth, ACL)?;
         Ok(tls)
     }
@@ -154,7 +155,8 @@ impl Servers {
             command.args(["--bootstrap-expect", &INITIAL_MEMBERS.to_string()]);
         }
         command.envs(server.environment.iter().map(|(name, value)| (name, value)));
-        let child = command.stdout(log.try_clone()?).stderr(log).spawn().context("ip, of iproute2")?;
+        let child =
+            command.stdout(log.try_clone()?).stderr(log).spawn().context("ip, of iproute2")?;
         server.child = Some(child);
         Ok(())
     }
@@ -167,7 +169,11 @@ impl Servers {
 
     /// The hosts whose servers are up.
     pub(crate) fn up(&self) -> Vec<Host> {
-        self.servers.iter().filter(|server| server.child.is_some()).map(|server| server.host).collect()
+        self.servers
+            .iter()
+            .filter(|server| server.child.is_some())
+            .map(|server| server.host)
+            .collect()
     }
 
     pub(crate) fn pid(&self, host: Host) -> anyhow::Result<u32> {
@@ -189,10 +195,15 @@ impl Servers {
     }
 
     /// Waits until a server has exited, by itself or after a signal. Returns its exit code.
-    pub(crate) async fn wait_for_exit(&mut self, host: Host, limit: Duration) -> anyhow::Result<Option<i32>> {
+    pub(crate) async fn wait_for_exit(
+        &mut self,
+        host: Host,
+        limit: Duration,
+    ) -> anyhow::Result<Option<i32>> {
         let child = self.servers[host.at()].child.as_mut().context("it is down")?;
         let ended = within(limit, async || child.try_wait().transpose()).await;
-        let status = ended.with_context(|| format!("{} is still up after {limit:?}", host.name()))??;
+        let status =
+            ended.with_context(|| format!("{} is still up after {limit:?}", host.name()))??;
         self.servers[host.at()].child = None;
         Ok(status.code())
     }
@@ -254,7 +265,8 @@ impl Servers {
     pub(crate) async fn ready(&self) -> anyhow::Result<()> {
         for host in self.up() {
             let ready =
-                within(PATIENCE, async || self.status(host).await.filter(|status| status.ready)).await;
+                within(PATIENCE, async || self.status(host).await.filter(|status| status.ready))
+                    .await;
             ready.with_context(|| format!("{} does not serve after {PATIENCE:?}", host.name()))?;
         }
         Ok(())
@@ -285,7 +297,13 @@ impl Servers {
         let mut views = Vec::new();
         for host in self.up() {
             let Some(seen) = self.status(host).await else { return false };
-            views.push((seen.applied_index, seen.last_token, seen.sessions, seen.locks, seen.waiters));
+            views.push((
+                seen.applied_index,
+                seen.last_token,
+                seen.sessions,
+                seen.locks,
+                seen.waiters,
+            ));
         }
         views.iter().all(|view| *view == (views[0].0, views[0].1, 0, 0, 0))
     }
@@ -298,7 +316,8 @@ impl Servers {
         let arguments: Vec<&str> = arguments.iter().map(AsRef::as_ref).collect();
         command.args(self.tls.iter().flat_map(|tls| [Path::new("--tls"), &tls.server]));
         command.args(&arguments).args(["--endpoints", &endpoints.join(",")]).kill_on_drop(true);
-        let output = tokio::time::timeout(PATIENCE, command.stdin(Stdio::null()).output()).await??;
+        let output =
+            tokio::time::timeout(PATIENCE, command.stdin(Stdio::null()).output()).await??;
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
         if !output.status.success() {
             bail!(
@@ -319,7 +338,9 @@ impl Servers {
             let voters: Vec<_> = members.iter().filter(|member| member.role == "voter").collect();
             for host in hosts {
                 let id = self.status(*host).await.filter(|seen| seen.ready)?.node?.id;
-                voters.iter().find(|member| member.id == id && (member.leader || member.state == "alive"))?;
+                voters
+                    .iter()
+                    .find(|member| member.id == id && (member.leader || member.state == "alive"))?;
             }
             (voters.len() == hosts.len()).then_some(())
         });
@@ -347,7 +368,10 @@ impl Servers {
                     seen.sessions,
                     seen.locks,
                     seen.waiters,
-                    seen.members.iter().map(|m| (&*m.name, &*m.role, &*m.state)).collect::<Vec<_>>()
+                    seen.members
+                        .iter()
+                        .map(|m| (&*m.name, &*m.role, &*m.state))
+                        .collect::<Vec<_>>()
                 ),
             };
             summary += &format!("{}: {said}; ", host.name());
@@ -357,7 +381,8 @@ impl Servers {
 
     /// The log output of a server since its last start.
     pub(crate) fn log(&self, host: Host) -> String {
-        std::fs::read_to_string(log_file(&self.dir, host, self.servers[host.at()].starts)).unwrap_or_default()
+        std::fs::read_to_string(log_file(&self.dir, host, self.servers[host.at()].starts))
+            .unwrap_or_default()
     }
 
     /// Checks that no server has panicked since its first start.
@@ -365,7 +390,8 @@ impl Servers {
         for server in &self.servers {
             for start in 1..=server.starts {
                 let file = log_file(&self.dir, server.host, start);
-                let log = std::fs::read_to_string(&file).with_context(|| file.display().to_string())?;
+                let log =
+                    std::fs::read_to_string(&file).with_context(|| file.display().to_string())?;
                 if let Some(line) = log.lines().find(|line| line.contains("panicked")) {
                     bail!("{} panicked: {line}", server.host.name());
                 }
@@ -399,7 +425,10 @@ pub(crate) fn signal_process(pid: u32, signal: Signal) -> anyhow::Result<()> {
 }
 
 /// Calls `poll` until it returns a value. Returns `None` once `limit` has elapsed.
-pub(crate) async fn within<T>(limit: Duration, mut poll: impl AsyncFnMut() -> Option<T>) -> Option<T> {
+pub(crate) async fn within<T>(
+    limit: Duration,
+    mut poll: impl AsyncFnMut() -> Option<T>,
+) -> Option<T> {
     let until = tokio::time::Instant::now() + limit;
     loop {
         if let Some(seen) = poll().await {
@@ -413,7 +442,10 @@ pub(crate) async fn within<T>(limit: Duration, mut poll: impl AsyncFnMut() -> Op
 }
 
 /// Connects to one server, with the certificates in `tls` if there are any.
-pub(super) async fn connect(address: &str, tls: Option<&std::path::Path>) -> anyhow::Result<ServerChannel> {
+pub(super) async fn connect(
+    address: &str,
+    tls: Option<&std::path::Path>,
+) -> anyhow::Result<ServerChannel> {
     let mut dial = ClientEnvironment::production().dial;
     if let Some(directory) = tls {
         dial = tls::over(dial, TlsDirectory::open(directory, TlsFiles::client_config)?);

@@ -86,8 +86,10 @@ impl Scenario {
             members: initial_members().collect(),
             tally: Tally::default(),
         };
-        let played = tokio::time::timeout(length + OVERRUN_LIMIT, self.play_on(&mut testbed, length)).await;
-        let played = played.unwrap_or_else(|_| Err(anyhow!("the scenario overran by {OVERRUN_LIMIT:?}")));
+        let played =
+            tokio::time::timeout(length + OVERRUN_LIMIT, self.play_on(&mut testbed, length)).await;
+        let played =
+            played.unwrap_or_else(|_| Err(anyhow!("the scenario overran by {OVERRUN_LIMIT:?}")));
         let checked = played.and_then(|()| self.check_min_counts(&testbed, scale));
         if let Err(error) = checked {
             let summary = testbed.servers.describe().await;
@@ -165,7 +167,11 @@ impl Testbed {
     }
 
     /// Makes every client acquire a lock of its own with this TTL, and keep it until the client closes.
-    pub(crate) async fn keep_lock_per_client(&mut self, what: &str, ttl: Duration) -> anyhow::Result<()> {
+    pub(crate) async fn keep_lock_per_client(
+        &mut self,
+        what: &str,
+        ttl: Duration,
+    ) -> anyhow::Result<()> {
         for host in self.clients.up() {
             self.clients.keep(host, &format!("kept-{what}-{}", host.name()), ttl).await?;
         }
@@ -230,7 +236,9 @@ impl Testbed {
         self.clients.close().await?;
         let quiet = within(QUIET_LIMIT, async || self.servers.is_quiet().await.then_some(())).await;
         if quiet.is_none() {
-            bail!("H6, H9: servers differ or are not empty {QUIET_LIMIT:?} after all clients closed");
+            bail!(
+                "H6, H9: servers differ or are not empty {QUIET_LIMIT:?} after all clients closed"
+            );
         }
         self.servers.check_logs()?;
         self.clients.check()

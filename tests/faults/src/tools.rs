@@ -47,7 +47,8 @@ pub(crate) struct Traced {
 impl Traced {
     /// Starts strace, and waits until it is attached to the process.
     pub(crate) async fn begin(pid: u32, fault: &SyncFault, dir: &Path) -> anyhow::Result<Traced> {
-        let log = tempfile::Builder::new().prefix("strace-").tempfile_in(dir)?.into_temp_path().keep()?;
+        let log =
+            tempfile::Builder::new().prefix("strace-").tempfile_in(dir)?.into_temp_path().keep()?;
         let mut strace = Command::new("strace");
         strace.args(["-f", "-e", "trace=fsync,fdatasync", "-e", &fault.injection()]);
         strace.args(["-p", &pid.to_string(), "-o"]).arg(&log).stdin(Stdio::null());
@@ -55,16 +56,19 @@ impl Traced {
         let traced = Traced { child, log };
         // The fault can make the process exit before the first poll, so an injected fault also counts as attached.
         let attached =
-            within(ATTACH_LIMIT, async || (is_traced(pid) || traced.hits() > 0).then_some(())).await;
-        attached
-            .with_context(|| format!("strace has not attached to process {pid} after {ATTACH_LIMIT:?}"))?;
+            within(ATTACH_LIMIT, async || (is_traced(pid) || traced.hits() > 0).then_some(()))
+                .await;
+        attached.with_context(|| {
+            format!("strace has not attached to process {pid} after {ATTACH_LIMIT:?}")
+        })?;
         Ok(traced)
     }
 
     /// The number of calls that strace has failed or delayed.
     pub(crate) fn hits(&self) -> u64 {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        log.lines().filter(|line| line.contains("INJECTED") || line.contains("DELAYED")).count() as u64
+        log.lines().filter(|line| line.contains("INJECTED") || line.contains("DELAYED")).count()
+            as u64
     }
 }
 
@@ -81,7 +85,9 @@ fn is_traced(pid: u32) -> bool {
     let Ok(tasks) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     let traced = |task: &Path| {
         let status = std::fs::read_to_string(task.join("status")).unwrap_or_default();
-        status.lines().any(|line| line.strip_prefix("TracerPid:").is_some_and(|pid| pid.trim() != "0"))
+        status
+            .lines()
+            .any(|line| line.strip_prefix("TracerPid:").is_some_and(|pid| pid.trim() != "0"))
     };
     tasks.flatten().all(|task| traced(&task.path()))
 }
@@ -97,8 +103,9 @@ impl FakeTime {
     pub(crate) fn new(dir: &Path, name: &str) -> anyhow::Result<FakeTime> {
         let libraries = std::fs::read_dir("/usr/lib")?.flatten();
         let mut libraries = libraries.map(|dir| dir.path().join("faketime/libfaketime.so.1"));
-        let library =
-            libraries.find(|path| path.exists()).context("libfaketime: tests/faults/install installs it")?;
+        let library = libraries
+            .find(|path| path.exists())
+            .context("libfaketime: tests/faults/install installs it")?;
         let offset = dir.join(format!("{name}.offset"));
         std::fs::write(&offset, "+0")?;
         Ok(FakeTime { library, offset })
@@ -136,8 +143,11 @@ impl Slewed {
     pub(crate) fn build(dir: &Path) -> anyhow::Result<Slewed> {
         let (source, library) = (dir.join("slewed.c"), dir.join(format!("{}.so", Self::NAME)));
         std::fs::write(&source, include_str!("slewed.c"))?;
-        let compiled =
-            Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).status();
+        let compiled = Command::new("cc")
+            .args(["-shared", "-fPIC", "-O1", "-o"])
+            .arg(&library)
+            .arg(source)
+            .status();
         ensure!(compiled.context("cc")?.success(), "slewed.c does not compile");
         Ok(Slewed(library))
     }
@@ -151,7 +161,8 @@ impl Slewed {
 /// Fails unless `ip`, `strace` and `unshare` are installed.
 pub(crate) fn probe() -> anyhow::Result<()> {
     for (program, option) in [("ip", "-V"), ("strace", "-V"), ("unshare", "-V")] {
-        let found = Command::new(program).arg(option).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        let found =
+            Command::new(program).arg(option).stdout(Stdio::null()).stderr(Stdio::null()).status();
         let is_there = found.is_ok_and(|status| status.success());
         ensure!(is_there, "{program} is missing: tests/faults/install installs it");
     }

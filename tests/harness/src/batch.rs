@@ -11,19 +11,26 @@ use tonic::{Code, Status};
 
 /// A connection to a server: tonic's, or the SDK's with TLS.
 pub trait BatchTransport:
-    GrpcService<Body, ResponseBody: HttpBody<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static>
+    GrpcService<
+        Body,
+        ResponseBody: HttpBody<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
+    >
 {
 }
 
 impl<
-    T: GrpcService<Body, ResponseBody: HttpBody<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static>,
+    T: GrpcService<
+            Body,
+            ResponseBody: HttpBody<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
+        >,
 > BatchTransport for T
 {
 }
 
 /// Builds a `Batch` request from these operations.
 pub fn request(operations: impl IntoIterator<Item = Operation>) -> BatchRequest {
-    let operations = operations.into_iter().map(|operation| BatchOperation { operation: Some(operation) });
+    let operations =
+        operations.into_iter().map(|operation| BatchOperation { operation: Some(operation) });
     BatchRequest { operations: operations.collect() }
 }
 
@@ -41,7 +48,10 @@ pub async fn outcomes(
             assert_eq!(earlier, None, "an operation has one result");
         }
     }
-    outcomes.into_iter().collect::<Option<_>>().ok_or_else(|| Status::unavailable("the call ended early"))
+    outcomes
+        .into_iter()
+        .collect::<Option<_>>()
+        .ok_or_else(|| Status::unavailable("the call ended early"))
 }
 
 /// Sends a `Lock` request in a batch. A follower would forward a batch of one to the leader as a plain unary call. To exercise
@@ -50,7 +60,8 @@ pub async fn lock(
     client: &mut RaftLockClient<impl BatchTransport>,
     request: LockRequest,
 ) -> Result<LockResponse, Status> {
-    let (resource_id, client_id) = (format!("{}-free", request.resource_id), request.client_id.clone());
+    let (resource_id, client_id) =
+        (format!("{}-free", request.resource_id), request.client_id.clone());
     let other = Operation::Renew(RenewRequest { resource_id, client_id, ..Default::default() });
     let lock = Operation::Lock(request);
     match outcomes(client, [other, lock]).await?.pop() {

@@ -71,7 +71,9 @@ impl TestCluster {
 
     /// Connects a raw gRPC client to one server.
     pub async fn client(&self, at: usize) -> RaftLockClient<Channel> {
-        RaftLockClient::connect(format!("http://{}", self.address(at))).await.expect("the server listens")
+        RaftLockClient::connect(format!("http://{}", self.address(at)))
+            .await
+            .expect("the server listens")
     }
 
     /// Stops every server abruptly, as in a crash. A graceful shutdown would wait seconds for the streams that a test left open.

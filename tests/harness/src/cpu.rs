@@ -36,7 +36,8 @@ fn reserve_slots(count: usize) {
     thread_local!(static RESERVED: OnceCell<Reservation> = const { OnceCell::new() });
     // The test runner names each test's thread after the test. Any other thread could deadlock with the test that waits for it.
     if thread::current().name().is_some_and(|name| name.contains("::")) {
-        RESERVED.with(|reserved| _ = reserved.get_or_init(|| Reservation::acquire(count.min(*SLOTS))));
+        RESERVED
+            .with(|reserved| _ = reserved.get_or_init(|| Reservation::acquire(count.min(*SLOTS))));
     }
 }
 
@@ -46,7 +47,8 @@ fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     if cfg!(target_os = "macos") && limit.current.is_some_and(|current| current < OPEN_MAX) {
         let current = Some(limit.maximum.unwrap_or(OPEN_MAX).min(OPEN_MAX));
-        setrlimit(Resource::Nofile, Rlimit { current, ..limit }).expect("it is within the hard limit");
+        setrlimit(Resource::Nofile, Rlimit { current, ..limit })
+            .expect("it is within the hard limit");
     }
 }
 
@@ -58,7 +60,8 @@ impl Reservation {
         static QUEUE: Mutex<()> = Mutex::new(());
         let _first = QUEUE.lock().expect("no holder panics");
         let used = USED_SLOTS.lock().expect("no holder panics");
-        *SLOT_FREED.wait_while(used, |used| *used + count > *SLOTS).expect("no holder panics") += count;
+        *SLOT_FREED.wait_while(used, |used| *used + count > *SLOTS).expect("no holder panics") +=
+            count;
         Reservation(count)
     }
 }
@@ -72,7 +75,8 @@ impl Drop for Reservation {
 
 /// Measures how many cores this process gets. Unlike the number of cores, this accounts for other processes.
 fn available_cores() -> f64 {
-    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).expect("it is not negative");
+    let cpu_time =
+        || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).expect("it is not negative");
     let before = cpu_time();
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {

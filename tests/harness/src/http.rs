@@ -9,7 +9,11 @@ pub async fn get(address: &str, path: &str) -> (u16, String) {
 }
 
 /// Like [`get`], with any method and on an existing connection, which is closed afterwards.
-pub async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin, method: &str, path: &str) -> (u16, String) {
+pub async fn ask(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    method: &str,
+    path: &str,
+) -> (u16, String) {
     let request = format!("{method} {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.expect("it reads");
     let mut response = String::new();
@@ -22,6 +26,7 @@ pub async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin, method: &str, 
 /// The value of one series in `/metrics`.
 pub async fn metric(address: &str, series: &str) -> u64 {
     let (_, page) = get(address, "/metrics").await;
-    let value = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok());
+    let value =
+        page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok());
     value.unwrap_or_else(|| panic!("no {series} in {page}"))
 }

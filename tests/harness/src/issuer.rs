@@ -31,7 +31,9 @@ impl SigningKey {
     }
 
     pub fn p256() -> SigningKey {
-        SigningKey::P256(EcdsaKeyPair::generate(&signature::ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key"))
+        SigningKey::P256(
+            EcdsaKeyPair::generate(&signature::ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key"),
+        )
     }
 
     pub fn ed25519() -> SigningKey {
@@ -40,7 +42,8 @@ impl SigningKey {
 
     /// Reads an RSA key in PKCS #1 or PKCS #8.
     pub fn rsa_from_pem(text: &str) -> SigningKey {
-        let body: String = text.lines().map(str::trim).filter(|line| !line.starts_with("-----")).collect();
+        let body: String =
+            text.lines().map(str::trim).filter(|line| !line.starts_with("-----")).collect();
         let der = BASE64_STANDARD.decode(body).expect("one PEM block");
         let pair = RsaKeyPair::from_pkcs8(&der).or_else(|_| RsaKeyPair::from_der(&der));
         SigningKey::Rsa(pair.expect("an RSA private key"))
@@ -49,7 +52,9 @@ impl SigningKey {
     /// The encoded public key. For RSA, this is the SubjectPublicKeyInfo in DER.
     fn public_bytes(&self) -> Vec<u8> {
         match self {
-            SigningKey::Rsa(pair) => pair.public_key().as_der().expect("a valid key").as_ref().to_vec(),
+            SigningKey::Rsa(pair) => {
+                pair.public_key().as_der().expect("a valid key").as_ref().to_vec()
+            }
             SigningKey::P256(pair) => pair.public_key().as_ref().to_vec(),
             SigningKey::Ed25519(pair) => pair.public_key().as_ref().to_vec(),
         }
@@ -65,7 +70,8 @@ impl SigningKey {
         let public = self.public_bytes();
         let mut jwk = match self {
             SigningKey::Rsa(pair) => {
-                let PublicKeyComponents { n, e } = PublicKeyComponents::<Vec<u8>>::from(pair.public_key());
+                let PublicKeyComponents { n, e } =
+                    PublicKeyComponents::<Vec<u8>>::from(pair.public_key());
                 json!({ "kty": "RSA", "alg": "RS256", "n": encode(n), "e": encode(e) })
             }
             SigningKey::P256(_) => {
@@ -91,9 +97,10 @@ impl SigningKey {
         let (message, random) = (signed.as_bytes(), SystemRandom::new());
         let signature = match (header["alg"].as_str().expect("an algorithm"), self) {
             ("none", _) => String::new(),
-            ("HS256", _) => {
-                encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.public_bytes()), message))
-            }
+            ("HS256", _) => encode(hmac::sign(
+                &hmac::Key::new(hmac::HMAC_SHA256, &self.public_bytes()),
+                message,
+            )),
             (algorithm, SigningKey::Rsa(pair)) => {
                 let padding = match algorithm {
                     "RS256" => &signature::RSA_PKCS1_SHA256,
@@ -143,7 +150,9 @@ pub fn publish(path: &Path, keys: &[&SigningKey]) {
 /// Replaces a file atomically, as the kubelet does.
 pub fn replace_file(path: &Path, text: &str) {
     let new = path.with_extension("new");
-    std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path)).expect("a writable directory");
+    std::fs::write(&new, text)
+        .and_then(|()| std::fs::rename(&new, path))
+        .expect("a writable directory");
 }
 
 fn encode(bytes: impl AsRef<[u8]>) -> String {

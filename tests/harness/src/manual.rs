@@ -64,7 +64,9 @@ impl MarkdownPage {
         for event in Parser::new_ext(text, Options::ENABLE_TABLES) {
             match event {
                 Event::Start(Tag::Heading { .. }) => content.clear(),
-                Event::End(TagEnd::Heading(level)) => page.headings.push((level as usize, content.clone())),
+                Event::End(TagEnd::Heading(level)) => {
+                    page.headings.push((level as usize, content.clone()))
+                }
                 Event::Start(Tag::CodeBlock(kind)) => {
                     content.clear();
                     language = if let CodeBlockKind::Fenced(name) = kind {
@@ -73,7 +75,9 @@ impl MarkdownPage {
                         String::new()
                     };
                 }
-                Event::End(TagEnd::CodeBlock) => page.blocks.push((language.clone(), content.clone())),
+                Event::End(TagEnd::CodeBlock) => {
+                    page.blocks.push((language.clone(), content.clone()))
+                }
                 Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
                     page.links.push(dest_url.into_string());
                 }
@@ -81,7 +85,8 @@ impl MarkdownPage {
                     let values = ["src=\"", "srcset=\"", "href=\""]
                         .into_iter()
                         .flat_map(|key| html.split(key).skip(1));
-                    page.links.extend(values.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())));
+                    page.links
+                        .extend(values.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())));
                 }
                 Event::Text(text) => content.push_str(&text),
                 Event::Code(code) => {
@@ -134,7 +139,10 @@ pub fn documented_fields(path: &str, name: &str) -> Vec<(String, String)> {
 }
 
 /// A Markdown table, followed by an empty line.
-pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+pub fn table<const N: usize>(
+    header: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
     let line = |cells: [String; N]| {
         format!("| {} |\n", cells.map(|cell| escaped(&cell).replace('|', "\\|")).join(" | "))
     };
@@ -163,7 +171,8 @@ pub fn keep_current(name: &str, generated_from: &str, content: &str) {
         fs::write(&path, &expected).expect("docs/reference is writable");
     }
     let found = fs::read_to_string(&path).unwrap_or_default();
-    let difference = expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
+    let difference =
+        expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
     assert!(
         found == expected,
         "{} is stale: run `{UPDATE}`. First difference: {difference:#?}",

@@ -39,7 +39,8 @@ impl Proxy {
         let (link, state) = watch::channel(Link { server: server.to_owned(), ..Link::default() });
         let connections = Arc::new(AtomicUsize::new(0));
         let counted = connections.clone();
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_io().build().expect("a runtime");
+        let runtime =
+            Builder::new_multi_thread().worker_threads(1).enable_io().build().expect("a runtime");
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).expect("a socket");
             while let Ok((client, _)) = listener.accept().await {

@@ -16,7 +16,12 @@ use tonic_types::StatusExt;
 use crate::cluster::{PATIENCE, TestCluster, soon};
 
 pub fn lock(name: &str, owner: &str) -> LockRequest {
-    LockRequest { resource_id: name.into(), client_id: owner.into(), ttl_seconds: 60, ..Default::default() }
+    LockRequest {
+        resource_id: name.into(),
+        client_id: owner.into(),
+        ttl_seconds: 60,
+        ..Default::default()
+    }
 }
 
 /// Sets a deadline that no test reaches, so that only the server can end the call.

@@ -27,7 +27,9 @@ pub fn being_recorded() -> Option<String> {
 
 /// The path of an earlier release's binary. `.ci/run upgrade` sets it to each release in turn, and reruns the tests that use it.
 pub fn program() -> PathBuf {
-    std::env::var_os("RELEASED_PROGRAM").expect("RELEASED_PROGRAM has the path of a released binary").into()
+    std::env::var_os("RELEASED_PROGRAM")
+        .expect("RELEASED_PROGRAM has the path of a released binary")
+        .into()
 }
 
 /// Asserts that an interface is backward compatible. `current` describes the interface as it is now, and must include every line
@@ -35,8 +37,8 @@ pub fn program() -> PathBuf {
 pub fn keeps(list: &str, current: impl IntoIterator<Item = impl Into<String>>) {
     let current: BTreeSet<String> = current.into_iter().map(Into::into).collect();
     let path = compat_dir().join("pinned").join(list);
-    let released =
-        std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let released = std::fs::read_to_string(&path)
+        .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     assert!(!released.is_empty(), "{} is empty", path.display());
     let gone: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
     assert!(
@@ -59,14 +61,20 @@ mod tests {
 
     #[test]
     fn the_wire_format_is_backward_compatible() {
-        let read =
-            |file| std::fs::read_to_string(compat_dir().join("../../proto/src").join(file)).expect("a file");
+        let read = |file| {
+            std::fs::read_to_string(compat_dir().join("../../proto/src").join(file))
+                .expect("a file")
+        };
         let (fields, errors) = (read("gen/wire"), read("reason.rs"));
         // Clients also depend on the error reasons, and both servers and clients depend on three gRPC metadata keys.
-        let reasons =
-            errors.lines().filter_map(|line| Some(format!("reason {}", line.split_once("&str = ")?.1)));
-        let keys =
-            [raftlock_proto::CLUSTER_ID_KEY, raftlock_proto::LEADER_KEY, raftlock_proto::NO_FORWARD_KEY];
+        let reasons = errors
+            .lines()
+            .filter_map(|line| Some(format!("reason {}", line.split_once("&str = ")?.1)));
+        let keys = [
+            raftlock_proto::CLUSTER_ID_KEY,
+            raftlock_proto::LEADER_KEY,
+            raftlock_proto::NO_FORWARD_KEY,
+        ];
         let keys = keys.map(|key| format!("metadata key {key}"));
         keeps("wire", fields.lines().map(str::to_owned).chain(reasons).chain(keys));
     }
@@ -76,23 +84,29 @@ mod tests {
     fn the_rust_api_is_kept() {
         // rustdoc names another crate's type by the module that defines it, but the SDK re-exports these modules at its root.
         let public_path = |item: String| {
-            item.replace("raftlock::system::", "raftlock::").replace("raftlock::net::", "raftlock::")
+            item.replace("raftlock::system::", "raftlock::")
+                .replace("raftlock::net::", "raftlock::")
         };
         let of_crate = |name| {
-            let api =
-                public_api::Builder::from_rustdoc_json(rustdoc_json(name)).omit_blanket_impls(true).build();
-            api.expect("rustdoc has described it").into_items().map(|item| public_path(item.to_string()))
+            let api = public_api::Builder::from_rustdoc_json(rustdoc_json(name))
+                .omit_blanket_impls(true)
+                .build();
+            api.expect("rustdoc has described it")
+                .into_items()
+                .map(|item| public_path(item.to_string()))
         };
         let crates = ["raftlock", "raftlock_fence", "raftlock_server", "raftlock_testing"];
         let items: BTreeSet<String> = crates.into_iter().flat_map(of_crate).collect();
         // Skip auto traits that applications do not refer to.
-        let is_named =
-            |item: &&String| !["UnwindSafe", "Freeze", "Unpin"].iter().any(|name| item.contains(name));
+        let is_named = |item: &&String| {
+            !["UnwindSafe", "Freeze", "Unpin"].iter().any(|name| item.contains(name))
+        };
         // A new variant breaks applications that match an enum exhaustively, unless the enum is `non_exhaustive`. So list all
         // variants on one line, which any addition changes.
         let enums = items.iter().filter_map(|item| item.strip_prefix("pub enum ")).map(|name| {
             let start = format!("pub {name}::");
-            let values: Vec<&str> = items.iter().filter_map(|item| item.strip_prefix(&start)).collect();
+            let values: Vec<&str> =
+                items.iter().filter_map(|item| item.strip_prefix(&start)).collect();
             format!("{name} has only {}", values.join(", "))
         });
         let client = Client::builder().endpoints("localhost:1").lazy().expect("a good endpoint");
@@ -115,12 +129,15 @@ mod tests {
     /// Returns a line for each struct that applications can construct with a literal. A new field, even a private one, would
     /// break such a literal. The line therefore lists all fields, so that an addition fails the check.
     fn struct_literals(crate_name: &str, public: &BTreeSet<String>) -> Vec<String> {
-        let text = std::fs::read(rustdoc_json(crate_name)).expect("rustdoc has described the crate");
+        let text =
+            std::fs::read(rustdoc_json(crate_name)).expect("rustdoc has described the crate");
         let described: Value = serde_json::from_slice(&text).expect("JSON");
         let index = described["index"].as_object().expect("items by id");
         let literal = |item: &Value| {
             let plain = &item["inner"]["struct"]["kind"]["plain"];
-            if plain["has_stripped_fields"] != false || item["attrs"].to_string().contains("non_exhaustive") {
+            if plain["has_stripped_fields"] != false
+                || item["attrs"].to_string().contains("non_exhaustive")
+            {
                 return None;
             }
             // Skip structs that rustdoc describes although they are not exported.

@@ -70,7 +70,8 @@ impl Cluster {
         let nodes = (0..count).map(|_| None).collect();
         let switchboard = Arc::new(Switchboard::default());
         let environment = Box::new(environment);
-        let mut cluster = Cluster { nodes, configs, switchboard, environment, _ports: ports, _dir: dir };
+        let mut cluster =
+            Cluster { nodes, configs, switchboard, environment, _ports: ports, _dir: dir };
         for at in 0..count {
             cluster.restart(at).await;
         }
@@ -85,11 +86,14 @@ impl Cluster {
     pub async fn restart(&mut self, at: usize) {
         assert!(self.nodes[at].is_none(), "the server is already running");
         let config = self.configs[at].clone();
-        let net = WiredNet { me: config.peer_listen.clone(), switchboard: self.switchboard.clone() };
+        let net =
+            WiredNet { me: config.peer_listen.clone(), switchboard: self.switchboard.clone() };
         let environment =
             (self.environment)(at, Environment { net: Arc::new(net), ..Environment::default() });
         self.nodes[at] = Some(
-            Node::start_on_its_own_runtime(config, environment).await.expect("failed to start the server"),
+            Node::start_on_its_own_runtime(config, environment)
+                .await
+                .expect("failed to start the server"),
         );
     }
 
@@ -143,7 +147,9 @@ impl Cluster {
     pub async fn leader(&self) -> usize {
         let leads = |node: &Option<Node>| {
             let status = node.as_ref().map(Node::status);
-            status.is_some_and(|status| status.ready && status.node.is_some_and(|node| node.role == "leader"))
+            status.is_some_and(|status| {
+                status.ready && status.node.is_some_and(|node| node.role == "leader")
+            })
         };
         wait::eventually("a leader is elected", async || self.nodes.iter().position(leads)).await
     }

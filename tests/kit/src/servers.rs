@@ -80,7 +80,14 @@ impl Servers {
             .arg(format!("--node-name=n{}", at + 1))
             .arg("--data-dir")
             .arg(self.dir.path().join(format!("n{}", at + 1)))
-            .args(["--listen", &listens[at], "--peer-listen", &peers[at], "--seeds", &peers.join(",")])
+            .args([
+                "--listen",
+                &listens[at],
+                "--peer-listen",
+                &peers[at],
+                "--seeds",
+                &peers.join(","),
+            ])
             .args(["--bootstrap-expect", &peers.len().to_string()]);
         let log = File::options()
             .create(true)
@@ -89,7 +96,10 @@ impl Servers {
             .expect("failed to open the log file");
         let started = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         self.children[at] = Some(started.unwrap_or_else(|error| {
-            panic!("cannot run {}: {error}; install raftlock or set RAFTLOCK_PROGRAM", binary.display())
+            panic!(
+                "cannot run {}: {error}; install raftlock or set RAFTLOCK_PROGRAM",
+                binary.display()
+            )
         }));
     }
 
@@ -164,7 +174,8 @@ impl Servers {
         let target = ConnectTarget::named(&self.ports.addresses[at]);
         let asked = async {
             let connection = (ClientEnvironment::production().dial)(target.clone()).await.ok()?;
-            let channel = raftlock::channel(connection, &target, None, STATUS_TIMEOUT).await.ok()?;
+            let channel =
+                raftlock::channel(connection, &target, None, STATUS_TIMEOUT).await.ok()?;
             Some(AdminClient::new(channel).status(StatusRequest {}).await.ok()?.into_inner())
         };
         tokio::time::timeout(STATUS_TIMEOUT, asked).await.ok()?
@@ -172,8 +183,9 @@ impl Servers {
 
     /// Panics if the server has exited unexpectedly.
     fn check(&mut self, at: usize) {
-        let ended =
-            self.children[at].as_mut().and_then(|child| child.try_wait().expect("failed to poll the server"));
+        let ended = self.children[at]
+            .as_mut()
+            .and_then(|child| child.try_wait().expect("failed to poll the server"));
         if let Some(status) = ended {
             panic!(
                 "the server exited unexpectedly ({status}): {}",

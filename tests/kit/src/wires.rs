@@ -203,7 +203,11 @@ impl AsyncRead for FaultyConnection {
 }
 
 impl AsyncWrite for FaultyConnection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         // Report success, because a sender cannot tell that a packet was lost.
         if self.cut.poll(cx) | self.mute.poll(cx) {
             return Poll::Ready(Ok(buf.len()));

@@ -78,11 +78,13 @@ impl Cluster {
             None => 0,
             Some(before) => (now - before).min(CLAMP),
         };
-        self.closed =
-            Some(match (protocol.has(Rule::Reanchor) && protocol.has(Rule::TimeFromBatches), self.closed) {
+        self.closed = Some(
+            match (protocol.has(Rule::Reanchor) && protocol.has(Rule::TimeFromBatches), self.closed)
+            {
                 (false, Some(before)) => before + dt,
                 _ => now,
-            });
+            },
+        );
         self.proposed.push(Batch { closed: now, dt, renewals, revokes });
     }
 

@@ -8,7 +8,8 @@ const MUTUAL_EXCLUSION: &str = "mutual exclusion";
 #[test]
 fn mutual_exclusion_holds_in_every_state() {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let checker = Lease::default().checker().threads(threads).finish_when(HasDiscoveries::AllFailures);
+    let checker =
+        Lease::default().checker().threads(threads).finish_when(HasDiscoveries::AllFailures);
     let checker = checker.spawn_bfs().join();
     println!("{} states", checker.unique_state_count());
     checker.assert_properties();
@@ -19,7 +20,8 @@ fn fails_without(rule: Rule) {
     // Depth-first search finds a violation long before it has visited all states.
     let checker = Lease { without: Some(rule) }.checker().finish_when(until).spawn_dfs().join();
     let path = checker.discovery(MUTUAL_EXCLUSION);
-    let path = path.unwrap_or_else(|| panic!("no violation without {rule:?}: the model is too small"));
+    let path =
+        path.unwrap_or_else(|| panic!("no violation without {rule:?}: the model is too small"));
     println!("without {rule:?}: {:?}", path.into_actions());
 }
 

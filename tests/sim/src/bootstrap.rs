@@ -29,7 +29,8 @@ use tracing_subscriber::layer::SubscriberExt;
 
 use crate::tally::Tally;
 use crate::world::hosts::{
-    ClosedHosts, ExitErrors, Moved, PEER_PORT, RunningServers, ServiceManager, config, environment, serve,
+    ClosedHosts, ExitErrors, Moved, PEER_PORT, RunningServers, ServiceManager, config, environment,
+    serve,
 };
 use crate::world::{align_task_ids, lock};
 
@@ -108,7 +109,10 @@ pub fn run(seed: u64) -> Outcome {
         .with_writer(move || writer.clone())
         .finish()
         // Enable turmoil's span, which adds the host name to each line.
-        .with(Targets::new().with_targets([("raftlock_server", Level::INFO), ("turmoil", Level::INFO)]));
+        .with(
+            Targets::new()
+                .with_targets([("raftlock_server", Level::INFO), ("turmoil", Level::INFO)]),
+        );
     tracing::subscriber::with_default(subscriber, || Run::new(seed, log).run())
 }
 
@@ -168,7 +172,8 @@ impl Run<'_> {
                     (config.clone(), servers.clone(), ended.clone(), first_delay.take());
                 async move {
                     tokio::time::sleep(delay).await;
-                    let environment = environment(1.0, None, ClosedHosts::default(), Moved::default());
+                    let environment =
+                        environment(1.0, None, ClosedHosts::default(), Moved::default());
                     serve(
                         host,
                         config,
@@ -183,7 +188,21 @@ impl Run<'_> {
             });
         }
         let (down, clusters, wiped, serving, steps, outcome) = Default::default();
-        Run { seed, rng, sim, servers, ended, log, down, lists, clusters, wiped, serving, steps, outcome }
+        Run {
+            seed,
+            rng,
+            sim,
+            servers,
+            ended,
+            log,
+            down,
+            lists,
+            clusters,
+            wiped,
+            serving,
+            steps,
+            outcome,
+        }
     }
 
     fn run(mut self) -> Outcome {
@@ -234,7 +253,10 @@ impl Run<'_> {
                 self.outcome.cuts += 1;
             }
             2 => {
-                HOSTS.into_iter().filter(|host| *host != one).for_each(|host| self.sim.partition(one, host));
+                HOSTS
+                    .into_iter()
+                    .filter(|host| *host != one)
+                    .for_each(|host| self.sim.partition(one, host));
                 self.outcome.cuts += 1;
             }
             3 => {
@@ -280,10 +302,14 @@ impl Run<'_> {
         self.sim.crash(host);
         let left = match wiped {
             true => simdisk::Disk::new(),
-            false => simdisk::Disk::boot(lock(&disk).crash(self.rng.u64(..), self.rng.u32(0..=100))),
+            false => {
+                simdisk::Disk::boot(lock(&disk).crash(self.rng.u64(..), self.rng.u32(0..=100)))
+            }
         };
         simdisk::mount(&id, left);
-        lock(&self.log.0).lines.push(format!("--- {host}: power cut{}", if wiped { ", wiped" } else { "" }));
+        lock(&self.log.0)
+            .lines
+            .push(format!("--- {host}: power cut{}", if wiped { ", wiped" } else { "" }));
     }
 
     fn heal(&mut self) {
@@ -318,7 +344,8 @@ impl Run<'_> {
             panic!("{}", self.failure(&format!("{host} exited: {why}")));
         }
         let now = self.sim.elapsed();
-        let due: Vec<_> = self.down.iter().filter(|(_, at)| at.is_some_and(|at| at <= now)).collect();
+        let due: Vec<_> =
+            self.down.iter().filter(|(_, at)| at.is_some_and(|at| at <= now)).collect();
         let due: Vec<&'static str> = due.into_iter().map(|(host, _)| *host).collect();
         for host in due {
             self.down.remove(host);
@@ -358,7 +385,11 @@ impl Run<'_> {
         self.outcome.blocked = true;
         let mut emptied = self.logged("empty its data directory");
         emptied.extend(self.logged("follow the quorum loss runbook"));
-        assert!(!emptied.is_empty(), "{}", self.failure("no cluster formed, and no server asks to be wiped"));
+        assert!(
+            !emptied.is_empty(),
+            "{}",
+            self.failure("no cluster formed, and no server asks to be wiped")
+        );
         let until = self.sim.elapsed() + WIPED_FOR;
         for host in &emptied {
             self.power_cut(host, true);
@@ -379,8 +410,9 @@ impl Run<'_> {
     fn logged(&self, what: &str) -> BTreeSet<&'static str> {
         let lines = &lock(&self.log.0).lines;
         let recent = &lines[lines.len().saturating_sub(3 * HOSTS.len())..];
-        let logged =
-            |host: &str, line: &String| line.contains(&format!("name={host:?}")) && line.contains(what);
+        let logged = |host: &str, line: &String| {
+            line.contains(&format!("name={host:?}")) && line.contains(what)
+        };
         HOSTS.into_iter().filter(|host| recent.iter().any(|line| logged(host, line))).collect()
     }
 

@@ -43,7 +43,8 @@ pub fn run(seed: u64) -> Result<Tally, String> {
         for batch in 0..BATCHES {
             advance(&mut rng, &real_clock, &mut tally);
             let dt = Duration::from_millis(clock.close_batch(true));
-            let wrong = |what: &str| Err(format!("leader {leader}, batch {batch}: {what}: dt {dt:?}"));
+            let wrong =
+                |what: &str| Err(format!("leader {leader}, batch {batch}: {what}: dt {dt:?}"));
             let Some((_, before)) = ends.last().copied() else {
                 if !dt.is_zero() {
                     return wrong("the first batch of a leader adds time");
@@ -56,8 +57,9 @@ pub fn run(seed: u64) -> Result<Tally, String> {
             }
             let (now, cluster) = (real_clock.monotonic(), before + dt);
             // Allow 1 ms: rounding can carry a fraction of a millisecond from the preceding batch into the interval.
-            let faster =
-                |(real, at): &(Duration, Duration)| cluster - *at > now - *real + Duration::from_millis(1);
+            let faster = |(real, at): &(Duration, Duration)| {
+                cluster - *at > now - *real + Duration::from_millis(1)
+            };
             if ends.iter().any(faster) {
                 return wrong("over some interval, cluster time ran faster than real time");
             }

@@ -42,7 +42,9 @@ impl Table {
     /// Applies a batch and returns the outcome of each command.
     fn run(&mut self, dt_ms: u64, commands: Vec<Command>) -> Vec<Outcome> {
         let mut outputs = Vec::new();
-        self.0.begin(Batch { commands, ..Batch::new(dt_ms) }).expect("a supported state machine version");
+        self.0
+            .begin(Batch { commands, ..Batch::new(dt_ms) })
+            .expect("a supported state machine version");
         while !self.0.step(usize::MAX, &mut outputs) {}
         let outcome = |output| match output {
             Output::Outcome { outcome, .. } => Some(outcome),

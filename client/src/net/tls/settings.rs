@@ -55,7 +55,8 @@ impl TlsSettings {
         };
         let (chain, key) = self.identity.unzip();
         let config = TlsFiles { ca, system_roots, chain, key, revoked: None }.client_config();
-        let config = config.map_err(|error| io::Error::other(format!("invalid PEM data for {error}")))?;
+        let config =
+            config.map_err(|error| io::Error::other(format!("invalid PEM data for {error}")))?;
         Ok(over_with(dial, move || std::future::ready(config.clone())))
     }
 }
@@ -66,7 +67,9 @@ fn system_roots() -> io::Result<Vec<super::CertificateDer<'static>>> {
     if found.certs.is_empty() {
         let why = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
         let advice = "install the ca-certificates package or set SSL_CERT_FILE";
-        return Err(io::Error::other(format!("the system has no root certificates{why}; {advice}")));
+        return Err(io::Error::other(format!(
+            "the system has no root certificates{why}; {advice}"
+        )));
     }
     Ok(found.certs)
 }
@@ -108,7 +111,8 @@ mod tests {
             ca: Some(Vec::new()),
             ..Default::default()
         };
-        let error = settings.secure(ClientEnvironment::production().dial).err().unwrap().to_string();
+        let error =
+            settings.secure(ClientEnvironment::production().dial).err().unwrap().to_string();
         assert!(error.contains("invalid PEM data"), "{error}");
     }
 

@@ -47,7 +47,17 @@ impl World {
             (has_guard && self.work() < 2, &[WorkBegan]),
             (self.running > 0, &[WorkReturned, WorkCanceled, WorkPanicked]),
             (self.returned > 0, &[WorkEnded]),
-            (is_kept, &[Close, Overdue, Exit, Settled(Expired), Settled(SessionEnded), Settled(NotHolder)]),
+            (
+                is_kept,
+                &[
+                    Close,
+                    Overdue,
+                    Exit,
+                    Settled(Expired),
+                    Settled(SessionEnded),
+                    Settled(NotHolder),
+                ],
+            ),
             (self.action.is_some(), &[Settled(Released)]),
         ];
         groups.into_iter().filter(|group| group.0).flat_map(|group| group.1.to_vec()).collect()
@@ -76,12 +86,14 @@ impl World {
         self.reports += u8::from(effects.report.is_some());
         self.action = self.action.or(effects.action);
 
-        let check = |holds: bool, rule: &str| assert!(holds, "{rule}\n{before:?}\n{event:?}\n{self:?}");
+        let check =
+            |holds: bool, rule: &str| assert!(holds, "{rule}\n{before:?}\n{event:?}\n{self:?}");
         if let Some(action) = effects.action {
             let is_explicit = matches!(event, Release | Finish);
             let is_delayed = matches!(action, Action::ReleaseAfterDelay | Action::LetExpire);
             let is_owed = self.has_delay && self.was_canceled && !self.is_election;
-            let has_failed = !matches!(self.hold.end, Some(LostReason::Released | LostReason::ClientClosed));
+            let has_failed =
+                !matches!(self.hold.end, Some(LostReason::Released | LostReason::ClientClosed));
             check(before.action.is_none(), "a hold has one action");
             check(
                 self.work() == 0 || is_explicit || (self.is_lost && action == Action::LetExpire),
@@ -95,15 +107,22 @@ impl World {
                 "only a holder marks a lock done",
             );
         }
-        let must_stop = self.is_closed || self.is_callback_canceled || self.is_lost || self.action.is_some();
+        let must_stop =
+            self.is_closed || self.is_callback_canceled || self.is_lost || self.action.is_some();
         check(self.is_signaled == must_stop, "work is signaled if and only if it must stop");
         check(self.is_signaled == self.hold.stop().is_some(), "signaled work finds the reason");
-        check(!self.is_guard_gone || self.work() > 0 || self.action.is_some(), "an unused lock is given up");
+        check(
+            !self.is_guard_gone || self.work() > 0 || self.action.is_some(),
+            "an unused lock is given up",
+        );
         check(
             self.reports <= 1 && self.reports >= u8::from(self.is_forgotten),
             "a hold reports one final event",
         );
-        check(before.hold.end.is_none_or(|end| self.hold.end == Some(end)), "the first reason wins");
+        check(
+            before.hold.end.is_none_or(|end| self.hold.end == Some(end)),
+            "the first reason wins",
+        );
         check(HoldState::unpack(self.hold.pack()) == self.hold, "packing loses nothing");
         self
     }
@@ -117,11 +136,16 @@ fn every_reachable_state_keeps_the_contract() {
         is_election,
         ..World::default()
     };
-    let mut unvisited = [(false, false), (false, true), (true, false), (true, true)].map(start).to_vec();
+    let mut unvisited =
+        [(false, false), (false, true), (true, false), (true, true)].map(start).to_vec();
     let mut seen = HashSet::new();
     while let Some(world) = unvisited.pop() {
         unvisited.extend(
-            world.events().into_iter().map(|event| world.after(event)).filter(|next| seen.insert(*next)),
+            world
+                .events()
+                .into_iter()
+                .map(|event| world.after(event))
+                .filter(|next| seen.insert(*next)),
         );
     }
     println!("{} states", seen.len());

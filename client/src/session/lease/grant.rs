@@ -58,7 +58,18 @@ impl GuardCell {
         let hold_limit = Deadline::new(lock.max_hold.map(|limit| granted.plus(limit)));
         let hold = HoldState::new(!lock_delay.is_zero(), lock.is_election).pack().into();
         let (revoked, detail, over) = Default::default();
-        GuardCell { lock, token, lease, granted, hold, hold_limit, unconfirmed, revoked, detail, over }
+        GuardCell {
+            lock,
+            token,
+            lease,
+            granted,
+            hold,
+            hold_limit,
+            unconfirmed,
+            revoked,
+            detail,
+            over,
+        }
     }
 
     /// Removes the confirmation deadline. Returns `false` if the deadline has already passed.
@@ -68,8 +79,10 @@ impl GuardCell {
 
     /// Makes the lock expire at `ends`, regardless of later renewals. Only the first call has an effect.
     pub(crate) fn revoke(&self, ends: BootTime, why: Revocation) {
-        let _ =
-            self.revoked.get_or_init(Box::default).set(RevokedLock { ends: Deadline::new(Some(ends)), why });
+        let _ = self
+            .revoked
+            .get_or_init(Box::default)
+            .set(RevokedLock { ends: Deadline::new(Some(ends)), why });
     }
 
     /// Why the lock was revoked, if it was.
@@ -138,14 +151,18 @@ impl GuardCell {
     /// The time for which the lock stays held, or why the grant has ended. Closing the client does not shorten the time.
     pub(crate) fn remaining(&self) -> Result<Duration, LostReason> {
         let leased = self.leased()?;
-        Ok(leased.min(self.or_lose(self.hold_limit.remaining(&self.lease.clock), LostReason::MaxHold)?))
+        Ok(leased
+            .min(self.or_lose(self.hold_limit.remaining(&self.lease.clock), LostReason::MaxHold)?))
     }
 
     /// The time remaining, ignoring the maximum hold time.
     pub(crate) fn leased(&self) -> Result<Duration, LostReason> {
         self.hold().end.map_or(Ok(()), Err)?;
-        let left = self.or_lose(self.lease.remaining_until(&self.unconfirmed), LostReason::Expired)?;
-        let Some(revoked) = self.revoked.get().and_then(|revoked| revoked.get()) else { return Ok(left) };
+        let left =
+            self.or_lose(self.lease.remaining_until(&self.unconfirmed), LostReason::Expired)?;
+        let Some(revoked) = self.revoked.get().and_then(|revoked| revoked.get()) else {
+            return Ok(left);
+        };
         Ok(left.min(self.or_lose(revoked.ends.remaining(&self.lease.clock), LostReason::Revoked)?))
     }
 

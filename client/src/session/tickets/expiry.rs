@@ -39,7 +39,8 @@ impl Tickets {
         let UnconfirmedGrant { token, renewal, lasts } = grant;
         let entry = self.entries.get_mut(&ticket).expect("the caller looked it up");
         let since = renewed.max(entry.asked).expect("a waiter has a request time");
-        let end = LockEnd { held_until: since.plus(lasts - margin(lasts)), free_at: since.plus(lasts) };
+        let end =
+            LockEnd { held_until: since.plus(lasts - margin(lasts)), free_at: since.plus(lasts) };
         // If too little time is left, retry the acquire. If the lock is still held, the response grants it for the full lease.
         if now.until(end.held_until) < CONFIRM_MIN {
             return self.enter(ticket, Phase::Asking);
@@ -68,7 +69,8 @@ impl Tickets {
     /// Marks a lock as revoked, where `end` is the expiry of the session's current lease. If the lock is held, returns its
     /// request and the holder's deadline.
     pub(crate) fn revoke(&mut self, ticket: Ticket, end: LockEnd) -> Option<(AcquireId, BootTime)> {
-        let entry = self.entries.get(&ticket).filter(|entry| matches!(entry.phase, Phase::Held(_)))?;
+        let entry =
+            self.entries.get(&ticket).filter(|entry| matches!(entry.phase, Phase::Held(_)))?;
         // An unconfirmed grant may expire earlier. Once the lock is revoked, no renewal can lift that earlier deadline.
         let end = entry.unconfirmed.map_or(end, |(_, own)| own.min(end));
         self.revoked.insert((end, ticket));
@@ -95,17 +97,25 @@ impl Tickets {
     /// Reports unconfirmed and revoked locks as lost once their deadlines pass, and releases them once they would have expired on
     /// the cluster too.
     pub(crate) fn end_overdue(&mut self, now: BootTime, effects: &mut Effects) {
-        while let Some(&(end, ticket)) = self.unconfirmed.first().filter(|(end, _)| end.held_until <= now) {
+        while let Some(&(end, ticket)) =
+            self.unconfirmed.first().filter(|(end, _)| end.held_until <= now)
+        {
             self.unconfirmed.remove(&(end, ticket));
             self.lose(ticket, end, LostReason::Expired, effects);
         }
-        while let Some(&(end, ticket)) = self.revoked.first().filter(|(end, _)| end.held_until <= now) {
+        while let Some(&(end, ticket)) =
+            self.revoked.first().filter(|(end, _)| end.held_until <= now)
+        {
             self.revoked.remove(&(end, ticket));
             self.lose(ticket, end, LostReason::Revoked, effects);
         }
-        while let Some(&(free_at, ticket)) = self.lost.first().filter(|(free_at, _)| *free_at <= now) {
+        while let Some(&(free_at, ticket)) =
+            self.lost.first().filter(|(free_at, _)| *free_at <= now)
+        {
             self.lost.remove(&(free_at, ticket));
-            if let Some(&PendingTicket { phase: Phase::Held(token), .. }) = self.entries.get(&ticket) {
+            if let Some(&PendingTicket { phase: Phase::Held(token), .. }) =
+                self.entries.get(&ticket)
+            {
                 self.enter(ticket, Phase::Releasing(token));
             }
         }

@@ -53,7 +53,9 @@ impl Rig {
         let short = |op: &Op| match op {
             Op::Acquire(v1::Acquire { ticket, acked, .. }) => format!("A{ticket}/{acked}"),
             Op::Cancel(v1::Cancel { ticket, acked, .. }) => format!("C{ticket}/{acked}"),
-            Op::Release(v1::Release { ticket, token, acked, .. }) => format!("R{ticket}={token}/{acked}"),
+            Op::Release(v1::Release { ticket, token, acked, .. }) => {
+                format!("R{ticket}={token}/{acked}")
+            }
             other => panic!("{other:?}"),
         };
         ops.iter().map(short).collect::<Vec<_>>().join(" ")
@@ -78,7 +80,10 @@ impl Rig {
         acked: u64,
     ) -> Effects {
         let response = Resumed {
-            held: held.iter().map(|&(ticket, token)| (Ticket(ticket), FencingToken::from(token))).collect(),
+            held: held
+                .iter()
+                .map(|&(ticket, token)| (Ticket(ticket), FencingToken::from(token)))
+                .collect(),
             queued: queued.iter().map(|&(ticket, position)| (Ticket(ticket), position)).collect(),
             finished: finished.iter().copied().map(Ticket).collect(),
             acked: Ticket(acked),
@@ -95,7 +100,11 @@ fn granted(token: u64) -> TicketResponse {
 }
 
 fn error(reason: &str) -> TicketResponse {
-    TicketResponse::Error(OpError { reason: reason.into(), message: String::new(), retry_after: None })
+    TicketResponse::Error(OpError {
+        reason: reason.into(),
+        message: String::new(),
+        retry_after: None,
+    })
 }
 
 fn request(id: u64) -> AcquireId {
@@ -122,7 +131,8 @@ fn acked_is_the_lowest_ticket_without_a_response_and_advances_past_waiters() {
 #[test]
 fn each_response_to_an_acquire_produces_its_effect_once() {
     let contention = LockContention { owner: "b".into(), ..LockContention::default() };
-    let failure = OpError { reason: "QUEUE_FULL".into(), message: String::new(), retry_after: None };
+    let failure =
+        OpError { reason: "QUEUE_FULL".into(), message: String::new(), retry_after: None };
     let token = FencingToken::from(5);
     let cases = [
         (granted(5), Effect::Granted { token, attempts: 1, unconfirmed: None }),
@@ -137,7 +147,11 @@ fn each_response_to_an_acquire_produces_its_effect_once() {
             if queued_first {
                 rig.receive(1, TicketResponse::Queued { position: 1 });
             }
-            assert_eq!(rig.receive(1, outcome.clone()), [(request(101), effect.clone())], "{outcome:?}");
+            assert_eq!(
+                rig.receive(1, outcome.clone()),
+                [(request(101), effect.clone())],
+                "{outcome:?}"
+            );
             // The cluster rejected a retry but still has the original request queued, so the client must cancel it.
             let is_left = queued_first && matches!(outcome, TicketResponse::Error(_));
             assert_eq!(rig.sent(), if is_left { "C1/2" } else { "" });
@@ -486,7 +500,11 @@ fn a_grant_to_a_waiter_expires_at_its_confirmation_deadline() {
         rig.now = rig.start + s(now);
         let effects = rig.receive(1, unconfirmed(5, renewal));
         let until = rig.tickets.ends_at().map(|until| rig.boot().until(until) + s(now));
-        assert_eq!(until, lasts.map(|lasts| s(lasts) - Duration::from_millis(100)), "{renewed:?} {now}");
+        assert_eq!(
+            until,
+            lasts.map(|lasts| s(lasts) - Duration::from_millis(100)),
+            "{renewed:?} {now}"
+        );
         assert_eq!(effects.len(), usize::from(lasts.is_some()));
         assert_eq!(rig.sent(), if lasts.is_some() { "" } else { "A1/2" });
     }
@@ -520,7 +538,10 @@ fn a_later_renewal_confirms_a_grant_if_its_response_arrives_in_time() {
     let request = request(101);
     assert_eq!(confirmed(2, 9), (Some((request, Effect::Confirmed)), String::new()));
     assert_eq!(confirmed(1, 9), (None, String::new()), "the renewal was applied before the grant");
-    assert_eq!(confirmed(2, 10), (Some((request, Effect::Lost(LostReason::Expired))), "R1=5/2".to_owned()));
+    assert_eq!(
+        confirmed(2, 10),
+        (Some((request, Effect::Lost(LostReason::Expired))), "R1=5/2".to_owned())
+    );
 }
 
 #[test]
@@ -532,7 +553,10 @@ fn a_lost_lock_is_released_once_it_would_have_expired_on_the_cluster() {
     rig.tickets.end_overdue(rig.boot(), &mut effects);
     assert_eq!(effects, [(request(101), Effect::Lost(LostReason::Expired))]);
     assert_eq!(rig.sent(), "");
-    assert_eq!(rig.boot().until(rig.tickets.ends_at().expect("a timer")), Duration::from_millis(100));
+    assert_eq!(
+        rig.boot().until(rig.tickets.ends_at().expect("a timer")),
+        Duration::from_millis(100)
+    );
     rig.now += Duration::from_millis(100);
     rig.tickets.end_overdue(rig.boot(), &mut effects);
     assert_eq!((effects.len(), rig.sent()), (1, "R1=5/2".to_owned()));

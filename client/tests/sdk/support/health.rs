@@ -31,7 +31,10 @@ impl Health {
 
 #[tonic::async_trait]
 impl health_server::Health for Health {
-    async fn check(&self, _: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
+    async fn check(
+        &self,
+        _: Request<HealthCheckRequest>,
+    ) -> Result<Response<HealthCheckResponse>, Status> {
         self.0.lock().unwrap().1 += 1;
         let readiness = self.0.lock().unwrap().0;
         let status = match readiness {
@@ -44,7 +47,10 @@ impl health_server::Health for Health {
 
     type WatchStream = tokio_stream::Empty<Result<HealthCheckResponse, Status>>;
 
-    async fn watch(&self, _: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        _: Request<HealthCheckRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         Err(Status::unimplemented("the SDK does not call it"))
     }
 }

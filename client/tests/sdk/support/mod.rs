@@ -110,10 +110,10 @@ impl Net {
 
     fn listen(&self, address: &str) -> mpsc::UnboundedReceiver<Result<DuplexStream, io::Error>> {
         let (incoming, accepted) = mpsc::unbounded_channel();
-        self.0
-            .lock()
-            .unwrap()
-            .insert(address.to_owned(), Port { incoming, state: State::Up, dials: 0, frozen: Vec::new() });
+        self.0.lock().unwrap().insert(
+            address.to_owned(),
+            Port { incoming, state: State::Up, dials: 0, frozen: Vec::new() },
+        );
         accepted
     }
 
@@ -156,7 +156,9 @@ impl Net {
         let slot = keeper.clone();
         let environment = ClientEnvironment {
             clock: Arc::new(move || s(1_000.0) + started.elapsed()),
-            executor: Executor::Given(Arc::new(move |run| *slot.lock().unwrap() = Some(tokio::spawn(run)))),
+            executor: Executor::Given(Arc::new(move |run| {
+                *slot.lock().unwrap() = Some(tokio::spawn(run))
+            })),
             resolve: None,
             dial: Arc::new(move |target| Box::pin(net.clone().dial(target.address))),
             auth_token: None,
@@ -229,13 +231,15 @@ pub struct UnaryResponses {
 impl Node {
     /// Waits for the next stream that a client opens to this server.
     pub async fn stream(&mut self) -> Script {
-        let opened = tokio::time::timeout(PATIENCE, self.opened.recv()).await.expect("a stream opens");
+        let opened =
+            tokio::time::timeout(PATIENCE, self.opened.recv()).await.expect("a stream opens");
         opened.expect("the server is running")
     }
 
     /// Waits for the next watch that a client starts on this server.
     pub async fn watch(&mut self) -> ServedWatch {
-        let begun = tokio::time::timeout(PATIENCE, self.watched.recv()).await.expect("a watch begins");
+        let begun =
+            tokio::time::timeout(PATIENCE, self.watched.recv()).await.expect("a watch begins");
         begun.expect("the server is running")
     }
 
@@ -311,7 +315,8 @@ impl RaftLock for Service {
             messages: 0,
         };
         let _ = self.streams.send(script);
-        let mut accepted = named(&self.cluster, Box::pin(ReceiverStream::new(body)) as Self::SessionStream);
+        let mut accepted =
+            named(&self.cluster, Box::pin(ReceiverStream::new(body)) as Self::SessionStream);
         if let Some(leader) = &*self.leader.lock().unwrap() {
             accepted.metadata_mut().insert(LEADER_KEY, leader.parse().unwrap());
         }
@@ -320,7 +325,10 @@ impl RaftLock for Service {
 
     type WatchStream = Responses<v1::WatchResponse>;
 
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         if let Some(status) = self.responses.lock().unwrap().watch_errors.pop_front() {
             return Err(status);
         }
@@ -341,7 +349,10 @@ impl RaftLock for Service {
         response.unwrap_or_else(|| Ok(Default::default())).map(|body| named(&self.cluster, body))
     }
 
-    async fn history(&self, _: Request<v1::HistoryRequest>) -> Result<Response<v1::HistoryResponse>, Status> {
+    async fn history(
+        &self,
+        _: Request<v1::HistoryRequest>,
+    ) -> Result<Response<v1::HistoryResponse>, Status> {
         Err(Status::unimplemented("the SDK does not call it"))
     }
 
@@ -363,15 +374,24 @@ impl RaftLock for Service {
         response.unwrap_or_else(|| Ok(Default::default())).map(|body| named(&self.cluster, body))
     }
 
-    async fn lock(&self, _: Request<v1::LockRequest>) -> Result<Response<v1::LockResponse>, Status> {
+    async fn lock(
+        &self,
+        _: Request<v1::LockRequest>,
+    ) -> Result<Response<v1::LockResponse>, Status> {
         Err(Status::unimplemented("the SDK does not call it"))
     }
 
-    async fn unlock(&self, _: Request<v1::UnlockRequest>) -> Result<Response<v1::UnlockResponse>, Status> {
+    async fn unlock(
+        &self,
+        _: Request<v1::UnlockRequest>,
+    ) -> Result<Response<v1::UnlockResponse>, Status> {
         Err(Status::unimplemented("the SDK does not call it"))
     }
 
-    async fn renew(&self, _: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
+    async fn renew(
+        &self,
+        _: Request<v1::RenewRequest>,
+    ) -> Result<Response<v1::RenewResponse>, Status> {
         Err(Status::unimplemented("the SDK does not call it"))
     }
 }
@@ -400,10 +420,14 @@ impl Script {
                 self.messages += 1;
                 let bytes = message.encoded_len();
                 assert!(bytes <= SESSION_REQUEST_BYTES_MAX, "a message of {bytes} bytes");
-                self.ops.extend(message.ops.into_iter().map(|op| op.op.expect("an operation has a kind")));
+                self.ops.extend(
+                    message.ops.into_iter().map(|op| op.op.expect("an operation has a kind")),
+                );
             }
             match self.ops.pop_front() {
-                Some(Op::Renew(renew)) if self.renews => self.renewed(renew.number, &renew.sessions).await,
+                Some(Op::Renew(renew)) if self.renews => {
+                    self.renewed(renew.number, &renew.sessions).await
+                }
                 other => return other,
             }
         }
@@ -480,7 +504,8 @@ impl Script {
     }
 
     pub async fn renewed(&mut self, number: u64, sessions: &[u64]) {
-        self.send(Event::Renewed(v1::SessionsRenewed { number, sessions: sessions.to_vec() })).await;
+        self.send(Event::Renewed(v1::SessionsRenewed { number, sessions: sessions.to_vec() }))
+            .await;
     }
 
     pub async fn acquire(&mut self) -> v1::Acquire {
@@ -512,11 +537,17 @@ impl Script {
     }
 
     pub async fn outcome(&mut self, session: u64, ticket: u64, outcome: Outcome) {
-        self.send(Event::Outcome(v1::TicketOutcome { session, ticket, outcome: Some(outcome) })).await;
+        self.send(Event::Outcome(v1::TicketOutcome { session, ticket, outcome: Some(outcome) }))
+            .await;
     }
 
     pub async fn granted(&mut self, session: u64, ticket: u64, token: u64) {
-        self.outcome(session, ticket, Outcome::Granted(v1::Granted { token, ..Default::default() })).await;
+        self.outcome(
+            session,
+            ticket,
+            Outcome::Granted(v1::Granted { token, ..Default::default() }),
+        )
+        .await;
     }
 
     pub async fn queued(&mut self, session: u64, ticket: u64, position: u32) {
@@ -537,7 +568,13 @@ impl Script {
     }
 
     /// Makes `client` acquire a lock, which this server grants in a new session 1 with fencing token `token`.
-    pub async fn grant(&mut self, client: &Client, name: &str, ttl: Duration, token: u64) -> LockGuard {
+    pub async fn grant(
+        &mut self,
+        client: &Client,
+        name: &str,
+        ttl: Duration,
+        token: u64,
+    ) -> LockGuard {
         let waiting = tokio::spawn(client.lock(name).ttl(ttl).into_future());
         self.open(1).await;
         let acquire = self.acquire().await;

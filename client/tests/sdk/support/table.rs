@@ -28,7 +28,8 @@ impl Table {
         let (net, address, table) = (net.clone(), address.to_owned(), self.clone());
         let (ready, is_ready) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async move {
                 let mut server = net.server(&address);
                 ready.send(()).unwrap();
@@ -87,7 +88,10 @@ impl Inner {
                 for session in &renew.sessions {
                     self.numbers.insert(*session, renew.number);
                 }
-                send(Event::Renewed(v1::SessionsRenewed { number: renew.number, sessions: renew.sessions }));
+                send(Event::Renewed(v1::SessionsRenewed {
+                    number: renew.number,
+                    sessions: renew.sessions,
+                }));
             }
             Op::Acquire(acquire) => {
                 let name = acquire.names[0].clone();
@@ -126,12 +130,20 @@ impl Inner {
     }
 
     fn resumed(&self, key: u64, session: u64) -> v1::SessionResumed {
-        let mut response =
-            v1::SessionResumed { key, session, number: self.numbers[&session], ..Default::default() };
+        let mut response = v1::SessionResumed {
+            key,
+            session,
+            number: self.numbers[&session],
+            ..Default::default()
+        };
         for queue in self.locks.values() {
-            for (position, &(of, ticket)) in queue.iter().enumerate().filter(|(_, (of, _))| *of == session) {
+            for (position, &(of, ticket)) in
+                queue.iter().enumerate().filter(|(_, (of, _))| *of == session)
+            {
                 match position {
-                    0 => response.held.push(v1::HeldTicket { ticket, token: self.tokens[&(of, ticket)] }),
+                    0 => response
+                        .held
+                        .push(v1::HeldTicket { ticket, token: self.tokens[&(of, ticket)] }),
                     _ => response.queued.push(v1::QueuedTicket { ticket, place: position as u32 }),
                 }
             }
@@ -156,7 +168,11 @@ impl Inner {
             self.last += 1;
             let token = self.last;
             self.tokens.insert((session, ticket), token);
-            self.tell(session, ticket, Outcome::Granted(v1::Granted { token, ..Default::default() }));
+            self.tell(
+                session,
+                ticket,
+                Outcome::Granted(v1::Granted { token, ..Default::default() }),
+            );
         }
     }
 

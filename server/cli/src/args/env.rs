@@ -20,8 +20,8 @@ pub const TOKEN: &str = "RAFTLOCK_FENCING_TOKEN";
 /// Gives each flag its variable. The help shows the names of the variables, not their values.
 pub fn with_variables(command: Command) -> Command {
     let name = command.get_name().to_owned();
-    let with_own =
-        command.mut_args(|arg| if is_flag_only(&name, &arg) { arg } else { with_variable(&name, arg) });
+    let with_own = command
+        .mut_args(|arg| if is_flag_only(&name, &arg) { arg } else { with_variable(&name, arg) });
     with_own.mut_subcommands(with_variables)
 }
 
@@ -69,7 +69,8 @@ pub fn source(flag: &str) -> Option<String> {
     if std::env::args_os().skip(1).take_while(|word| *word != "--").any(is_typed) {
         return Some(format!("--{flag}"));
     }
-    Some(variable(flag)).filter(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))
+    Some(variable(flag))
+        .filter(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))
 }
 
 /// If `message` starts with a flag whose value came from elsewhere, such as a variable, replaces the flag with that source.
@@ -83,7 +84,9 @@ pub fn with_source(message: &str, source: impl Fn(&str) -> Option<String>) -> St
 /// Applies [`with_source`] to a clap error. Also hides the value of `--token`: that flag takes a fencing token, but users pass
 /// their secret auth token by mistake.
 pub fn explain(error: &mut clap::Error) {
-    let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg).cloned() else { return };
+    let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg).cloned() else {
+        return;
+    };
     let named = with_source(&flag, source);
     if flag.starts_with("--token ") && error.get(ContextKind::InvalidValue).is_some() {
         error.insert(ContextKind::InvalidValue, ContextValue::String("…".to_owned()));
@@ -96,7 +99,8 @@ pub fn explain(error: &mut clap::Error) {
 
 /// The variables with our prefix that nothing reads, such as a misspelled RAFTLOCK_SEED.
 pub fn unknown(program: &Command) -> Vec<String> {
-    let mut known: BTreeSet<String> = [logging::FILTER_ENV, target::AUTH_TOKEN].map(str::to_owned).into();
+    let mut known: BTreeSet<String> =
+        [logging::FILTER_ENV, target::AUTH_TOKEN].map(str::to_owned).into();
     // A server may be started by `raftlock run`, which sets these variables.
     known.extend([OWNER, NAME, TOKEN].map(str::to_owned));
     add_flags(program, &mut known);
@@ -155,7 +159,8 @@ mod tests {
 
     #[test]
     fn an_error_names_the_variable_that_set_the_flag() {
-        let source = |flag: &str| (flag == "peer-listen").then(|| "RAFTLOCK_PEER_LISTEN".to_owned());
+        let source =
+            |flag: &str| (flag == "peer-listen").then(|| "RAFTLOCK_PEER_LISTEN".to_owned());
         assert_eq!(with_source("--peer-listen: x", source), "RAFTLOCK_PEER_LISTEN: x");
         assert_eq!(with_source("--peer-listen", source), "RAFTLOCK_PEER_LISTEN");
         assert_eq!(with_source("--listen: x", source), "--listen: x");

@@ -11,9 +11,9 @@ pub fn explain(error: &mut clap::Error, program: &Command, line: &[OsString]) {
     let Some(ContextValue::String(argument)) = unknown else { return };
     let command = line.iter().skip(1).find_map(|word| program.find_subcommand(word));
     let tip = equivalent(command.map_or("", Command::get_name), argument);
-    if let Some(tip) =
-        tip.filter(|_| matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand))
-    {
+    if let Some(tip) = tip.filter(|_| {
+        matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)
+    }) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
@@ -26,7 +26,9 @@ fn equivalent(command: &str, argument: &str) -> Option<&'static str> {
         .strip_prefix('-')
         .map(|flag| flag.trim_start_matches('-').trim_end_matches(char::is_numeric));
     Some(match (command, flag) {
-        ("", None) if argument == "acquire" => "use `raftlock lock NAME`, or `raftlock run NAME -- CMD`",
+        ("", None) if argument == "acquire" => {
+            "use `raftlock lock NAME`, or `raftlock run NAME -- CMD`"
+        }
         ("", None) if argument == "release" => "use `raftlock unlock NAME`",
         ("", None) if argument == "version" => {
             "use `raftlock --version`, or `raftlock status` for the servers' versions"
@@ -38,7 +40,9 @@ fn equivalent(command: &str, argument: &str) -> Option<&'static str> {
         ("members", None) if argument == "add" => {
             "a new server joins by itself: start it with `raftlock serve --seeds HOST:PORT`"
         }
-        ("unlock", Some("force" | "f")) => "to free another client's lock, use `raftlock revoke NAME`",
+        ("unlock", Some("force" | "f")) => {
+            "to free another client's lock, use `raftlock revoke NAME`"
+        }
         ("serve", Some("join" | "retry-join")) => {
             "use `--seeds HOST:PORT`, with the peer address of any member"
         }
@@ -61,8 +65,12 @@ fn equivalent(command: &str, argument: &str) -> Option<&'static str> {
         ("run" | "once" | "elect", Some("c" | "command" | "shell")) => {
             "to run a shell command, use `-- sh -c 'COMMAND'`"
         }
-        ("run", Some("E")) => "use `--conflict-exit-code N` to exit with N instead of 75 if the lock is held",
-        ("run", Some("child-exit-code")) => "`run` passes through the command's exit code by default",
+        ("run", Some("E")) => {
+            "use `--conflict-exit-code N` to exit with N instead of 75 if the lock is held"
+        }
+        ("run", Some("child-exit-code")) => {
+            "`run` passes through the command's exit code by default"
+        }
         ("elect", Some("n")) => "use `--permits 1/N` to elect N leaders",
         ("elect", Some("shared" | "s")) => {
             "shared holders do not exclude each other; use `--permits 1/N` to elect N leaders"

@@ -7,7 +7,10 @@ use std::ffi::OsString;
 use clap::Command;
 
 /// Returns the command line with two dashes in front of each long flag.
-pub fn with_two_dashes(program: &Command, line: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+pub fn with_two_dashes(
+    program: &Command,
+    line: impl IntoIterator<Item = OsString>,
+) -> Vec<OsString> {
     let mut line = line.into_iter();
     let mut read: Vec<OsString> = line.next().into_iter().collect();
     let (mut command, mut positionals) = (program, 0);
@@ -19,8 +22,10 @@ pub fn with_two_dashes(program: &Command, line: impl IntoIterator<Item = OsStrin
         }
         if bytes.len() < 2 || bytes[0] != b'-' {
             let subcommand = command.find_subcommand(&word);
-            let is_last =
-                command.get_positionals().nth(positionals).is_some_and(|it| it.is_trailing_var_arg_set());
+            let is_last = command
+                .get_positionals()
+                .nth(positionals)
+                .is_some_and(|it| it.is_trailing_var_arg_set());
             read.push(word);
             match subcommand {
                 Some(subcommand) => command = subcommand,
@@ -46,7 +51,8 @@ pub fn with_two_dashes(program: &Command, line: impl IntoIterator<Item = OsStrin
 /// Whether the next word is the value of this flag. False for `--flag=value`, which matches no flag name.
 fn takes_a_value(command: &Command, flag: &OsString) -> bool {
     let name = flag.to_str().and_then(|flag| flag.strip_prefix("--"));
-    let mut known = command.get_arguments().filter(|known| name.is_some() && known.get_long() == name);
+    let mut known =
+        command.get_arguments().filter(|known| name.is_some() && known.get_long() == name);
     known.any(|known| known.get_action().takes_values() && !known.is_require_equals_set())
 }
 
@@ -68,7 +74,10 @@ mod tests {
     fn long_flags_are_accepted_with_one_dash() {
         reads("-host 192.168.1.100 -port 8080 lock a", "--host 192.168.1.100 --port 8080 lock a");
         reads("lock -ttl 60 a -id=me -help", "lock --ttl 60 a --id=me --help");
-        reads("serve -heartbeat 60ms -insecure -seeds a", "serve --heartbeat 60ms --insecure --seeds a");
+        reads(
+            "serve -heartbeat 60ms -insecure -seeds a",
+            "serve --heartbeat 60ms --insecure --seeds a",
+        );
         reads("members remove -force n1", "members remove --force n1");
         reads("-h", "-h");
         reads("-V", "-V");

@@ -96,12 +96,15 @@ impl Target {
         let is_given = |flag| matches.value_source(flag) == Some(ValueSource::CommandLine);
         let one = is_given("host") || is_given("port");
         if is_given("endpoints") && one {
-            return Err(Failure::Usage("--endpoints cannot be combined with --host or --port".into()));
+            return Err(Failure::Usage(
+                "--endpoints cannot be combined with --host or --port".into(),
+            ));
         }
         let has_tls = self.tls.is_some();
         let mut endpoints = Vec::new();
         if !one {
-            for endpoint in self.endpoints.iter().map(|given| given.trim()).filter(|given| !given.is_empty())
+            for endpoint in
+                self.endpoints.iter().map(|given| given.trim()).filter(|given| !given.is_empty())
             {
                 endpoints.push(address(endpoint, has_tls)?);
             }
@@ -122,8 +125,15 @@ impl Target {
             environment.dial = tls::over(environment.dial, directory);
         }
         environment.auth_token = token.map(|token| AuthToken::new(token, has_tls));
-        let has_id = matches.value_source("id").is_some_and(|source| source != ValueSource::DefaultValue);
-        Ok(Target { endpoints, has_id, is_named: one || is_given("endpoints"), environment, ..self })
+        let has_id =
+            matches.value_source("id").is_some_and(|source| source != ValueSource::DefaultValue);
+        Ok(Target {
+            endpoints,
+            has_id,
+            is_named: one || is_given("endpoints"),
+            environment,
+            ..self
+        })
     }
 
     /// The auth token to send. A token file is validated here, because a missing file would later look like unreachable servers.
@@ -136,11 +146,14 @@ impl Target {
                     "expected a file path, got an auth token; to pass the auth token itself, set {AUTH_TOKEN}"
                 )));
             }
-            let token = raftlock::small_file::read_to_string(file).map_err(|error| match error.kind() {
-                ErrorKind::FileTooLarge | ErrorKind::InvalidData => wrong(format!("{path}: {error}")),
-                // A path that cannot be opened may be a JWT.
-                _ => wrong(format!("cannot read the file: {error}")),
-            })?;
+            let token =
+                raftlock::small_file::read_to_string(file).map_err(|error| match error.kind() {
+                    ErrorKind::FileTooLarge | ErrorKind::InvalidData => {
+                        wrong(format!("{path}: {error}"))
+                    }
+                    // A path that cannot be opened may be a JWT.
+                    _ => wrong(format!("cannot read the file: {error}")),
+                })?;
             check_token(&token).map_err(|why| wrong(format!("{path}: {why}")))?;
             // The SDK rereads a file for each connection, to pick up a rotated auth token. A pipe can be read only once.
             let is_read_again = file.is_file();
@@ -169,7 +182,8 @@ impl Target {
 
     /// The name under which revocations are recorded: `--id` if it was given, otherwise USER@HOST.
     pub fn person(&self) -> String {
-        let user = ["USER", "LOGNAME", "USERNAME"].into_iter().find_map(|name| std::env::var(name).ok());
+        let user =
+            ["USER", "LOGNAME", "USERNAME"].into_iter().find_map(|name| std::env::var(name).ok());
         match user.filter(|user| !self.has_id && !user.is_empty()) {
             Some(user) => format!("{user}@{}", host::host_name()),
             None => self.id.clone(),
@@ -245,8 +259,11 @@ mod tests {
         assert_eq!(check_token("rlk_1\n"), Ok(()));
         assert_eq!(check_token("\u{feff}rlk_1"), Ok(()));
         assert_eq!(check_token(&"a".repeat(15 << 10)), Ok(()));
-        assert!(check_token(&"a".repeat((15 << 10) + 1)).is_err_and(|error| error.contains("15 KiB")));
-        for wrong in ["", "\n", "\"rlk_1\"", "'rlk_1'", "\u{feff}", "Bearer rlk_1", "rlk_1\nrlk_2"] {
+        assert!(
+            check_token(&"a".repeat((15 << 10) + 1)).is_err_and(|error| error.contains("15 KiB"))
+        );
+        for wrong in ["", "\n", "\"rlk_1\"", "'rlk_1'", "\u{feff}", "Bearer rlk_1", "rlk_1\nrlk_2"]
+        {
             assert!(check_token(wrong).is_err(), "{wrong:?}");
         }
     }

@@ -32,7 +32,8 @@ fn date_and_time(text: &str) -> Option<i64> {
     let text = text.to_uppercase().replace(',', ".");
     let text = text.trim_end_matches("UTC").trim_end().replacen('T', " ", 1);
     ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"].into_iter().find_map(|format| {
-        let with_offset = DateTime::parse_from_str(&text, &format!("{format} %#z")).map(|time| time.to_utc());
+        let with_offset =
+            DateTime::parse_from_str(&text, &format!("{format} %#z")).map(|time| time.to_utc());
         let in_utc = |_| NaiveDateTime::parse_from_str(&text, format).map(|time| time.and_utc());
         Some(with_offset.or_else(in_utc).ok()?.timestamp_millis())
     })

@@ -25,7 +25,9 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     if read.is_some() && text.contains('M') {
         let _ = writeln!(std::io::stderr(), "raftlock: {text}: M means months; use m for minutes");
     }
-    read.ok_or_else(|| "expected a duration such as 300ms, 30s or 1h, or a number of seconds".to_owned())
+    read.ok_or_else(|| {
+        "expected a duration such as 300ms, 30s or 1h, or a number of seconds".to_owned()
+    })
 }
 
 /// Parses a TTL. The server checks the range too, but would treat anything below a millisecond as a request for its default TTL.

@@ -9,7 +9,17 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Inspect locks", &["get", "list", "watch", "why", "history", "dashboard"]),
     (
         "Operate a cluster",
-        &["serve", "check", "status", "health", "members", "limits", "teams", "transfer-leader", "log-level"],
+        &[
+            "serve",
+            "check",
+            "status",
+            "health",
+            "members",
+            "limits",
+            "teams",
+            "transfer-leader",
+            "log-level",
+        ],
     ),
     ("Recover from a disaster", &["backup", "restore"]),
     ("Create credentials", &["cert", "token"]),
@@ -18,8 +28,10 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
 
 /// Lists the commands in groups, one line each.
 pub fn with_groups(program: Command) -> Command {
-    let (header, literal) = (*program.get_styles().get_header(), *program.get_styles().get_literal());
-    let width = program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let (header, literal) =
+        (*program.get_styles().get_header(), *program.get_styles().get_literal());
+    let width =
+        program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {
         template += &format!("{header}{heading}:{header:#}\n");

@@ -96,7 +96,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
 /// Prints the grant, and any later revocation or loss. Releases the locks when `asked_to_end` completes. A closed stdout needs no
 /// handling: if the parent has exited, stdin is closed too.
-async fn hold(guard: LockGuard, asked_to_end: impl Future<Output = ()> + Clone) -> Result<(), Failure> {
+async fn hold(
+    guard: LockGuard,
+    asked_to_end: impl Future<Output = ()> + Clone,
+) -> Result<(), Failure> {
     // The fencing token is a string, because JavaScript may round a number of this size.
     print::line(json!({ "token": guard.token().to_string(), "names": guard.names() }))?;
     let mut revoked = pin!(guard.revoked());

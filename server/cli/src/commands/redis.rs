@@ -68,7 +68,8 @@ pub async fn execute(args: Args, target: Target) -> Result<(), Failure> {
     (settings.insecure, settings.ttl_if_missing) = (args.insecure, args.ttl_if_missing);
     // Keep the gateway's own `dial`, because the CLI's always presents the client certificate. On a non-loopback address, the
     // gateway must connect without that certificate, so that remote Redis clients cannot act with its permissions.
-    settings.environment = ClientEnvironment { dial: settings.environment.dial, ..target.environment };
+    settings.environment =
+        ClientEnvironment { dial: settings.environment.dial, ..target.environment };
     settings.tls = target.tls;
     // Raise the open file limit. If that fails, the gateway just accepts fewer connections.
     #[cfg(unix)]
@@ -96,7 +97,9 @@ async fn bind_when_reachable(settings: Settings) -> Result<Gateway, StartError> 
     let deadline = Instant::now() + SERVER_WAIT;
     loop {
         match Gateway::bind(settings.clone()).await {
-            Err(StartError::Unreachable(_)) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
+            Err(StartError::Unreachable(_)) if Instant::now() < deadline => {
+                sleep(RETRY_PAUSE).await
+            }
             result => return result,
         }
     }

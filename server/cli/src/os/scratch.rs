@@ -19,9 +19,10 @@ impl ScratchDir {
         std::os::unix::fs::DirBuilderExt::mode(&mut private, 0o700);
         match private.create(&directory) {
             Ok(()) => Ok(ScratchDir(directory)),
-            Err(error) => {
-                Err(Failure::Other(format!("cannot create directory {}: {error}", directory.display())))
-            }
+            Err(error) => Err(Failure::Other(format!(
+                "cannot create directory {}: {error}",
+                directory.display()
+            ))),
         }
     }
 
@@ -39,5 +40,6 @@ impl Drop for ScratchDir {
 
 /// Reserves free ports. Servers must know each other's addresses before they listen, and need the same ports after a restart.
 pub fn free_ports(count: usize) -> Result<FreePorts, Failure> {
-    FreePorts::find(count).map_err(|error| Failure::Other(format!("cannot find free ports: {error}")))
+    FreePorts::find(count)
+        .map_err(|error| Failure::Other(format!("cannot find free ports: {error}")))
 }

@@ -82,7 +82,8 @@ impl Signals {
 
     /// Also listens for the signal `number`.
     pub fn add(&mut self, number: i32, request: SignalRequest) -> Result<(), Failure> {
-        let failed = |error: io::Error| Failure::Other(format!("cannot install signal handlers: {error}"));
+        let failed =
+            |error: io::Error| Failure::Other(format!("cannot install signal handlers: {error}"));
         if !is_ignored(number).map_err(failed)? {
             let stream = signal(SignalKind::from_raw(number)).map_err(failed)?;
             self.streams.push((request, stream));
@@ -178,7 +179,8 @@ pub struct Stops {
 impl Stops {
     pub fn listen() -> Result<Stops, Failure> {
         let listen = |kind| {
-            signal(kind).map_err(|error| Failure::Other(format!("cannot install signal handlers: {error}")))
+            signal(kind)
+                .map_err(|error| Failure::Other(format!("cannot install signal handlers: {error}")))
         };
         Ok(Stops {
             terminate: listen(SignalKind::terminate())?,
@@ -253,7 +255,8 @@ fn end_on(signal: i32) {
         // SAFETY: `_exit` is async-signal-safe.
         unsafe { libc::_exit(128 + signal) }
     }
-    let action = if is_pid_1() { end as extern "C" fn(i32) as libc::sighandler_t } else { libc::SIG_DFL };
+    let action =
+        if is_pid_1() { end as extern "C" fn(i32) as libc::sighandler_t } else { libc::SIG_DFL };
     // SAFETY: sets a handler that makes one system call, or the default action.
     unsafe { libc::signal(signal, action) };
 }
@@ -282,7 +285,8 @@ pub fn stop_this_process() {
 /// because the kernel does not stop an orphaned process group.
 pub fn suspend_job(signal: i32) {
     // SAFETY: as in `is_ignored`.
-    let (mut default, mut before): (libc::sigaction, libc::sigaction) = unsafe { std::mem::zeroed() };
+    let (mut default, mut before): (libc::sigaction, libc::sigaction) =
+        unsafe { std::mem::zeroed() };
     default.sa_sigaction = libc::SIG_DFL;
     // SAFETY: both structs outlive the calls. The signal has its default action between the two calls of `sigaction`, and the old
     // handler afterwards.

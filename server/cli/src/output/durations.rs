@@ -65,6 +65,9 @@ mod tests {
         assert_eq!(of(29_990), "29.9s");
         assert_eq!(of(30_000), "30s");
         assert_eq!(of(3_661_500), "1h 1m 1s");
-        assert_eq!([24, 719, 2_400].map(|hours| of(hours * 3_600_000)), ["1day", "29d 23h", "100d"]);
+        assert_eq!(
+            [24, 719, 2_400].map(|hours| of(hours * 3_600_000)),
+            ["1day", "29d 23h", "100d"]
+        );
     }
 }

@@ -63,14 +63,18 @@ impl From<raftlock::Error> for Failure {
             raftlock::Error::Done(done) => {
                 let raftlock::Done { name, owner, remaining, .. } = &**done;
                 let left = brief(*remaining);
-                format!("Lock not acquired: {name} was marked done by {owner}; the mark expires in {left}")
+                format!(
+                    "Lock not acquired: {name} was marked done by {owner}; the mark expires in {left}"
+                )
             }
             other => chain(other),
         };
         match error.kind() {
             ErrorKind::InvalidArgument => Failure::Usage(text),
             ErrorKind::Unavailable => Failure::NoLeader(text),
-            ErrorKind::WaitTimeout | ErrorKind::QueueFull | ErrorKind::Done => Failure::NotAcquired(text),
+            ErrorKind::WaitTimeout | ErrorKind::QueueFull | ErrorKind::Done => {
+                Failure::NotAcquired(text)
+            }
             ErrorKind::Lost => Failure::Lost(text),
             ErrorKind::PermissionDenied => Failure::NotAllowed(text),
             _ => Failure::Other(text),
@@ -81,7 +85,9 @@ impl From<raftlock::Error> for Failure {
 fn not_granted(timeout: &raftlock::WaitTimeout) -> String {
     let mut text = format!("Lock not acquired: {}", timeout.name);
     match (&timeout.holder, timeout.remaining) {
-        (Some(holder), Some(left)) => text += &format!(" is held by {holder} for another {}", brief(left)),
+        (Some(holder), Some(left)) => {
+            text += &format!(" is held by {holder} for another {}", brief(left))
+        }
         (Some(waiter), None) => text += &format!(": {waiter} is ahead in the queue"),
         (None, _) => text += &format!(" was not granted within {}", brief(timeout.waited)),
     }

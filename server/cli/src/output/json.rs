@@ -21,7 +21,9 @@ fn for_scripts(value: Value) -> Value {
     let field = |(key, value): (String, Value)| match (&*key, value) {
         ("resource_id", value) => ("name".to_owned(), value),
         ("id" | "leader_id", id) => (key, json!(id.to_string())),
-        ("mode", Value::String(mode)) => (key, json!(mode.trim_start_matches("MODE_").to_lowercase())),
+        ("mode", Value::String(mode)) => {
+            (key, json!(mode.trim_start_matches("MODE_").to_lowercase()))
+        }
         ("metadata", value) => (key, value),
         (_, value) => (key, for_scripts(value)),
     };

@@ -71,8 +71,8 @@ struct AdjustableFilter {
 
 impl LogControl for AdjustableFilter {
     fn set_level(&self, level: Option<Level>) {
-        let filter =
-            level.map_or_else(|| self.configured.clone(), |level| with_level(&self.configured, level));
+        let filter = level
+            .map_or_else(|| self.configured.clone(), |level| with_level(&self.configured, level));
         self.current.reload(filter).expect("the global logger is never dropped");
     }
 }
@@ -80,7 +80,8 @@ impl LogControl for AdjustableFilter {
 /// Applies `level` to RaftLock's own targets. `debug` also enables openraft's messages about votes and elections. All other
 /// targets are unchanged: libraries could log request headers with auth tokens, and the audit log must not be silenced remotely.
 fn with_level(configured: &Targets, level: Level) -> Targets {
-    let others: Targets = configured.iter().filter(|(target, _)| !target.starts_with(OWN_TARGETS)).collect();
+    let others: Targets =
+        configured.iter().filter(|(target, _)| !target.starts_with(OWN_TARGETS)).collect();
     let default = configured.default_level().unwrap_or(LevelFilter::OFF);
     let filter = others.with_default(default).with_target(OWN_TARGETS, level);
     if level == Level::DEBUG { filter.with_target("openraft", Level::INFO) } else { filter }
@@ -95,7 +96,9 @@ mod tests {
         let configured = SERVER_FILTER.parse().expect("valid");
         let verbose = with_level(&configured, Level::DEBUG);
         assert!(verbose.would_enable("raftlock_server::api", &Level::DEBUG));
-        assert!(verbose.would_enable("h2", &Level::WARN) && !verbose.would_enable("h2", &Level::INFO));
+        assert!(
+            verbose.would_enable("h2", &Level::WARN) && !verbose.would_enable("h2", &Level::INFO)
+        );
         assert!(
             verbose.would_enable("openraft", &Level::INFO)
                 && !verbose.would_enable("openraft", &Level::DEBUG)

@@ -76,7 +76,10 @@ pub fn without_tokens(text: &str) -> String {
     let mut parts = text.split(TOKEN_PREFIX);
     let first = parts.next().unwrap_or_default().to_owned();
     parts.fold(first, |shown, part| {
-        shown + TOKEN_PREFIX + "…" + part.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '…')
+        shown
+            + TOKEN_PREFIX
+            + "…"
+            + part.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '…')
     })
 }
 
@@ -96,7 +99,8 @@ fn with_unseen(text: &str) -> String {
         let is_unseen = (c.is_whitespace() && c != ' ' && !c.is_control())
             || matches!(
                 c,
-                '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{180b}'..='\u{180f}'
+                '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{180b}'
+                    ..='\u{180f}'
             )
             || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}'..='\u{2065}' | '\u{206a}'..='\u{206f}' | '\u{3164}')
             || matches!(c, '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{ffa0}' | '\u{e0000}'..='\u{e0fff}');
@@ -146,7 +150,10 @@ impl<const N: usize> Rows<N> {
     }
 
     /// Prints the next rows.
-    pub fn print(&mut self, rows: impl IntoIterator<Item = [String; N]>) -> Result<Reader, Failure> {
+    pub fn print(
+        &mut self,
+        rows: impl IntoIterator<Item = [String; N]>,
+    ) -> Result<Reader, Failure> {
         let mut table = plain();
         if let Some(headings) = self.headings.take() {
             table.set_header(headings);
@@ -236,7 +243,10 @@ mod tests {
     #[test]
     fn terminal_control_characters_are_escaped() {
         let shown = visible("k=\x1b]0;pwned\x07\x1b[2Jx \u{9b}31m \u{202e}cba\ttab é\n");
-        assert_eq!(shown, "k=\\u001b]0;pwned\\u0007\\u001b[2Jx \\u009b31m \\u202ecba\\u0009tab é\n");
+        assert_eq!(
+            shown,
+            "k=\\u001b]0;pwned\\u0007\\u001b[2Jx \\u009b31m \\u202ecba\\u0009tab é\n"
+        );
         assert_eq!(cell("a\nb".to_owned()), "a\\nb", "a newline must not start a new row");
     }
 

@@ -6,7 +6,8 @@ use super::print;
 /// Quotes `text` as a single shell word. The result has no control characters except newlines, which the caller must print
 /// unescaped.
 pub fn word(text: &str) -> String {
-    if !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.:/@,+".contains(c)) {
+    if !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.:/@,+".contains(c))
+    {
         return text.to_owned();
     }
     let mut quoted = String::from('\'');
@@ -16,7 +17,8 @@ pub fn word(text: &str) -> String {
             // quotes.
             '\'' | '\\' => quoted += &format!("'\\{c}'"),
             _ if print::is_escaped(c) => {
-                let octal: String = c.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect();
+                let octal: String =
+                    c.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect();
                 quoted += &format!("'\"$(printf '{octal}')\"'");
             }
             _ => quoted.push(c),
@@ -66,8 +68,11 @@ mod tests {
             "%s",
         ];
         let mut rng = StdRng::seed_from_u64(1);
-        let mut text =
-            || (0..rng.random_range(0..6)).map(|_| *parts.choose(&mut rng).unwrap()).collect::<String>();
+        let mut text = || {
+            (0..rng.random_range(0..6))
+                .map(|_| *parts.choose(&mut rng).unwrap())
+                .collect::<String>()
+        };
         let texts: Vec<String> = (0..300).map(|_| text()).collect();
         let words: Vec<String> = texts.iter().map(|text| word(text)).collect();
         assert!(!words.concat().chars().any(print::is_escaped));

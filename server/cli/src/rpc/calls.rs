@@ -97,8 +97,11 @@ impl NoResponse {
                 ))
             }
             NoResponse::NoLeader { limit, tried, .. } => {
-                let within = limit.map(|limit| format!(" within {}", brief(limit))).unwrap_or_default();
-                Failure::NoLeader(format!("could not reach a leader{within}; nothing was done{tried}"))
+                let within =
+                    limit.map(|limit| format!(" within {}", brief(limit))).unwrap_or_default();
+                Failure::NoLeader(format!(
+                    "could not reach a leader{within}; nothing was done{tried}"
+                ))
             }
         }
     }
@@ -119,8 +122,9 @@ const FLAGS: [(&str, &str); 9] = [
 
 /// Replaces the field name at the start of a server's message by the flag that the user knows.
 fn with_flag(message: &str) -> String {
-    let field =
-        FLAGS.iter().find_map(|(field, flag)| Some((flag, message.strip_prefix(field)?.strip_prefix(':')?)));
+    let field = FLAGS
+        .iter()
+        .find_map(|(field, flag)| Some((flag, message.strip_prefix(field)?.strip_prefix(':')?)));
     field.map_or(message.to_owned(), |(flag, problem)| format!("{flag}:{problem}"))
 }
 
@@ -128,7 +132,9 @@ fn rejected(status: &Status) -> Failure {
     let text = with_flag(status.message());
     let reason = status.get_details_error_info().map(|info| info.reason);
     match (reason.as_deref(), status.code()) {
-        (Some(reason::TOKEN_REQUIRED), _) => Failure::Usage(format!("{text}; select one with --token")),
+        (Some(reason::TOKEN_REQUIRED), _) => {
+            Failure::Usage(format!("{text}; select one with --token"))
+        }
         (Some(reason::QUEUE_FULL), _) => Failure::NotAcquired(text),
         (_, Code::InvalidArgument) => Failure::Usage(text),
         (_, Code::PermissionDenied | Code::Unauthenticated) => Failure::NotAllowed(text),
@@ -171,18 +177,23 @@ pub async fn once<A>(
 }
 
 /// Requests the status of each server behind one DNS name, without retries. The result includes servers that do not respond.
-pub async fn statuses(target: &Target, name: &str) -> Vec<(String, Result<StatusResponse, Failure>)> {
+pub async fn statuses(
+    target: &Target,
+    name: &str,
+) -> Vec<(String, Result<StatusResponse, Failure>)> {
     let (mut responses, mut silent) = (BTreeMap::new(), Vec::new());
     for (endpoint, response) in concurrently(target, &[name.to_owned()], ask_status).await {
         match response {
-            Ok(status) => {
-                drop(responses.insert(status.node.as_ref().map(|node| node.id), (endpoint, Ok(status))))
-            }
+            Ok(status) => drop(
+                responses.insert(status.node.as_ref().map(|node| node.id), (endpoint, Ok(status))),
+            ),
             Err(why) => silent.push((endpoint, Err(why))),
         }
     }
     let mut all: Vec<_> = responses.into_values().collect();
-    silent.retain(|(endpoint, _)| is_missed(endpoint, all.iter().map(|(reached, _)| reached.as_str())));
+    silent.retain(|(endpoint, _)| {
+        is_missed(endpoint, all.iter().map(|(reached, _)| reached.as_str()))
+    });
     all.append(&mut silent);
     all
 }
@@ -222,7 +233,9 @@ async fn concurrently<A>(
 }
 
 /// Collects the successful responses. Fails if there are none, or if any server rejected the call.
-pub fn successful_responses<A>(results: Vec<(String, Result<A, Failure>)>) -> Result<Vec<A>, Failure> {
+pub fn successful_responses<A>(
+    results: Vec<(String, Result<A, Failure>)>,
+) -> Result<Vec<A>, Failure> {
     let (mut responses, mut silent) = (Vec::new(), String::new());
     for (endpoint, response) in results {
         match response {
@@ -361,7 +374,8 @@ impl Rounds<'_> {
     /// The next dial result, from this round or a later round. `None` at the time limit, or if no further round can help.
     async fn next_connection(&mut self, dials: &mut Dials) -> Option<Dialed> {
         loop {
-            let has_time = dials.left() >= LAST_MOMENT + self.next_round.duration_since(Instant::now());
+            let has_time =
+                dials.left() >= LAST_MOMENT + self.next_round.duration_since(Instant::now());
             tokio::select! {
                 biased;
                 dialed = dials.next() => match dialed {
@@ -398,7 +412,8 @@ impl Rounds<'_> {
     }
 
     fn given_up(self, limit: Option<Duration>) -> NoResponse {
-        let tried = self.misses.iter().map(|(address, why)| format!("\n  {address}: {why}")).collect();
+        let tried =
+            self.misses.iter().map(|(address, why)| format!("\n  {address}: {why}")).collect();
         NoResponse::NoLeader { may_be_done: self.any_unknown, limit, tried }
     }
 }
@@ -408,7 +423,9 @@ async fn until_unhealthy(channel: ServerChannel) {
     loop {
         sleep(PROBE_DELAY).await;
         // Wait longer than the SDK's health check does, so that an attempt on a distant but healthy server is not abandoned.
-        if timeout(PROBE_DELAY + PROBE_DELAY / 2, raftlock::is_serving(channel.clone())).await != Ok(true) {
+        if timeout(PROBE_DELAY + PROBE_DELAY / 2, raftlock::is_serving(channel.clone())).await
+            != Ok(true)
+        {
             return;
         }
     }
@@ -436,9 +453,11 @@ fn classify(status: Status) -> AttemptError {
                 in_words(&status)
             ))
         }
-        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal => {
-            AttemptError::Unknown(in_words(&status))
-        }
+        Code::Unavailable
+        | Code::DeadlineExceeded
+        | Code::Cancelled
+        | Code::Unknown
+        | Code::Internal => AttemptError::Unknown(in_words(&status)),
         _ => AttemptError::Rejected(status),
     }
 }
@@ -446,7 +465,9 @@ fn classify(status: Status) -> AttemptError {
 /// Describes a status by its underlying cause, which is more informative: "connection refused" rather than "transport error".
 fn in_words(status: &Status) -> String {
     // This is how tonic reports a body that is not gRPC.
-    if let Some((_, http_status)) = status.message().split_once(" while receiving response with status: ") {
+    if let Some((_, http_status)) =
+        status.message().split_once(" while receiving response with status: ")
+    {
         return format!(
             "HTTP status {http_status}; if this is a proxy, check that it has a healthy backend and forwards HTTP/2"
         );
@@ -491,7 +512,11 @@ mod tests {
         assert_eq!(miss(Code::DeadlineExceeded, Some("OUTCOME_UNKNOWN")), "unknown");
         assert_eq!(miss(Code::Unknown, None), "unknown");
         assert_eq!(miss(Code::InvalidArgument, Some("INVALID_ARGUMENT")), "rejected");
-        assert_eq!(miss(Code::Unimplemented, None), "not done", "another endpoint may be a RaftLock server");
+        assert_eq!(
+            miss(Code::Unimplemented, None),
+            "not done",
+            "another endpoint may be a RaftLock server"
+        );
     }
 
     /// A target with two endpoints whose DNS lookups take `lookup`. `a:1` is black-holed, and connecting to `b:1` takes `dial`.
@@ -501,7 +526,8 @@ mod tests {
             #[command(flatten)]
             target: Target,
         }
-        let mut target = <Line as clap::Parser>::parse_from(["raftlock", "--endpoints=a:1,b:1"]).target;
+        let mut target =
+            <Line as clap::Parser>::parse_from(["raftlock", "--endpoints=a:1,b:1"]).target;
         target.environment.resolve =
             Some(Arc::new(move |name| Box::pin(sleep(lookup).map(|()| Ok(vec![name])))));
         target.environment.dial = Arc::new(move |to| {
@@ -521,7 +547,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_lookups_and_handshakes_do_not_use_up_the_time_of_a_call() {
         let target = distant(Duration::from_millis(5_100), Duration::from_millis(1_200));
-        idempotent(&target, Duration::ZERO, async |_| Ok(Response::new(()))).await.expect("a response");
+        idempotent(&target, Duration::ZERO, async |_| Ok(Response::new(())))
+            .await
+            .expect("a response");
         let responses = each(&target, async |_| Ok(Response::new(()))).await;
         assert!(responses.iter().any(|(endpoint, response)| endpoint == "b:1" && response.is_ok()));
     }
@@ -533,11 +561,17 @@ mod tests {
             let recovers = Instant::now() + Duration::from_millis(outage_ms);
             let details = ErrorDetails::with_error_info("NO_LEADER", "raftlock", HashMap::new());
             let call = async |_| match Instant::now() < recovers {
-                true => Err(Status::with_error_details(Code::Unavailable, "no leader", details.clone())),
+                true => {
+                    Err(Status::with_error_details(Code::Unavailable, "no leader", details.clone()))
+                }
                 false => Ok(Response::new(())),
             };
             idempotent(&target, Duration::ZERO, call).await.expect("a response");
-            assert!(recovers.elapsed() < Duration::from_millis(400), "{outage_ms}: {:?}", recovers.elapsed());
+            assert!(
+                recovers.elapsed() < Duration::from_millis(400),
+                "{outage_ms}: {:?}",
+                recovers.elapsed()
+            );
         }
     }
 
@@ -556,7 +590,9 @@ mod tests {
             counted.fetch_add(1, Ordering::Relaxed);
             dial(to)
         });
-        idempotent(&target, Duration::ZERO, async |_| Ok(Response::new(()))).await.expect_err("no server");
+        idempotent(&target, Duration::ZERO, async |_| Ok(Response::new(())))
+            .await
+            .expect_err("no server");
         assert_eq!(dials.load(Ordering::Relaxed), 5);
     }
 
@@ -565,7 +601,8 @@ mod tests {
         let mut target = distant(Duration::ZERO, Duration::ZERO);
         target.endpoints = ["b:1", "c:1", "d:1"].map(String::from).into();
         let (started, delay) = (Instant::now(), Duration::from_secs(1));
-        let responses = each(&target, async |_| sleep(delay).map(|()| Ok(Response::new(()))).await).await;
+        let responses =
+            each(&target, async |_| sleep(delay).map(|()| Ok(Response::new(()))).await).await;
         assert!(started.elapsed() < 2 * delay, "{:?}", started.elapsed());
         assert!(responses.iter().all(|(_, response)| response.is_ok()));
         assert!(responses.iter().map(|(endpoint, _)| endpoint).eq(&target.endpoints));
@@ -603,13 +640,20 @@ mod tests {
             let started = Instant::now();
             let call = async |_| not_leader(Duration::from_millis(attempt_ms)).await;
             lasting(&target, lasts, call).await.expect_err("no leader");
-            assert!(started.elapsed() <= limit + ROUND_PAUSE, "{attempt_ms}: {:?}", started.elapsed());
+            assert!(
+                started.elapsed() <= limit + ROUND_PAUSE,
+                "{attempt_ms}: {:?}",
+                started.elapsed()
+            );
         }
     }
 
     #[test]
     fn a_rejection_names_the_flag_instead_of_the_field() {
-        assert_eq!(with_flag("ttl_ms: must be at least 1 second"), "--ttl: must be at least 1 second");
+        assert_eq!(
+            with_flag("ttl_ms: must be at least 1 second"),
+            "--ttl: must be at least 1 second"
+        );
         assert_eq!(with_flag("ttl_ms and more"), "ttl_ms and more");
         assert_eq!(with_flag("metadata: is 5 KiB"), "metadata: is 5 KiB");
     }

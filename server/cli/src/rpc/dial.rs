@@ -11,7 +11,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use raftlock::ServerChannel;
-use raftlock::environment::{ClientEnvironment, ConnectTarget, DIAL_LIMIT, HEAD_START, REDIAL_DELAY};
+use raftlock::environment::{
+    ClientEnvironment, ConnectTarget, DIAL_LIMIT, HEAD_START, REDIAL_DELAY,
+};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::output::print::brief;
@@ -123,7 +125,9 @@ impl Dials {
             let target = ConnectTarget { name: name.to_owned(), address };
             let started = self.dialed.get(&endpoint(&target)).copied().flatten();
             // Rounds start `REDIAL_DELAY` apart, or much sooner after a failure, and a dial starts a little after its round.
-            if started.is_none_or(|at| at.elapsed() >= REDIAL_DELAY / 2) && !self.waiting.contains(&target) {
+            if started.is_none_or(|at| at.elapsed() >= REDIAL_DELAY / 2)
+                && !self.waiting.contains(&target)
+            {
                 self.waiting.push_back(target);
             }
         }
@@ -136,7 +140,8 @@ impl Dials {
         let is_first = self.dialed.insert(endpoint.clone(), Some(now)).is_none();
         let until = now + DIAL_LIMIT.min(if is_first { self.limit } else { self.left() });
         let environment = self.environment.clone();
-        self.dialing.push(Box::pin(async move { (endpoint, open(environment, target, now, until).await) }));
+        self.dialing
+            .push(Box::pin(async move { (endpoint, open(environment, target, now, until).await) }));
     }
 }
 
@@ -163,9 +168,11 @@ async fn open(
         Ok(connection) => connection?,
         Err(_) => return Err(io::Error::other(format!("connection timed out after {limit}"))),
     };
-    let channel =
-        timeout_at(until, raftlock::channel(connection, &target, environment.auth_token.as_ref(), PING))
-            .await;
+    let channel = timeout_at(
+        until,
+        raftlock::channel(connection, &target, environment.auth_token.as_ref(), PING),
+    )
+    .await;
     let silent = format!("connected, but the server sent nothing within {limit}");
     channel.unwrap_or_else(|_| Err(io::Error::other(silent)))
 }
@@ -212,8 +219,11 @@ mod tests {
     async fn silent_endpoints_do_not_block_later_endpoints() {
         let (silent, server) = (fake_server(b"").await, fake_server(SETTINGS).await);
         let environment = ClientEnvironment::production();
-        let mut dials =
-            Dials::new(&environment, &[silent.clone(), silent, server.clone()], Duration::from_secs(60));
+        let mut dials = Dials::new(
+            &environment,
+            &[silent.clone(), silent, server.clone()],
+            Duration::from_secs(60),
+        );
         let (first, channel) = dials.next().await.expect("a dial result");
         assert_eq!(
             (first, channel.is_ok()),
@@ -226,7 +236,8 @@ mod tests {
     async fn a_dial_that_is_due_does_not_wait_for_a_timer_tick() {
         let mut environment = ClientEnvironment::production();
         environment.resolve = None;
-        environment.dial = std::sync::Arc::new(|_| Box::pin(async { Err(io::Error::other("refused")) }));
+        environment.dial =
+            std::sync::Arc::new(|_| Box::pin(async { Err(io::Error::other("refused")) }));
         tokio::time::advance(Duration::from_micros(100)).await;
         let started = Instant::now();
         connect(&environment, "a:1").await.expect_err("no server");
@@ -237,7 +248,10 @@ mod tests {
     async fn the_error_describes_a_peer_that_is_silent_or_not_http2() {
         let environment = ClientEnvironment::production();
         let error_for = async |words| {
-            connect(&environment, &fake_server(words).await).await.expect_err("no server").to_string()
+            connect(&environment, &fake_server(words).await)
+                .await
+                .expect_err("no server")
+                .to_string()
         };
         assert!(error_for(b"SSH-2.0-OpenSSH_9.2\r\n").await.contains("SSH-2.0-OpenSSH_9.2"));
         assert!(error_for(b"").await.contains("connected, but the server sent nothing within"));

@@ -17,7 +17,8 @@ async fn revoke(cluster: &Processes, name: &str, logged_by: &[usize]) {
     run(cluster, &["revoke", name]).exits(0);
     for at in logged_by {
         let line = format!("lock revoked name=\"{name}\"");
-        eventually("it is in the log", async || cluster.log(*at).contains(&line).then_some(())).await;
+        eventually("it is in the log", async || cluster.log(*at).contains(&line).then_some(()))
+            .await;
     }
 }
 
@@ -49,7 +50,8 @@ async fn cluster_changes_are_logged_once_in_command_line_syntax() {
     cluster.until_logged("limits sessions_max 5000").await;
     cluster.until_logged("this would leave a single voter").await;
     let logs = (0..3).map(|at| cluster.log(at)).collect::<String>();
-    let lines: Vec<&str> = logs.lines().filter_map(|line| Some(line.split_once("request=")?.1)).collect();
+    let lines: Vec<&str> =
+        logs.lines().filter_map(|line| Some(line.split_once("request=")?.1)).collect();
     assert_eq!(lines.len(), 2, "{lines:?}");
     assert!(lines.contains(&"\"limits sessions_max 5000\" answer=\"done\""), "{lines:?}");
     let rejected = "\"members voters 1\" answer=\"this would leave a single voter";
@@ -58,7 +60,10 @@ async fn cluster_changes_are_logged_once_in_command_line_syntax() {
     // Without a quorum, the command keeps retrying. These attempts must not be logged.
     cluster.kill(1);
     cluster.kill(2);
-    eventually("the quorum is lost", async || cluster.status(0).await.filter(|status| !status.ready)).await;
+    eventually("the quorum is lost", async || {
+        cluster.status(0).await.filter(|status| !status.ready)
+    })
+    .await;
     change(&cluster, &["members", "voters", "5"]).exits(69);
     assert!(!cluster.log(0).contains("voters 5"), "{}", cluster.log(0));
 }
@@ -77,7 +82,12 @@ async fn clearing_a_done_mark_early_with_a_shorter_period_is_logged() {
     once("early --every 1h --id bob");
     cluster.until_logged("new_min_gap_ms=3000000").await;
     let log = cluster.log(0);
-    let lines: Vec<&str> = log.lines().filter(|line| line.contains("done mark cleared early")).collect();
-    let fields = ["name=\"early\"", "holder=\"ann\" by=\"bob\" min_gap_ms=72000000 new_min_gap_ms=3000000"];
-    assert!(matches!(lines[..], [line] if fields.iter().all(|field| line.contains(field))), "{log}");
+    let lines: Vec<&str> =
+        log.lines().filter(|line| line.contains("done mark cleared early")).collect();
+    let fields =
+        ["name=\"early\"", "holder=\"ann\" by=\"bob\" min_gap_ms=72000000 new_min_gap_ms=3000000"];
+    assert!(
+        matches!(lines[..], [line] if fields.iter().all(|field| line.contains(field))),
+        "{log}"
+    );
 }

@@ -82,13 +82,17 @@ impl RawClient {
         let channel = connect(&cluster.servers[at].listen, &cluster.tls(name)).await;
         let mut locks = RaftLockClient::new(channel.clone());
         let (requests, receiver) = mpsc::channel(4);
-        let events = locks.session(ReceiverStream::new(receiver)).await.expect("it serves").into_inner();
+        let events =
+            locks.session(ReceiverStream::new(receiver)).await.expect("it serves").into_inner();
         RawClient { locks, admin: AdminClient::new(channel), requests, events }
     }
 
     /// Sends an operation on the session stream, and returns the first event of the response.
     async fn ask(&mut self, op: Op) -> Event {
-        self.requests.send(SessionRequest { ops: vec![SessionOp { op: Some(op) }] }).await.expect("open");
+        self.requests
+            .send(SessionRequest { ops: vec![SessionOp { op: Some(op) }] })
+            .await
+            .expect("open");
         let response = self.events.message().await.expect("open").expect("a response");
         response.events.into_iter().next().and_then(|event| event.event).expect("an event")
     }
@@ -96,8 +100,14 @@ impl RawClient {
     async fn open(&mut self, secret: &[u8]) -> u64 {
         let secret = secret.to_vec().into();
         let owner = "w".into();
-        let open =
-            v1::OpenSession { key: 1, secret, owner, ttl_ms: 600_000, attachment: 1, ..Default::default() };
+        let open = v1::OpenSession {
+            key: 1,
+            secret,
+            owner,
+            ttl_ms: 600_000,
+            attachment: 1,
+            ..Default::default()
+        };
         match self.ask(Op::Open(open)).await {
             Event::Opened(opened) => opened.session,
             other => panic!("{other:?}"),
@@ -123,10 +133,12 @@ impl RawClient {
         let acquire = v1::Acquire { session, ticket, names, ..Default::default() };
         match self.ask(Op::Acquire(acquire)).await {
             Event::Outcome(v1::TicketOutcome {
-                outcome: Some(ticket_outcome::Outcome::Granted(it)), ..
+                outcome: Some(ticket_outcome::Outcome::Granted(it)),
+                ..
             }) => Ok(it.token),
             Event::Outcome(v1::TicketOutcome {
-                outcome: Some(ticket_outcome::Outcome::Error(it)), ..
+                outcome: Some(ticket_outcome::Outcome::Error(it)),
+                ..
             }) => Err(it.reason),
             other => panic!("{other:?}"),
         }
@@ -142,9 +154,14 @@ impl RawClient {
         self.locks.lock(request).await.map(|response| response.into_inner())
     }
 
-    async fn list(&mut self, prefix: &str, page_token: &str) -> Result<v1::ListLocksResponse, Status> {
+    async fn list(
+        &mut self,
+        prefix: &str,
+        page_token: &str,
+    ) -> Result<v1::ListLocksResponse, Status> {
         let (prefix, page_token) = (prefix.to_owned(), page_token.to_owned());
-        let request = v1::ListLocksRequest { prefix, page_size: 1, page_token, ..Default::default() };
+        let request =
+            v1::ListLocksRequest { prefix, page_size: 1, page_token, ..Default::default() };
         self.locks.list_locks(request).await.map(|response| response.into_inner())
     }
 }
@@ -155,7 +172,8 @@ fn denied<T: std::fmt::Debug>(response: Result<T, Status>) -> String {
     status.message().to_owned()
 }
 
-const TWO_PRINCIPALS: &str = "[billing]\nlock = [\"payment:*\"]\n[reports]\nlock = [\"report:*\"]\n";
+const TWO_PRINCIPALS: &str =
+    "[billing]\nlock = [\"payment:*\"]\n[reports]\nlock = [\"report:*\"]\n";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_principal_can_access_only_its_own_locks_on_every_server_and_after_a_failover() {
@@ -181,7 +199,10 @@ async fn a_principal_can_access_only_its_own_locks_on_every_server_and_after_a_f
                 denied(
                     reports
                         .locks
-                        .get_lock(v1::GetLockRequest { resource_id: name.into(), ..Default::default() })
+                        .get_lock(v1::GetLockRequest {
+                            resource_id: name.into(),
+                            ..Default::default()
+                        })
                         .await,
                 );
             }
@@ -219,7 +240,9 @@ async fn a_principal_can_access_only_its_own_locks_on_every_server_and_after_a_f
     }
     let mut billing = RawClient::new(&cluster, (leader + 1) % 3, "billing").await;
     match billing.resume(session, &secret).await {
-        Event::Resumed(resumed) => assert_eq!(resumed.held, [v1::HeldTicket { ticket: 1, token: held }]),
+        Event::Resumed(resumed) => {
+            assert_eq!(resumed.held, [v1::HeldTicket { ticket: 1, token: held }])
+        }
         other => panic!("the session is gone: {other:?}"),
     }
     assert_eq!(billing.lock("payment:1", "w").await.expect("permitted").fencing_token, token);
@@ -227,7 +250,8 @@ async fn a_principal_can_access_only_its_own_locks_on_every_server_and_after_a_f
 
 /// The secret of the only session, in the form that is stored in the data directory.
 fn bound_secret(data: &Path) -> Vec<u8> {
-    let files = std::fs::read_dir(data).expect("a directory").map(|entry| entry.expect("a file").path());
+    let files =
+        std::fs::read_dir(data).expect("a directory").map(|entry| entry.expect("a file").path());
     let found = files.filter(|path| path.is_file()).find_map(|path| {
         let bytes = std::fs::read(path).expect("readable");
         let at = bytes.windows(4).position(|window| window == b"RLK1")?;
@@ -254,7 +278,8 @@ async fn principals_with_the_same_permissions_cannot_release_each_others_locks()
         }
     }
     let unlock = |client: &str| {
-        let mut unlock = raftlock(["unlock", "a", "--id", "w", "--endpoints", &cluster.endpoints(), "--tls"]);
+        let mut unlock =
+            raftlock(["unlock", "a", "--id", "w", "--endpoints", &cluster.endpoints(), "--tls"]);
         unlock.arg(cluster.tls(client));
         finish(unlock)
     };
@@ -292,7 +317,9 @@ async fn revoking_requires_the_force_permission() {
     rejected.complains(&["billing does not have permission to revoke \"a\" (force)"]);
     run("reports", &["revoke", "b", "--token", "1"]).exits(77);
     run("reports", &["revoke", "a"]).exits(0);
-    assert!(run("billing", &["get", "a"]).exits(0).stdout.contains("revoked by reports/cli-client"));
+    assert!(
+        run("billing", &["get", "a"]).exits(0).stdout.contains("revoked by reports/cli-client")
+    );
     run("reports", &["lock", "a"]).exits(77);
 }
 
@@ -330,10 +357,10 @@ async fn a_principal_without_permissions_is_denied_every_method() {
     use v1::batch_operation::Operation::{Lock, Renew, Unlock};
     let mut client = v1::raft_lock_client::RaftLockClient::new(channel);
     let outcomes =
-        raftlock_harness::batch::outcomes(&mut client, [Lock(lock), Renew(renew), Unlock(unlock)]).await;
+        raftlock_harness::batch::outcomes(&mut client, [Lock(lock), Renew(renew), Unlock(unlock)])
+            .await;
     for outcome in outcomes.expect("a response") {
-        let is_denied =
-            matches!(&outcome, v1::batch_result::Outcome::Error(error) if error.code == "permission_denied");
+        let is_denied = matches!(&outcome, v1::batch_result::Outcome::Error(error) if error.code == "permission_denied");
         assert!(is_denied, "{outcome:?}");
     }
 }
@@ -342,7 +369,8 @@ async fn a_principal_without_permissions_is_denied_every_method() {
 async fn call(channel: ServerChannel, path: &str) -> Code {
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.expect("it serves");
-    let codec = raftlock_proto::WireCodec::<v1::StatusRequest, v1::ChangeMembersResponse>::default();
+    let codec =
+        raftlock_proto::WireCodec::<v1::StatusRequest, v1::ChangeMembersResponse>::default();
     let path = path.parse().expect("a path");
     match client.unary(tonic::Request::new(v1::StatusRequest {}), path, codec).await {
         Ok(_) => Code::Ok,
@@ -358,15 +386,18 @@ async fn removing_an_auth_token_from_the_acl_file_locks_out_its_clients() {
     let (cluster, file) = start(&acl(&made.stderr)).await;
     // The client has no certificate of its own, only the CA's.
     let ca = cluster.ca_only();
-    let builder =
-        Client::builder().endpoints(cluster.endpoints()).tls(ca.path()).default_ttl(Duration::from_secs(5));
+    let builder = Client::builder()
+        .endpoints(cluster.endpoints())
+        .tls(ca.path())
+        .default_ttl(Duration::from_secs(5));
     let client = builder.clone().auth_token(token).connect().await.expect("it has the token");
     let guard = client.lock("a").await.expect("granted");
     let info = client.get("a").await.expect("it may read it");
     assert!(info.holders[0].owner.starts_with("worker/"), "{info:?}");
     // The auth token file may be a pipe, which can be read only once.
-    let mut piped =
-        sh(r#"printf %s "$TOKEN" | raftlock get a --auth-token-file /dev/stdin --tls "$0" --endpoints "$1""#);
+    let mut piped = sh(
+        r#"printf %s "$TOKEN" | raftlock get a --auth-token-file /dev/stdin --tls "$0" --endpoints "$1""#,
+    );
     piped.arg(ca.path()).arg(cluster.endpoints()).env("TOKEN", token);
     finish(piped).exits(0);
 
@@ -378,12 +409,14 @@ async fn removing_an_auth_token_from_the_acl_file_locks_out_its_clients() {
         (rejected.kind(), rejected.to_string()),
         (ErrorKind::PermissionDenied, "the auth token matches no principal in the ACL file".into())
     );
-    let new = builder.auth_token(replaced.stdout.trim()).connect().await.expect("it has the new token");
+    let new =
+        builder.auth_token(replaced.stdout.trim()).connect().await.expect("it has the new token");
     let next = new.lock("a").await.expect("the lock ended with its TTL");
     assert!(next.token() > guard.token());
     for at in 0..3 {
-        let reloaded =
-            async || Some(cluster.log(at)).filter(|log| log.contains("a new rights file is in use"));
+        let reloaded = async || {
+            Some(cluster.log(at)).filter(|log| log.contains("a new rights file is in use"))
+        };
         let log = eventually("the server reloads the ACL file", reloaded).await;
         assert!(!log.contains("rlk_"), "{log}");
     }
@@ -408,19 +441,22 @@ async fn removing_a_principal_cancels_its_waiting_calls() {
         reports.locks.lock(request).await.expect_err("it is locked out").code()
     });
     let lock_out = async {
-        eventually("they wait", async || (cluster.status(0).await?.waiters == 3).then_some(())).await;
+        eventually("they wait", async || (cluster.status(0).await?.waiters == 3).then_some(()))
+            .await;
         file.write("[billing]\nlock = [\"a\"]\n");
     };
     let (ends, ()) = tokio::join!(join_all(waiting), lock_out);
     assert_eq!(ends, [Code::Unauthenticated; 3]);
-    eventually("no waiters remain", async || (cluster.status(0).await?.waiters == 0).then_some(())).await;
+    eventually("no waiters remain", async || (cluster.status(0).await?.waiters == 0).then_some(()))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn enabling_authorization_on_a_running_cluster_loses_no_lock() {
     let mut cluster = Processes::start_with_tls(3, &[]).await;
     certify(&cluster, "billing");
-    let client = Client::builder().endpoints(cluster.endpoints()).tls(cluster.tls("billing")).owner("w");
+    let client =
+        Client::builder().endpoints(cluster.endpoints()).tls(cluster.tls("billing")).owner("w");
     let client = client.connect().await.expect("it has a certificate");
     let guard = client.lock("payment:1").await.expect("granted");
 
@@ -439,7 +475,8 @@ async fn enabling_authorization_on_a_running_cluster_loses_no_lock() {
         for at in 0..3 {
             eventually("the server uses the new file", async || {
                 let page = cluster.get(at, "/metrics").await.1;
-                (page.matches("raftlock_principal_calls_total{").count() == principals).then_some(())
+                (page.matches("raftlock_principal_calls_total{").count() == principals)
+                    .then_some(())
             })
             .await;
         }
@@ -483,17 +520,26 @@ async fn a_follower_without_an_acl_file_cannot_forward_requests() {
     let mut client =
         RaftLockClient::new(connect(&cluster.servers[open].listen, &cluster.tls("client")).await);
     let request = v1::GetLockRequest { resource_id: "payment:1".into(), ..Default::default() };
-    assert_eq!(client.get_lock(request).await.expect_err("not forwarded").code(), Code::Unavailable);
+    assert_eq!(
+        client.get_lock(request).await.expect_err("not forwarded").code(),
+        Code::Unavailable
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rate_limited_principal_keeps_its_locks_and_does_not_delay_others() {
-    let (cluster, _file) = start(&format!("{TWO_PRINCIPALS}[slow]\nlock = [\"*\"]\nrate = 2\n")).await;
+    let (cluster, _file) =
+        start(&format!("{TWO_PRINCIPALS}[slow]\nlock = [\"*\"]\nrate = 2\n")).await;
     certify(&cluster, "slow");
     let connect = async |name: &str| {
-        Client::builder().endpoints(&cluster.servers[0].listen).tls(cluster.tls(name)).connect().await
+        Client::builder()
+            .endpoints(&cluster.servers[0].listen)
+            .tls(cluster.tls(name))
+            .connect()
+            .await
     };
-    let (slow, billing) = (connect("slow").await.expect("known"), connect("billing").await.expect("known"));
+    let (slow, billing) =
+        (connect("slow").await.expect("known"), connect("billing").await.expect("known"));
     let guard = slow.lock("a").await.expect("the first");
     let mut raw = RawClient::new(&cluster, 0, "slow").await;
     let mut count = 0;
@@ -521,9 +567,10 @@ async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions(
         let (mut slow, secret, name) =
             (RawClient::new(&cluster, at, "slow").await, [at as u8; 16], format!("a{at}"));
         let session = slow.open(&secret).await;
-        let token =
-            eventually("the rate limit allows it", async || slow.acquire(session, 1, &[&name]).await.ok())
-                .await;
+        let token = eventually("the rate limit allows it", async || {
+            slow.acquire(session, 1, &[&name]).await.ok()
+        })
+        .await;
         assert_eq!(slow.acquire(session, 1, &[&name]).await, Ok(token), "the same grant");
         assert_eq!(slow.open(&secret).await, session, "the same session");
         let mut ticket = 1;
@@ -534,7 +581,8 @@ async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions(
         assert_eq!(rejected.await, "RATE_LIMITED");
 
         let unary = format!("c{at}");
-        let granted = eventually("the rate allows it", async || slow.lock(&unary, "w").await.ok()).await;
+        let granted =
+            eventually("the rate allows it", async || slow.lock(&unary, "w").await.ok()).await;
         let again = slow.lock(&unary, "w").await.expect("a retry");
         assert_eq!((again.success, again.fencing_token), (true, granted.fencing_token));
         clients.push((slow, session, name, token, granted.fencing_token));
@@ -558,7 +606,8 @@ async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions(
         assert!(slow.locks.unlock(unlock).await.expect("permitted").into_inner().success);
         denied(slow.locks.renew(renew).await);
         denied(slow.lock(&resource_id, "w").await);
-        let seen = billing.locks.get_lock(v1::GetLockRequest { resource_id, ..Default::default() }).await;
+        let seen =
+            billing.locks.get_lock(v1::GetLockRequest { resource_id, ..Default::default() }).await;
         assert_eq!(seen.expect("it may read").into_inner().holders, []);
     }
 }
@@ -570,11 +619,18 @@ async fn an_invalid_acl_file_is_rejected_at_startup_and_ignored_on_reload() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut serve = raftlock(["serve", &wrong.flag(), "--allow-volatile-data", "--data-dir"]);
     serve.arg(dir.path());
-    finish(serve).exits(2).complains(&["--auth: ", "auth.toml: line 2, column 1: unknown field `lokc`"]);
+    finish(serve)
+        .exits(2)
+        .complains(&["--auth: ", "auth.toml: line 2, column 1: unknown field `lokc`"]);
 
     file.write("[billing]\nlock = [\"*\"]\n[");
     eventually("the metric says so", async || {
-        cluster.get(0, "/metrics").await.1.contains("raftlock_reload_failed{file=\"auth\"} 1").then_some(())
+        cluster
+            .get(0, "/metrics")
+            .await
+            .1
+            .contains("raftlock_reload_failed{file=\"auth\"} 1")
+            .then_some(())
     })
     .await;
     let mut billing = RawClient::new(&cluster, 0, "billing").await;

@@ -31,13 +31,23 @@ fn the_pairs_workload_starts_its_own_servers_and_removes_their_data() {
             (&row["workload"], &row["clients"], &row["nodes"]),
             (&"pairs".into(), &clients.into(), &3.into())
         );
-        for field in
-            ["ops", "per_s", "p50_us", "flush_us", "wal_bytes_per_op", "ops_per_batch", "cpu_s_server"]
-        {
+        for field in [
+            "ops",
+            "per_s",
+            "p50_us",
+            "flush_us",
+            "wal_bytes_per_op",
+            "ops_per_batch",
+            "cpu_s_server",
+        ] {
             assert!(row[field].as_f64().is_some_and(|value| value > 0.0), "{field}: {row}");
         }
     }
-    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0, "the servers' data is removed");
+    assert_eq!(
+        fs::read_dir(dir.path()).expect("a directory").count(),
+        0,
+        "the servers' data is removed"
+    );
 }
 
 #[test]

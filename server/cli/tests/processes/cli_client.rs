@@ -66,8 +66,15 @@ fn flags_may_precede_or_follow_the_subcommand_and_the_lock_name() {
     let (host, port) = server.address.rsplit_once(':').expect("host and port");
     finish(raftlock(["--host", host, "--port", port, "lock", "a"])).exits(0);
     finish(raftlock(["lock", "--ttl", "60", "b", "--port", port])).exits(0);
-    finish(raftlock(["lock", "c", "--ttl", "60", "--endpoints", &format!("http://{}", server.address)]))
-        .exits(0);
+    finish(raftlock([
+        "lock",
+        "c",
+        "--ttl",
+        "60",
+        "--endpoints",
+        &format!("http://{}", server.address),
+    ]))
+    .exits(0);
     // Flags have priority over the environment.
     let mut said = server.command(["--port", port, "get", "a", "--json"]);
     said.env("RAFTLOCK_ENDPOINTS", dead_endpoint());
@@ -104,7 +111,12 @@ fn errors_never_reveal_an_auth_token() {
         &["get", "a"],
         &["RAFTLOCK_AUTH_TOKEN_FILE: expected a file path, got an auth token"],
     );
-    told("RAFTLOCK_AUTH_TOKEN", &format!("'{token}'"), &["get", "a"], &["RAFTLOCK_AUTH_TOKEN: ", "quotes"]);
+    told(
+        "RAFTLOCK_AUTH_TOKEN",
+        &format!("'{token}'"),
+        &["get", "a"],
+        &["RAFTLOCK_AUTH_TOKEN: ", "quotes"],
+    );
     told("RAFTLOCK_PORT", &token, &["get", "a"], &["'rlk_…' for 'RAFTLOCK_PORT'"]);
     // A missing auth token file must be reported as a usage error, not as an outage.
     told(
@@ -119,7 +131,8 @@ fn errors_never_reveal_an_auth_token() {
 fn a_fencing_token_selects_one_of_several_grants() {
     let server = Server::start();
     let take = || server.run(["lock", "pool", "--permits", "1/2", "--json"]).exits(0).json();
-    let (first, second) = (take()["fencing_token"].to_string(), take()["fencing_token"].to_string());
+    let (first, second) =
+        (take()["fencing_token"].to_string(), take()["fencing_token"].to_string());
     server.run(["lock", "pool", "--permits", "1/2"]).exits(75);
     server.run(["unlock", "pool"]).exits(2).complains(&["--token"]);
     server.run(["unlock", "pool", "--token", &first]).exits(0);
@@ -130,7 +143,9 @@ fn a_fencing_token_selects_one_of_several_grants() {
 #[test]
 fn shared_holders_and_metadata_are_shown() {
     let server = Server::start();
-    server.run(["lock", "r", "--shared", "--metadata", "host=a1", "--metadata", "why=x=y"]).exits(0);
+    server
+        .run(["lock", "r", "--shared", "--metadata", "host=a1", "--metadata", "why=x=y"])
+        .exits(0);
     server.run(["lock", "r", "--shared", "--id", "b"]).exits(0);
     server.run(["lock", "r", "--id", "c"]).exits(75).complains(&["and 1 more"]);
     let shown = server.run(["get", "r"]).exits(0).stdout;
@@ -215,18 +230,31 @@ fn limits_are_shown_and_changed() {
     assert_eq!(server.run(["limits", "--json"]).exits(0).json()["table_bytes_max"], 1 << 30);
     server.run(["lock", "a"]).exits(0);
     server.run(["limits", "table_bytes_max", "100"]).exits(0);
-    server.run(["lock", "b"]).exits(1).complains(&["table_bytes_max", "100 bytes", "raise the limit"]);
+    server.run(["lock", "b"]).exits(1).complains(&[
+        "table_bytes_max",
+        "100 bytes",
+        "raise the limit",
+    ]);
     server.run(["renew", "a"]).exits(0);
     server.run(["limits", "table_bytes_max", "2GiB"]).exits(0);
     server.run(["lock", "b"]).exits(0);
     assert!(server.run(["limits"]).exits(0).stdout.contains("2147483648"));
     server.run(["limits", "ttl_ms_max", "1h"]).exits(0);
     server.run(["lock", "c", "--ttl", "61m"]).exits(2).complains(&["3600000"]);
-    server.run(["limits", "ttl_ms_max", "25h"]).exits(2).complains(&["ttl_ms_max: must be at most 86400000"]);
+    server
+        .run(["limits", "ttl_ms_max", "25h"])
+        .exits(2)
+        .complains(&["ttl_ms_max: must be at most 86400000"]);
     server.run(["limits", "ttl_ms_max", "5.0"]).exits(2).complains(&["ttl_ms_max: expected "]);
-    server.run(["limits", "ttl_ms_min", "0"]).exits(2).complains(&["ttl_ms_min: must be at least 1000"]);
+    server
+        .run(["limits", "ttl_ms_min", "0"])
+        .exits(2)
+        .complains(&["ttl_ms_min: must be at least 1000"]);
     server.run(["limits", "tables_max", "1"]).exits(2).complains(&["tables_max"]);
-    server.run(["limits", "table_bytes_max", "0"]).exits(2).complains(&["table_bytes_max", "between 1 and"]);
+    server
+        .run(["limits", "table_bytes_max", "0"])
+        .exits(2)
+        .complains(&["table_bytes_max", "between 1 and"]);
 }
 
 #[test]
@@ -238,7 +266,10 @@ fn every_flag_can_be_set_by_the_environment() {
         finish(command)
     };
     with(&["lock", "a"], "RAFTLOCK_ID", "me").exits(0);
-    assert_eq!(with(&["get", "a"], "RAFTLOCK_JSON", "1").exits(0).json()["holders"][0]["owner"], "me");
+    assert_eq!(
+        with(&["get", "a"], "RAFTLOCK_JSON", "1").exits(0).json()["holders"][0]["owner"],
+        "me"
+    );
     with(&["unlock", "a", "--id", "me"], "RAFTLOCK_TOKEN", "1").exits(75);
     // Kubernetes sets this variable in every container if the namespace has a service named raftlock. It must not be taken for
     // `--port`.
@@ -259,7 +290,13 @@ fn without_a_server_lock_exits_with_69_and_says_nothing_was_done() {
     let (dead, frozen) = (dead_endpoint(), FrozenPort::new());
     let both = format!("{dead},{}", frozen.address());
     let lock = finish(raftlock(["lock", "a", "--endpoints", &both])).exits(69);
-    lock.complains(&[&dead, "Connection refused", &frozen.address(), "sent nothing", "nothing was done"]);
+    lock.complains(&[
+        &dead,
+        "Connection refused",
+        &frozen.address(),
+        "sent nothing",
+        "nothing was done",
+    ]);
 }
 
 /// A membership change may wait a minute for a learner to catch up. Without a leader, it must fail as quickly as any other call.
@@ -280,7 +317,8 @@ fn an_unlock_without_a_response_reports_an_unknown_outcome() {
         stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).expect("it is open");
         std::io::copy(&mut stream, &mut std::io::sink())
     });
-    let unlock = finish(raftlock(["unlock", "a", "--token", "1", "--endpoints", &address])).exits(69);
+    let unlock =
+        finish(raftlock(["unlock", "a", "--token", "1", "--endpoints", &address])).exits(69);
     unlock.complains(&["unknown", "may have been released"]);
 }
 
@@ -334,8 +372,9 @@ fn a_call_whose_response_is_lost_is_retried() {
     let server = Server::start();
     let take = || server.run(["lock", "a", "--json"]).exits(0).json()["fencing_token"].to_string();
     let token = take();
-    let unlock =
-        |id: &str| run_dropping_first_response(&server, &["unlock", "a", "--id", id, "--token", &token]);
+    let unlock = |id: &str| {
+        run_dropping_first_response(&server, &["unlock", "a", "--id", id, "--token", &token])
+    };
     unlock("another").exits(75).complains(&["held by cli-client"]);
     assert_eq!(unlock("cli-client").exits(0).stdout, "Lock released: a\n");
     assert_eq!(server.run(["get", "a"]).exits(0).stdout, "a is free\n");
@@ -356,7 +395,10 @@ fn a_lock_that_is_marked_done_cannot_be_acquired() {
     for keep in ["999ms", "367d"] {
         server.run(["unlock", "job", "--keep", keep]).exits(2).complains(&["--keep: "]);
     }
-    assert_eq!(server.run(["unlock", "job", "--keep", "1h"]).exits(0).stdout, "Work finished: job\n");
+    assert_eq!(
+        server.run(["unlock", "job", "--keep", "1h"]).exits(0).stdout,
+        "Work finished: job\n"
+    );
 
     let rejected = server.run(["lock", "job", "--wait", "10m"]).exits(75);
     rejected.complains(&["job was marked done by cli-client; the mark expires in "]);

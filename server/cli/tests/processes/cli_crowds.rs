@@ -40,13 +40,14 @@ async fn for_readers(
     readers: Range<usize>,
     operation: impl Fn(String) -> Operation,
 ) -> usize {
-    let mut client =
-        RaftLockClient::connect(format!("http://{}", server.address)).await.expect("the server is up");
+    let mut client = RaftLockClient::connect(format!("http://{}", server.address))
+        .await
+        .expect("the server is up");
     let mut successes = 0;
     for numbers in readers.collect::<Vec<_>>().chunks(250) {
-        let operations = numbers
-            .iter()
-            .map(|number| BatchOperation { operation: Some(operation(format!("reader-{number:05}"))) });
+        let operations = numbers.iter().map(|number| BatchOperation {
+            operation: Some(operation(format!("reader-{number:05}"))),
+        });
         let mut responses = client
             .batch(BatchRequest { operations: operations.collect() })
             .await
@@ -67,7 +68,8 @@ async fn for_readers(
 
 /// Asserts that `why`, `why NAME` and the dashboard report one deadlock, and suggest revoking `revoked`. Returns the text of `why`.
 fn assert_deadlock(server: &Server, name: &str, revoked: &str) -> String {
-    let [named, all] = [&format!("why {name}"), "why"].map(|command| run(server, command).exits(0).stdout);
+    let [named, all] =
+        [&format!("why {name}"), "why"].map(|command| run(server, command).exits(0).stdout);
     for text in [&named, &all] {
         assert_eq!(text.matches("Deadlock: ").count(), 1, "{text}");
         assert!(
@@ -79,7 +81,9 @@ fn assert_deadlock(server: &Server, name: &str, revoked: &str) -> String {
     let (_, body) = block_in_place(|| call(&address, &key, "/api/deadlocks", "{}", &[]));
     let found: Value = serde_json::from_str(&body).expect("JSON");
     assert!(
-        found["cycles"][0]["revoke"]["name"] == revoked && found["cycles"][1].is_null() && body.len() < 1_000,
+        found["cycles"][0]["revoke"]["name"] == revoked
+            && found["cycles"][1].is_null()
+            && body.len() < 1_000,
         "{body}"
     );
     all
@@ -143,7 +147,11 @@ async fn list_history_unlock_and_revoke_reach_all_of_10000_readers() {
     run(&server, "unlock config --id reader-10000").exits(0);
     assert_eq!(run(&server, "revoke --all --yes --json").exits(0).json()["revoked"], 10_000);
     let renew = |client_id| {
-        Operation::Renew(RenewRequest { resource_id: resource_id(), client_id, ..Default::default() })
+        Operation::Renew(RenewRequest {
+            resource_id: resource_id(),
+            client_id,
+            ..Default::default()
+        })
     };
     assert_eq!(for_readers(&server, 0..10_000, renew).await, 0);
 }

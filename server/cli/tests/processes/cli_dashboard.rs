@@ -24,7 +24,13 @@ pub fn start_dashboard(command: Command) -> (Running, String, String) {
 
 /// Calls the dashboard's API, and returns the HTTP status and the body. The request has valid headers by default, which `other`
 /// extends or overrides.
-pub fn call(address: &str, key: &str, path: &str, body: &str, other: &[(&str, &str)]) -> (String, String) {
+pub fn call(
+    address: &str,
+    key: &str,
+    path: &str,
+    body: &str,
+    other: &[(&str, &str)],
+) -> (String, String) {
     let (authorization, length) = (format!("Bearer {key}"), body.len().to_string());
     let right = [
         ("host", address),
@@ -59,7 +65,11 @@ fn the_api_accepts_only_same_origin_requests_with_the_key() {
     let (evil, longer) = (format!("evil.example:{port}"), format!("127.0.0.1.evil.example:{port}"));
     // Through `ssh -L` or `kubectl port-forward`, the browser sees another port.
     for host in ["localhost:8080", "127.0.0.1:1", "[::1]:8080", "localhost"] {
-        assert_eq!(list(&[("host", host), ("origin", &format!("http://{host}"))]).0, "200", "{host}");
+        assert_eq!(
+            list(&[("host", host), ("origin", &format!("http://{host}"))]).0,
+            "200",
+            "{host}"
+        );
     }
     for (other, wanted) in [
         (("host", "localhost.evil.example"), "403"),
@@ -84,12 +94,15 @@ fn the_api_accepts_only_same_origin_requests_with_the_key() {
 fn the_dashboard_can_revoke_unless_it_is_read_only() {
     let server = Server::start();
     let taken = server.run(["lock", "a", "--ttl=1h", "--json"]).exits(0).json();
-    let revoke =
-        format!(r#"{{"name":"a","token":{},"reason":"stuck","at_once":true}}"#, taken["fencing_token"]);
+    let revoke = format!(
+        r#"{{"name":"a","token":{},"reason":"stuck","at_once":true}}"#,
+        taken["fencing_token"]
+    );
     let (_reader, address, key) = start(&server, &["--read-only"]);
     assert_eq!(call(&address, &key, "/api/revoke", &revoke, &[]).0, "403");
     // The response to the first attempt is lost. The retry finds the lock free, and must still report success.
-    let (_dashboard, address, key) = start(&server, &["--endpoints", &dropping_first_response(&server)]);
+    let (_dashboard, address, key) =
+        start(&server, &["--endpoints", &dropping_first_response(&server)]);
     let (status, response) = call(&address, &key, "/api/revoke", &revoke, &[]);
     assert!(status == "200" && response.contains(r#""success":true"#), "{status} {response}");
     server.run(["lock", "a"]).exits(0);

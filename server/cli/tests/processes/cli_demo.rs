@@ -14,10 +14,14 @@ fn the_demo_passes_its_own_checks_and_exits_with_0() {
     fs::create_dir(checkout.path().join("target")).expect("a directory");
     let mut command = raftlock(["demo", "--seconds", "10", "--workers", "4"]);
     command.current_dir(&checkout).env("TMPDIR", dir.path());
-    command.envs(["RAFTLOCK_ENDPOINTS", "RAFTLOCK_TLS", "RAFTLOCK_AUTH_TOKEN"].map(|name| (name, "stray")));
+    command.envs(
+        ["RAFTLOCK_ENDPOINTS", "RAFTLOCK_TLS", "RAFTLOCK_AUTH_TOKEN"].map(|name| (name, "stray")),
+    );
     let done = finish(command).exits(0);
     assert!(done.stdout.contains(&format!("with data in {}", dir.path().display())), "{done:?}");
-    for text in ["killing the leader", "is the new leader", "token", "no lock had two holders at once  ok"] {
+    for text in
+        ["killing the leader", "is the new leader", "token", "no lock had two holders at once  ok"]
+    {
         assert!(done.stdout.contains(text), "{done:?}");
     }
     assert!(done.stdout.ends_with("raftlock demo --page\n"), "{done:?}");
@@ -38,10 +42,14 @@ async fn the_dashboard_demo_rejects_a_frozen_workers_late_write() {
     assert_eq!(ask(r#"{"press":"other"}"#)["code"], "refused");
     ask(r#"{"press":"freeze"}"#);
     assert_eq!(ask(r#"{"press":"kill"}"#)["button"], "freeze", "one at a time");
-    let scene =
-        eventually("the story ends", async || Some(ask("{}")).filter(|scene| scene["is_playing"] == false))
-            .await;
-    assert!(scene["story"].to_string().contains("Rejected: the account had already seen"), "{scene}");
+    let scene = eventually("the story ends", async || {
+        Some(ask("{}")).filter(|scene| scene["is_playing"] == false)
+    })
+    .await;
+    assert!(
+        scene["story"].to_string().contains("Rejected: the account had already seen"),
+        "{scene}"
+    );
     let lost = call(&address, &key, "/api/lost", "{}", &[]).1;
     assert!(lost.contains("charge:account-42"), "the servers have ended its hold: {lost}");
     demo.signal(libc::SIGINT);

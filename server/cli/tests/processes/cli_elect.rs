@@ -7,7 +7,9 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::cli_run_support::{Held, KILLED_BY_LEASE, PRINT_ALIVE, RUN_FOREVER, STUBBORN, kill, parent};
+use crate::cli_run_support::{
+    Held, KILLED_BY_LEASE, PRINT_ALIVE, RUN_FOREVER, STUBBORN, kill, parent,
+};
 use crate::cli_support::{Server, clean_command, finish, raftlock, until};
 use crate::support::{Processes, tested_binary};
 
@@ -99,7 +101,8 @@ pub async fn outlast_an_outage() -> Duration {
     const TTL: Duration = Duration::from_secs(6);
     let mut processes = Processes::start(1, &[]).await;
     let endpoint = processes.servers[0].listen.clone();
-    let elect = ["elect", "k", "--ttl", "6s", "--endpoints", &endpoint, "--", "sh", "-c", RUN_FOREVER];
+    let elect =
+        ["elect", "k", "--ttl", "6s", "--endpoints", &endpoint, "--", "sh", "-c", RUN_FOREVER];
     let leader = Held::start(raftlock(elect));
     leader.process("child");
     processes.kill(0);

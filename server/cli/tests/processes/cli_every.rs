@@ -20,8 +20,10 @@ fn every(server: &Server, flags: &str) -> Done {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_between_two_runs_skips_neither() {
     let mut processes = Processes::start(1, &[]).await;
-    let line =
-        format!("once job --every 12s --min-gap 3s --endpoints {} -- echo ran", processes.servers[0].listen);
+    let line = format!(
+        "once job --every 12s --min-gap 3s --endpoints {} -- echo ran",
+        processes.servers[0].listen
+    );
     assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
     let due = Instant::now() + Duration::from_secs(3);
     // The server is down until the job is due. Downtime does not count toward the expiry of a done mark, so the mark still exists
@@ -47,7 +49,10 @@ fn a_skip_is_reported_only_if_the_last_run_is_more_than_half_a_period_old() {
 fn a_shorter_period_replaces_a_done_mark_unless_the_keep_flag_set_it() {
     let server = Server::start();
     assert_eq!(every(&server, "1d --started-at 1h").stdout, "ran\n");
-    assert_eq!((every(&server, "1h").stdout, every(&server, "1h").stdout), ("ran\n".into(), String::new()));
+    assert_eq!(
+        (every(&server, "1h").stdout, every(&server, "1h").stdout),
+        ("ran\n".into(), String::new())
+    );
 
     server.run(["revoke", "job"]).exits(0);
     server.run(["once", "job", "--keep", "1d", "--", "true"]).exits(0);
@@ -64,7 +69,8 @@ fn the_restore_script_keeps_the_start_time_of_a_periodic_run() {
 
     let new = Server::start();
     assert_eq!(paste(&script, &new).exits(0).stderr, "");
-    let left = new.run(["get", "job", "--json"]).exits(0).json()["holders"][0]["remaining_ms"].as_u64();
+    let left =
+        new.run(["get", "job", "--json"]).exits(0).json()["holders"][0]["remaining_ms"].as_u64();
     assert_eq!(left.map(|ms| ms.div_ceil(3_600_000)), Some(9));
     assert_eq!(every(&new, "1d --min-gap 14h").stdout, "");
     assert_eq!(every(&new, "1d --min-gap 12h").stdout, "ran\n");

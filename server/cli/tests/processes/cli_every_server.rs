@@ -36,7 +36,10 @@ async fn every_command_gets_the_same_response_from_every_server() {
             check_status_commands(&at, &server.name, &leader);
         }
     }
-    assert!(tokens.is_sorted_by(|a, b| a < b), "fencing tokens increase across servers: {tokens:?}");
+    assert!(
+        tokens.is_sorted_by(|a, b| a < b),
+        "fencing tokens increase across servers: {tokens:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,7 +69,11 @@ fn check_lock_lifecycle(at: &Target<'_>) -> u64 {
     at.run(&["renew", "job", "--ttl", "1h"]).exits(0);
     let seen = at.json(&["get", "job"]);
     let holder = &seen["holders"][0];
-    assert_eq!((&seen["holder_count"], &holder["owner"]), (&1.into(), &"cli-client".into()), "{seen}");
+    assert_eq!(
+        (&seen["holder_count"], &holder["owner"]),
+        (&1.into(), &"cli-client".into()),
+        "{seen}"
+    );
     assert_eq!(holder["fencing_token"].to_string(), token);
     assert!(holder["remaining_ms"].as_u64() > Some(3_500_000), "{seen}");
     let listed = at.json(&["list"]);
@@ -83,7 +90,8 @@ fn check_lock_lifecycle(at: &Target<'_>) -> u64 {
 /// Asserts that a rejection names the holder, its fencing token, and its remaining lease.
 fn assert_names_holder(rejected: &Done, token: &str) {
     let said = rejected.stderr.lines().next().unwrap_or_default();
-    let left = said.strip_prefix("error: Lock not acquired: job is held by cli-client for another ");
+    let left =
+        said.strip_prefix("error: Lock not acquired: job is held by cli-client for another ");
     let left = left.and_then(|left| left.strip_suffix(&format!(" (token {token})")));
     let left = humantime::parse_duration(left.expect(said)).expect(said);
     assert!(Duration::ZERO < left && left <= Duration::from_secs(60), "{said}");
@@ -92,7 +100,10 @@ fn assert_names_holder(rejected: &Done, token: &str) {
 fn check_status_commands(at: &Target<'_>, name: &str, leader: &str) {
     let status = at.json(&["status"]);
     let role = if name == leader { "leader" } else { "follower" };
-    assert_eq!((&status[0]["node"]["name"], &status[0]["node"]["role"]), (&name.into(), &role.into()));
+    assert_eq!(
+        (&status[0]["node"]["name"], &status[0]["node"]["role"]),
+        (&name.into(), &role.into())
+    );
     assert_eq!((&status[0]["ready"], &status[0]["leader_name"]), (&true.into(), &leader.into()));
     let members = at.json(&["members"]);
     let of = |field: &str| -> Vec<&Value> {
@@ -117,7 +128,10 @@ async fn basic_commands_with_host_and_port_work_on_every_server() {
             command.env("RAFTLOCK_HOST", host).env("RAFTLOCK_PORT", port);
             finish(command).exits(0).stdout
         };
-        assert!(run("raftlock lock my-resource").starts_with("Lock acquired: my-resource by cli-client"));
+        assert!(
+            run("raftlock lock my-resource")
+                .starts_with("Lock acquired: my-resource by cli-client")
+        );
         assert_eq!(run("raftlock unlock my-resource"), "Lock released: my-resource\n");
         assert!(run("raftlock lock my-resource --ttl 60").ends_with(", for 1m\n"));
         run("raftlock unlock my-resource");

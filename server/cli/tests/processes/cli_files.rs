@@ -14,7 +14,8 @@ fn in_dir(dir: &tempfile::TempDir, line: &str) -> Done {
 #[test]
 fn check_names_the_line_of_a_syntax_error_without_quoting_it() {
     let dir = tempfile::tempdir().expect("a directory");
-    fs::write(dir.path().join("file"), "cluster-name = 'prod'\r\n\r\nsecret = 'secret\r\n").expect("written");
+    fs::write(dir.path().join("file"), "cluster-name = 'prod'\r\n\r\nsecret = 'secret\r\n")
+        .expect("written");
     let checked = in_dir(&dir, "check file").exits(2).complains(&["line 3"]);
     assert!(!checked.stderr.contains("secret"), "{checked:?}");
 }
@@ -26,7 +27,8 @@ fn a_large_csv_file_is_rejected_with_little_memory() {
     fs::write(dir.path().join("file"), "1,2,3,4,5\n".repeat(2_000_000)).expect("written");
     for (line, error) in [("check file", "line 1"), ("serve --config file", "at most 1 MiB")] {
         let script = format!("ulimit -d 200000; exec \"$0\" {line}");
-        let mut command = crate::cli_support::clean_command("sh".as_ref(), ["-c", &script, tested_binary()]);
+        let mut command =
+            crate::cli_support::clean_command("sh".as_ref(), ["-c", &script, tested_binary()]);
         command.current_dir(&dir);
         finish(command).exits(2).complains(&[error]);
     }

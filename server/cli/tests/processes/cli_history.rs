@@ -23,7 +23,9 @@ pub fn unix_ms() -> i64 {
 }
 
 fn ask(cluster: &Processes, at: usize, line: &str) -> Done {
-    finish(raftlock(["--endpoints", &cluster.servers[at].listen].into_iter().chain(line.split(' '))))
+    finish(raftlock(
+        ["--endpoints", &cluster.servers[at].listen].into_iter().chain(line.split(' ')),
+    ))
 }
 
 /// The history of `job` on one server, once the server has caught up with the leader.
@@ -47,7 +49,8 @@ async fn a_server_that_catches_up_from_the_log_records_the_leaders_timestamps() 
     ask(&cluster, leader, "run job -- sleep 0.5").exits(0);
     let ended = unix_ms();
     cluster.spawn(late);
-    let (theirs, ours) = (history(&cluster, leader, leader).await, history(&cluster, late, leader).await);
+    let (theirs, ours) =
+        (history(&cluster, leader, leader).await, history(&cluster, late, leader).await);
     assert_eq!(ours["holds"][0]["held"]["to_ms"], theirs["holds"][0]["held"]["to_ms"]);
     let hold = &ours["holds"][0];
     let [from, to] = ["from_ms", "to_ms"].map(|time| hold["held"][time].as_i64().expect("a time"));
@@ -64,7 +67,10 @@ fn a_completed_run_stays_in_the_history_after_its_done_mark_is_revoked() {
     server.run(["revoke", "job", "--id=ops"]).exits(0);
     let history = server.run(["history", "job"]).exits(0).stdout;
     let rows: Vec<&str> = history.lines().skip(1).collect();
-    assert!(rows[0].ends_with(" done") && rows[1].ends_with("done mark revoked by ops"), "{history}");
+    assert!(
+        rows[0].ends_with(" done") && rows[1].ends_with("done mark revoked by ops"),
+        "{history}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -75,7 +81,9 @@ async fn a_file_that_cannot_be_opened_is_reported() {
     cluster.ready().await;
     eventually("the metric shows it", async || {
         let page = raftlock_harness::http::get(&cluster.http(0), "/metrics").await.1;
-        let count = page.lines().find_map(|line| line.strip_prefix("raftlock_history_write_failures_total "));
+        let count = page
+            .lines()
+            .find_map(|line| line.strip_prefix("raftlock_history_write_failures_total "));
         (count?.parse::<u64>().ok()? > 1).then_some(())
     })
     .await;
@@ -99,7 +107,8 @@ fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
     let number = |sql: &str| -> i64 { db.query_row(sql, [], |row| row.get(0)).expect("a number") };
     let schema = "SELECT group_concat(sql, ';') FROM sqlite_master WHERE tbl_name = 'hold1'";
     let schema: String = db.query_row(schema, [], |row| row.get(0)).expect("a table");
-    db.execute_batch("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; DELETE FROM part").expect("writable");
+    db.execute_batch("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; DELETE FROM part")
+        .expect("writable");
     let size = || number("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size");
     let insert = |part: i64, from_ms: i64, rows: i64| {
         let rows = format!(
@@ -115,11 +124,12 @@ fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
     let first_ms = begins_ms;
     for part in 1..=15 {
         let names = ["hold", "short", "long"];
-        let schema = names
-            .iter()
-            .fold(schema.clone(), |sql, name| sql.replace(&format!("{name}1"), &format!("{name}{part}")));
+        let schema = names.iter().fold(schema.clone(), |sql, name| {
+            sql.replace(&format!("{name}1"), &format!("{name}{part}"))
+        });
         db.execute_batch(&schema).expect("room");
-        db.execute("INSERT INTO part VALUES (?1, ?2, ?3)", [part, PART_BYTES + 1, begins_ms]).expect("room");
+        db.execute("INSERT INTO part VALUES (?1, ?2, ?3)", [part, PART_BYTES + 1, begins_ms])
+            .expect("room");
         if part == 1 || part > 16 - filled {
             insert(part, begins_ms, rows);
             begins_ms += rows;
@@ -161,12 +171,16 @@ pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64
 #[tokio::test]
 async fn the_history_writer_has_the_priority_of_the_log_writer() {
     let cluster = Processes::start(1, &["--history=64MiB"]).await;
-    eventually("the writer runs", async || cluster.servers[0].data.join("history.db").exists().then_some(()))
-        .await;
+    eventually("the writer runs", async || {
+        cluster.servers[0].data.join("history.db").exists().then_some(())
+    })
+    .await;
     let nice = |name: &str| {
-        let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.pid(0))).expect("the server runs");
-        let mut stats =
-            threads.flatten().flat_map(|thread| std::fs::read_to_string(thread.path().join("stat")));
+        let threads =
+            std::fs::read_dir(format!("/proc/{}/task", cluster.pid(0))).expect("the server runs");
+        let mut stats = threads
+            .flatten()
+            .flat_map(|thread| std::fs::read_to_string(thread.path().join("stat")));
         let stat = stats.find(|stat| stat.contains(name)).expect("the thread exists");
         stat.split(' ').nth(18).expect("a nice value").to_owned()
     };
@@ -190,8 +204,11 @@ async fn successive_holds_do_not_overlap_after_idle_periods() {
             tokio::time::sleep(Duration::from_millis(450 + hold / 10)).await;
         }
         assert!(client.lock(raw::lock("job", "ann")).await.unwrap().into_inner().success);
-        let unlock =
-            UnlockRequest { resource_id: "job".into(), client_id: "ann".into(), ..Default::default() };
+        let unlock = UnlockRequest {
+            resource_id: "job".into(),
+            client_id: "ann".into(),
+            ..Default::default()
+        };
         assert!(client.unlock(unlock).await.unwrap().into_inner().success);
     }
     let all = async || {
@@ -201,8 +218,8 @@ async fn successive_holds_do_not_overlap_after_idle_periods() {
     let mut holds = eventually("all holds are recorded", all).await;
     holds.sort_by_key(|hold| hold["fencing_token"].as_u64());
     for pair in holds.windows(2) {
-        let overlap_ms =
-            pair[0]["held"]["to_ms"].as_i64().unwrap() - pair[1]["held"]["from_ms"].as_i64().unwrap();
+        let overlap_ms = pair[0]["held"]["to_ms"].as_i64().unwrap()
+            - pair[1]["held"]["from_ms"].as_i64().unwrap();
         assert!(overlap_ms <= 2, "{overlap_ms} ms: {pair:?}");
     }
 }

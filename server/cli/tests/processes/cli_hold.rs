@@ -20,7 +20,9 @@ fn hold(server: &Server, arguments: &[&str]) -> Running {
 }
 
 fn next(held: &Running) -> Value {
-    held.line(|line| Some(serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"))))
+    held.line(|line| {
+        Some(serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}")))
+    })
 }
 
 fn lock(server: &Server, name: &str) -> Value {
@@ -81,7 +83,8 @@ fn killing_the_application_frees_the_lock() {
 /// Kills the application, and returns how long `hold` took to release the lock and exit.
 pub fn kill_the_application() -> Duration {
     let server = Server::start();
-    let mut application = Command::new("sleep").arg("600").stdout(Stdio::piped()).spawn().expect("sleep");
+    let mut application =
+        Command::new("sleep").arg("600").stdout(Stdio::piped()).spawn().expect("sleep");
     let mut command = server.command(["hold", "x", "--ttl", "1h"]);
     command.stdin(application.stdout.take().expect("a pipe"));
     let mut held = Running::printing(command);
@@ -118,7 +121,8 @@ fn hold_reports_a_loss_before_the_next_holder_acquires_the_lock() {
 fn a_holder_frozen_for_longer_than_its_lease_reports_the_loss() {
     let server = Server::start();
     let names: Vec<String> = (0..10).map(|number| format!("x{number}")).collect();
-    let mut all: Vec<Running> = names.iter().map(|name| hold(&server, &[name, "--ttl", "1s"])).collect();
+    let mut all: Vec<Running> =
+        names.iter().map(|name| hold(&server, &[name, "--ttl", "1s"])).collect();
     for held in &all {
         next(held);
         held.signal(libc::SIGSTOP);
@@ -138,7 +142,8 @@ fn a_holder_frozen_for_longer_than_its_lease_reports_the_loss() {
 #[test]
 fn a_frozen_holder_has_a_lower_fencing_token_than_the_next_holder() {
     let server = Server::start();
-    let token = |held: &Running| next(held)["token"].as_str().and_then(|token| token.parse::<u64>().ok());
+    let token =
+        |held: &Running| next(held)["token"].as_str().and_then(|token| token.parse::<u64>().ok());
     let frozen = hold(&server, &["x", "--ttl", "1s"]);
     let early = token(&frozen).expect("a number");
     frozen.signal(libc::SIGSTOP);

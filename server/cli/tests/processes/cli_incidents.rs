@@ -26,7 +26,8 @@ fn names(server: &Server, flags: &[&str]) -> Vec<String> {
 }
 
 pub fn list_stopped(server: &Server, flags: &[&str]) -> Done {
-    finish(raftlock([&["list", "--stopped", server.data.to_str().expect("ASCII")], flags].concat())).exits(0)
+    finish(raftlock([&["list", "--stopped", server.data.to_str().expect("ASCII")], flags].concat()))
+        .exits(0)
 }
 
 #[test]
@@ -44,8 +45,10 @@ fn a_bulk_revocation_affects_only_the_selected_locks() {
     let mut widened = server.command(["revoke", "--prefix", "a", "--yes", "--now"]);
     widened.env("RAFTLOCK_HOLDER", "");
     finish(widened).exits(2).complains(&["empty"]);
-    let revoked =
-        server.run(["revoke", "--holder", "vm-1", "--exact", "--yes", "--now", "--json"]).exits(0).json();
+    let revoked = server
+        .run(["revoke", "--holder", "vm-1", "--exact", "--yes", "--now", "--json"])
+        .exits(0)
+        .json();
     assert_eq!(revoked["revoked"], 1);
     assert_eq!(names(&server, &[]), ["b", "c"]);
 
@@ -66,8 +69,10 @@ fn suggested_commands_are_safe_to_paste() {
     let _waiting = [request(locks[1], "ann"), request(locks[0], "bob")].map(Running::start);
     until("both wait", || names(&server, &["--waiting"]).len() == 2);
     let why = server.run(["why"]).exits(0).stdout;
-    let revoke =
-        why.lines().find_map(|line| line.strip_prefix("To break the deadlock: ")).expect("a suggestion");
+    let revoke = why
+        .lines()
+        .find_map(|line| line.strip_prefix("To break the deadlock: "))
+        .expect("a suggestion");
     let pasted = paste(revoke, &server).exits(0);
     assert!(pasted.stdout.starts_with("revoked") && pasted.stderr.is_empty(), "{pasted:?}");
 
@@ -88,9 +93,10 @@ fn the_longest_queue_comes_first_whatever_the_limit() {
     }
     // Servers sort locks by queue length only roughly, in power-of-two buckets. Queues of two and three waiters share a bucket,
     // so the command has to finish the sorting before it applies `--limit`.
-    let _waiting =
-        ["a", "a", "b", "b", "b"].map(|name| Running::start(server.command(["lock", name, "--wait=10m"])));
-    let waiters = |name| server.run(["get", name, "--json"]).exits(0).json()["queue_length"].clone();
+    let _waiting = ["a", "a", "b", "b", "b"]
+        .map(|name| Running::start(server.command(["lock", name, "--wait=10m"])));
+    let waiters =
+        |name| server.run(["get", name, "--json"]).exits(0).json()["queue_length"].clone();
     until("all wait", || waiters("a") == 2 && waiters("b") == 3);
     assert_eq!(names(&server, &["--waiting", "--limit=1"]), ["b"]);
 }
@@ -100,7 +106,8 @@ async fn history_needs_no_leader_and_says_what_is_missing() {
     let mut cluster = Processes::start(3, &["--history=1MiB"]).await;
     let leader = cluster.leader().await;
     let endpoint = cluster.servers[leader].listen.clone();
-    let ask = |line: &[&str]| finish(raftlock([&["--endpoints", &endpoint], line].concat())).exits(0);
+    let ask =
+        |line: &[&str]| finish(raftlock([&["--endpoints", &endpoint], line].concat())).exits(0);
     ask(&["run", "job", "--id", "ann", "--", "true"]);
     until("the grant is recorded", || ask(&["history", "job"]).stdout.contains("ann"));
     assert_eq!(ask(&["history", "job", "--json"]).json()["current_unknown"], false);
@@ -115,7 +122,16 @@ fn the_restore_script_keeps_done_marks_under_any_limits() {
     let mut old = Server::start();
     let name = "it's $(echo injected >&2)";
     old.run(["limits", "table_bytes_max", "2GiB"]).exits(0);
-    old.run(["once", "--keep=1h", "--id=ann lee", "--metadata=note=a\n\tb 'c'", "--", name, "true"]).exits(0);
+    old.run([
+        "once",
+        "--keep=1h",
+        "--id=ann lee",
+        "--metadata=note=a\n\tb 'c'",
+        "--",
+        name,
+        "true",
+    ])
+    .exits(0);
     old.run(["limits", "ttl_ms_max", "10s"]).exits(0);
     let mark = |server: &Server| {
         let lock = server.run(["get", name, "--json"]).exits(0).json();
@@ -142,10 +158,11 @@ async fn the_restore_script_warns_about_what_it_cannot_restore() {
     use raftlock_proto::v1::raft_lock_client::RaftLockClient;
     use raftlock_proto::v1::{LockRequest, UnlockRequest};
     let mut old = Server::start();
-    let mut client = RaftLockClient::connect(format!("http://{}", old.address)).await.expect("it serves");
+    let mut client =
+        RaftLockClient::connect(format!("http://{}", old.address)).await.expect("it serves");
     let (resource_id, client_id) = ("job".to_owned(), "ann".to_owned());
-    let metadata =
-        [("", "1"), ("a=b", "2"), ("nul", "\0"), ("ok", "3")].map(|(key, value)| (key.into(), value.into()));
+    let metadata = [("", "1"), ("a=b", "2"), ("nul", "\0"), ("ok", "3")]
+        .map(|(key, value)| (key.into(), value.into()));
     let unlock = UnlockRequest {
         resource_id: resource_id.clone(),
         client_id: client_id.clone(),
@@ -153,7 +170,12 @@ async fn the_restore_script_warns_about_what_it_cannot_restore() {
         ..Default::default()
     };
     client
-        .lock(LockRequest { resource_id, client_id, metadata: metadata.into(), ..Default::default() })
+        .lock(LockRequest {
+            resource_id,
+            client_id,
+            metadata: metadata.into(),
+            ..Default::default()
+        })
         .await
         .expect("granted");
     client.unlock(unlock).await.expect("marked done");
@@ -164,7 +186,11 @@ async fn the_restore_script_warns_about_what_it_cannot_restore() {
         r#"key "a=b" of"#,
         r#"key "nul" of"#,
     ]);
-    assert!(listed.stdout.ends_with(" --id=ann --metadata='ok=3' -- job true\n"), "{}", listed.stdout);
+    assert!(
+        listed.stdout.ends_with(" --id=ann --metadata='ok=3' -- job true\n"),
+        "{}",
+        listed.stdout
+    );
 }
 
 #[test]
@@ -172,8 +198,11 @@ fn the_longest_suggested_grant_after_is_a_valid_setting() {
     let mut old = Server::start();
     old.stop(libc::SIGTERM);
     let advice = list_stopped(&old, &[]).stderr;
-    let delay =
-        advice.rsplit("--grant-after ").next().and_then(|rest| rest.split(' ').next()).expect("a delay");
+    let delay = advice
+        .rsplit("--grant-after ")
+        .next()
+        .and_then(|rest| rest.split(' ').next())
+        .expect("a delay");
     assert_eq!(delay, "1day");
     let settings = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&settings, format!("grant-after = \"{delay}\"\n")).expect("written");
@@ -185,11 +214,18 @@ fn the_dashboard_keeps_large_fencing_tokens_exact() {
     let server = Server::with(|serve| {
         serve.arg(format!("--token-floor={}", 1_u64 << 60));
     });
-    let token = server.run(["lock", "a", "--ttl=1h", "--json"]).exits(0).json()["fencing_token"].clone();
+    let token =
+        server.run(["lock", "a", "--ttl=1h", "--json"]).exits(0).json()["fencing_token"].clone();
     let (_dashboard, address, key) = start_dashboard(server.command(["dashboard"]));
     let (_, lock) = call(&address, &key, "/api/lock", r#"{"name":"a"}"#, &[]);
     assert!(lock.contains(&format!(r#""fencing_token":"{token}""#)), "{lock}");
-    call(&address, &key, "/api/revoke", &format!(r#"{{"name":"a","token":"{token}","at_once":true}}"#), &[]);
+    call(
+        &address,
+        &key,
+        "/api/revoke",
+        &format!(r#"{{"name":"a","token":"{token}","at_once":true}}"#),
+        &[],
+    );
     assert_eq!(names(&server, &[]), [""; 0]);
 }
 

@@ -17,7 +17,9 @@ fn shell(server: &Server, line: &str, script: &str) -> Command {
 }
 
 fn until_queued(server: &Server, name: &str, count: u64) {
-    until("they wait", || server.run(["get", name, "--json"]).exits(0).json()["queue_length"] == count);
+    until("they wait", || {
+        server.run(["get", name, "--json"]).exits(0).json()["queue_length"] == count
+    });
 }
 
 fn says(process: &Running, text: &str) {
@@ -27,7 +29,8 @@ fn says(process: &Running, text: &str) {
 #[test]
 fn max_hold_kills_a_hung_command_before_the_next_holder_starts() {
     let server = Server::start();
-    let mut held = Held::start(shell(&server, "run k --ttl 1h --max-hold 3s --kill-after 1s", STUBBORN));
+    let mut held =
+        Held::start(shell(&server, "run k --ttl 1h --max-hold 3s --kill-after 1s", STUBBORN));
     let mut next = shell(&server, "run k --wait 1m", PRINT_ALIVE);
     next.arg("sh").args(held.all_three().map(|process| process.to_string()));
     assert_eq!(finish(next).exits(0).stdout, "");
@@ -52,7 +55,10 @@ fn max_hold_sets_no_done_mark_and_applies_the_lock_delay() {
     let server = Server::start();
     let graceful = "trap 'exit 0' TERM; while :; do sleep 0.05; done";
     finish(shell(&server, "once k --keep 1h --max-hold 1s", graceful)).exits(76);
-    assert_eq!(run(&server, "once k --keep 1h --max-hold 1h --wait 0 -- echo ran").exits(0).stdout, "ran\n");
+    assert_eq!(
+        run(&server, "once k --keep 1h --max-hold 1h --wait 0 -- echo ran").exits(0).stdout,
+        "ran\n"
+    );
     finish(shell(&server, "run delayed --max-hold 1s --lock-delay 1m", graceful)).exits(76);
     run(&server, "lock delayed").exits(75);
     run(&server, "run k --max-hold 0 -- true").exits(2).complains(&["greater than 0"]);
@@ -77,12 +83,16 @@ fn the_conflict_exit_code_applies_only_to_a_lock_that_is_held() {
     run(&server, "lock k --ttl 1h").exits(0);
     for wait in ["0", "2s"] {
         let skipped =
-            run(&server, &format!("run k --wait {wait} --conflict-exit-code 0 -- echo ran")).exits(0);
+            run(&server, &format!("run k --wait {wait} --conflict-exit-code 0 -- echo ran"))
+                .exits(0);
         assert_eq!(skipped.stdout + &skipped.stderr, "");
     }
-    run(&server, "run k --wait 0 --conflict-exit-code 3 -- true").exits(3).complains(&["is held by"]);
+    run(&server, "run k --wait 0 --conflict-exit-code 3 -- true")
+        .exits(3)
+        .complains(&["is held by"]);
 
-    let mut waiting = Running::start(shell(&server, "run k --wait 6s --conflict-exit-code 0", "true"));
+    let mut waiting =
+        Running::start(shell(&server, "run k --wait 6s --conflict-exit-code 0", "true"));
     until_queued(&server, "k", 1);
     server.signal(libc::SIGSTOP);
     run(&server, "run k --wait 0 --conflict-exit-code 0 -- true").exits(69);
@@ -93,7 +103,8 @@ fn the_conflict_exit_code_applies_only_to_a_lock_that_is_held() {
 fn the_conflict_exit_code_applies_after_a_stall_during_the_wait() {
     let server = Server::start();
     run(&server, "lock k --ttl 1h").exits(0);
-    let mut waiting = Running::start(shell(&server, "run k --wait 10s --conflict-exit-code 0", "false"));
+    let mut waiting =
+        Running::start(shell(&server, "run k --wait 10s --conflict-exit-code 0", "false"));
     until_queued(&server, "k", 1);
     // Cluster time stops, so the client's wait ends before the server's.
     server.signal(libc::SIGSTOP);
@@ -122,7 +133,9 @@ fn a_job_that_shares_its_name_with_a_more_frequent_one_is_not_skipped_silently()
 #[test]
 fn a_lock_name_after_the_dashes_gets_a_warning_if_it_is_a_command() {
     let server = Server::start();
-    run(&server, "once --every 1d -- env echo").exits(0).complains(&["using \"env\" as the lock name"]);
+    run(&server, "once --every 1d -- env echo")
+        .exits(0)
+        .complains(&["using \"env\" as the lock name"]);
     run(&server, "run -- /bin/sh echo").exits(0).complains(&["as the lock name"]);
     for intended in [
         "once --keep 1h -- restored true",
@@ -179,11 +192,13 @@ fn waiters_report_an_outage_but_not_a_restart() {
     assert_eq!(waiting.rest(), "");
 
     run(&server, "lock held --ttl 1h").exits(0);
-    let waiters =
-        ["elect held", "once held --keep 1h"].map(|line| Running::start(shell(&server, line, "true")));
+    let waiters = ["elect held", "once held --keep 1h"]
+        .map(|line| Running::start(shell(&server, line, "true")));
     until_queued(&server, "held", 2);
     server.signal(libc::SIGSTOP);
-    waiters.iter().for_each(|waiter| says(waiter, "still waiting for held: could not reach a leader"));
+    waiters
+        .iter()
+        .for_each(|waiter| says(waiter, "still waiting for held: could not reach a leader"));
     server.signal(libc::SIGCONT);
     waiters.iter().for_each(|waiter| says(waiter, "the cluster is available again"));
 }
@@ -193,8 +208,14 @@ fn a_waiter_reports_a_cluster_that_never_had_a_leader() {
     let mut cluster = Processes::alone();
     cluster.spawn_with(0, |serve| _ = serve.args(["--grant-after", "1h"]));
     until("the server listens", || cluster.log(0).contains("http=\""));
-    let waiter =
-        Running::start(raftlock(["run", "k", "--endpoints", &cluster.servers[0].listen, "--", "true"]));
+    let waiter = Running::start(raftlock([
+        "run",
+        "k",
+        "--endpoints",
+        &cluster.servers[0].listen,
+        "--",
+        "true",
+    ]));
     says(&waiter, "still waiting for k");
 }
 

@@ -8,7 +8,10 @@ fn errors_use_the_callers_flags_and_units() {
     std::fs::write(&config, "seeds = 5").expect("written");
     let server = Server::start();
     let run = |line: &str| server.run(line.split(' '));
-    server.run(["check".as_ref(), config.path()]).exits(2).complains(&["seeds: expected a list of strings"]);
+    server
+        .run(["check".as_ref(), config.path()])
+        .exits(2)
+        .complains(&["seeds: expected a list of strings"]);
     run("lock x --id a --ttl 510m").exits(0);
     run("lock done").exits(0);
     run("unlock done --keep 733h --token 0").exits(0).complains(&["--token 0 matches any grant"]);
@@ -43,7 +46,9 @@ fn an_id_that_repeats_the_principal_gets_a_hint() {
         finish(command)
     };
     run("lock x --id w1 --ttl 1h").exits(0);
-    run("unlock x --id billing/w1").exits(75).complains(&["your principal is added to --id automatically"]);
+    run("unlock x --id billing/w1")
+        .exits(75)
+        .complains(&["your principal is added to --id automatically"]);
 }
 
 #[test]
@@ -61,7 +66,8 @@ fn the_commands_of_other_tools_get_a_hint() {
         finish(raftlock(line.split(' '))).exits(2).complains(&[hint]);
     }
     let unused = crate::cli_support::dead_endpoint();
-    let mut dashboard = raftlock(["dashboard", "--port", unused.rsplit(':').next().expect("a port")]);
+    let mut dashboard =
+        raftlock(["dashboard", "--port", unused.rsplit(':').next().expect("a port")]);
     dashboard.stdout(std::process::Stdio::null());
     Running::start(dashboard).line(|line| line.find("use --page-port"));
 }

@@ -20,9 +20,11 @@ pub async fn wait_through_a_frozen_follower() -> Duration {
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let (direct, relayed) = (&cluster.servers[leader].listen, &cluster.servers[follower].listen);
-    let run = |words: &[&str]| finish(raftlock([words, &["--endpoints", direct]].concat())).exits(0);
+    let run =
+        |words: &[&str]| finish(raftlock([words, &["--endpoints", direct]].concat())).exits(0);
     let waiter = |id: &str, endpoints: &str| {
-        let mut command = raftlock(["lock", "k", "--wait=5m", "--id", id, "--endpoints", endpoints]);
+        let mut command =
+            raftlock(["lock", "k", "--wait=5m", "--id", id, "--endpoints", endpoints]);
         command.stderr(Stdio::null());
         Running::printing(command)
     };
@@ -52,8 +54,11 @@ async fn the_error_page_of_a_proxy_is_reported_as_such() {
             tokio::spawn(async move {
                 let Ok(mut proxy) = h2::server::handshake(socket).await else { return };
                 while let Some(Ok((_, mut respond))) = proxy.accept().await {
-                    let head = http::Response::builder().status(502).header("content-type", "text/html");
-                    if let Ok(mut body) = respond.send_response(head.body(()).expect("a response"), false) {
+                    let head =
+                        http::Response::builder().status(502).header("content-type", "text/html");
+                    if let Ok(mut body) =
+                        respond.send_response(head.body(()).expect("a response"), false)
+                    {
                         let _ = body.send_data("<html>502 Bad Gateway</html>".into(), true);
                     }
                 }

@@ -59,7 +59,8 @@ fn one_host_runs_the_command_and_all_succeed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_neither_skips_the_job_nor_runs_it_twice() {
     let mut processes = Processes::start(1, &[]).await;
-    let once = ["once", "job", "--keep", "1h", "--endpoints", &processes.servers[0].listen.clone(), "--"];
+    let once =
+        ["once", "job", "--keep", "1h", "--endpoints", &processes.servers[0].listen.clone(), "--"];
     processes.kill(0);
     let mut command = raftlock(once);
     command.args(["sh", "-c", WORK]);
@@ -171,13 +172,16 @@ fn an_invalid_retention_period_is_rejected_before_anything_runs() {
 fn a_daily_job_is_marked_done_for_20_hours() {
     let server = Server::start();
     let page = include_str!("../../../../docs/guides/cron-jobs.md");
-    let line =
-        page.lines().find_map(|line| line.strip_prefix("0 2 * * * raftlock ")).expect("it is the example");
+    let line = page
+        .lines()
+        .find_map(|line| line.strip_prefix("0 2 * * * raftlock "))
+        .expect("it is the example");
     let line: Vec<&str> =
         line.split(' ').take_while(|word| *word != "--").chain(["--", "echo", "ran"]).collect();
     assert_eq!(server.run(&line).exits(0).stdout, "ran\n");
     assert_eq!(server.run(&line).exits(0).stdout, "");
-    let left = server.run(["get", line[1], "--json"]).exits(0).json()["holders"][0]["remaining_ms"].as_u64();
+    let left = server.run(["get", line[1], "--json"]).exits(0).json()["holders"][0]["remaining_ms"]
+        .as_u64();
     let hours = left.expect("a number") as f64 / 3_600_000.0;
     assert!((19.9..=20.0).contains(&hours), "{hours}");
     server
@@ -190,7 +194,10 @@ fn a_daily_job_is_marked_done_for_20_hours() {
 #[test]
 fn a_capital_m_gets_a_warning_that_it_means_months() {
     let server = Server::start();
-    server.run(["once", "x", "--keep", "5M", "--", "true"]).exits(0).complains(&["5M: M means months"]);
+    server
+        .run(["once", "x", "--keep", "5M", "--", "true"])
+        .exits(0)
+        .complains(&["5M: M means months"]);
     assert_eq!(server.run(["once", "y", "--keep", "5m", "--", "true"]).exits(0).stderr, "");
 }
 
@@ -209,7 +216,8 @@ async fn a_job_runs_once_even_if_the_leader_dies_before_confirming_the_done_mark
     let leader = processes.leader().await;
     let survivor = processes.servers[(leader + 1) % 3].listen.clone();
     let proxy = Proxy::to(&processes.servers[leader].listen);
-    let at = |endpoint: &str| raftlock(["once", "job", "--keep", "1h", "--endpoints", endpoint, "--"]);
+    let at =
+        |endpoint: &str| raftlock(["once", "job", "--keep", "1h", "--endpoints", endpoint, "--"]);
     let mut command = at(&proxy.address);
     command.args(["sh", "-c", WORK]);
     let mut first = Held::start(command);
@@ -217,7 +225,8 @@ async fn a_job_runs_once_even_if_the_leader_dies_before_confirming_the_done_mark
 
     proxy.drop_responses();
     fs::write(first.dir.path().join("end"), "").expect("a file");
-    let get = || finish(raftlock(["get", "job", "--json", "--endpoints", &survivor])).exits(0).json();
+    let get =
+        || finish(raftlock(["get", "job", "--json", "--endpoints", &survivor])).exits(0).json();
     until("the cluster knows that it is done", || get()["holders"][0]["done"] == true);
     processes.kill(leader);
     proxy.redirect(&survivor);
@@ -233,8 +242,10 @@ async fn a_job_runs_once_even_if_the_leader_dies_before_confirming_the_done_mark
 #[test]
 fn the_readme_example_runs_its_job_only_once() {
     let readme = include_str!("../../../../README.md");
-    let line =
-        readme.lines().find(|line| line.starts_with("raftlock once ")).expect("it is the second recipe");
+    let line = readme
+        .lines()
+        .find(|line| line.starts_with("raftlock once "))
+        .expect("it is the second recipe");
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("a directory"));
     let report = dir.path().join("report.sh");
     fs::write(&report, "#!/bin/sh\necho >> started\n").expect("a file");
@@ -258,7 +269,11 @@ async fn the_limit_on_done_marks_is_announced_and_then_keeps_jobs_from_starting(
     };
     run("limits sessions_max 20").exits(0);
     for number in 0..10 {
-        assert_eq!(run("health").exits(0).stderr.contains("done marks use"), number >= 8, "{number}");
+        assert_eq!(
+            run("health").exits(0).stderr.contains("done marks use"),
+            number >= 8,
+            "{number}"
+        );
         run(&format!("once job:{number} --keep 1h -- true")).exits(0);
     }
     for (name, value) in [("raftlock_done_marks", 10), ("raftlock_done_marks_usage_ratio", 1)] {

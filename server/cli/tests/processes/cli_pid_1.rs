@@ -18,7 +18,12 @@ struct Container {
 impl Container {
     fn start(command: &Command) -> Option<Container> {
         let flags = ["--pid", "--fork", "--kill-child", "--mount-proc"];
-        if !Command::new("unshare").args(flags).arg("true").status().is_ok_and(|status| status.success()) {
+        if !Command::new("unshare")
+            .args(flags)
+            .arg("true")
+            .status()
+            .is_ok_and(|status| status.success())
+        {
             eprintln!("skipped: this user may not create PID namespaces");
             return None;
         }
@@ -58,7 +63,10 @@ fn a_signal_cancels_the_wait_for_a_lock() {
     let get = || server.run(["get", "a", "--json"]).exits(0).json();
     for signal in [libc::SIGINT, libc::SIGTERM] {
         server.run(["lock", "a", "--id", "other"]).exits(0);
-        let Some(waiting) = Container::start(&server.command(["lock", "a", "--wait", "60s"])) else { return };
+        let Some(waiting) = Container::start(&server.command(["lock", "a", "--wait", "60s"]))
+        else {
+            return;
+        };
         until("it waits", || get()["queue_length"] == 1);
         assert_eq!(waiting.ends_on(signal), Some(128 + signal));
         until("its request is withdrawn", || get()["queue_length"] == 0);

@@ -30,7 +30,8 @@ impl AclServer {
         for (principal, rest) in principals {
             let made = finish(raftlock(["token", principal])).exits(0);
             std::fs::write(tokens.path().join(principal), &made.stdout).expect("written");
-            let entry = made.stderr.lines().find(|line| line.starts_with("tokens")).expect("its entry");
+            let entry =
+                made.stderr.lines().find(|line| line.starts_with("tokens")).expect("its entry");
             file += &format!("[{principal}]\n{entry}\nlock = [\"*\"]\n{rest}\n");
         }
         let path = tokens.path().join("auth.toml");
@@ -56,7 +57,8 @@ impl AclServer {
 
     fn principal(&self, name: &str) -> serde_json::Value {
         let all = self.server.run(["teams", "--json"]).exits(0).json();
-        let principal = all.as_array().expect("a list").iter().find(|principal| principal["name"] == name);
+        let principal =
+            all.as_array().expect("a list").iter().find(|principal| principal["name"] == name);
         principal.expect("it is listed").clone()
     }
 }
@@ -70,7 +72,10 @@ fn check_validates_acl_and_config_files_without_a_server() {
         path.into_os_string().into_string().expect("ASCII")
     };
     let check = |arguments: &[&str]| finish(raftlock([&["check"], arguments].concat()));
-    let acl = file("auth.toml", "[billing]\nlock = [\"payment:*\"]\nlocks = 10_000\nmemory = \"64MiB\"\n");
+    let acl = file(
+        "auth.toml",
+        "[billing]\nlock = [\"payment:*\"]\nlocks = 10_000\nmemory = \"64MiB\"\n",
+    );
     check(&[&acl]).exits(0).complains(&["older servers reject"]);
     check(&[&acl, "--may", "billing", "lock", "payment:1"]).exits(0);
     check(&[&acl, "--may", "billing", "lock", "invoice"])
@@ -82,7 +87,8 @@ fn check_validates_acl_and_config_files_without_a_server() {
         .complains(&["the ACL file has no principal [reports]"]);
     let typo = file("typo.toml", "[billing]\nlock = [\"a\"]\nlcoks = 3\n");
     check(&[&typo]).exits(2).complains(&["line 3, column 1: unknown field `lcoks`"]);
-    let settings = check(&[&file("serve.toml", "listen = \"127.0.0.1:50051\"\nheartbeat = \"60ms\"\n")]);
+    let settings =
+        check(&[&file("serve.toml", "listen = \"127.0.0.1:50051\"\nheartbeat = \"60ms\"\n")]);
     assert!(settings.exits(0).stdout.contains("files it refers to were not checked"));
     check(&[&file("open.toml", "listen = \"0.0.0.0:50051\"\n")]).exits(2).complains(&["set `tls`"]);
 }
@@ -100,14 +106,23 @@ fn a_principal_at_its_quota_keeps_its_locks_but_gets_no_more() {
     fixture.run("wild", &["run", "d", "--", "true"]).exits(1).complains(&["in use, limit 3"]);
     // The quota does not affect requests that add no lock: a renewal, or a try-lock of a lock that is already held.
     fixture.run("wild", &["renew", "a"]).exits(0);
-    fixture.run("wild", &["lock", "a", "--id", "another"]).exits(75).complains(&["held by wild/cli-client"]);
+    fixture
+        .run("wild", &["lock", "a", "--id", "another"])
+        .exits(75)
+        .complains(&["held by wild/cli-client"]);
     fixture.run("billing", &["lock", "d"]).exits(0);
 
     let wild = fixture.principal("wild");
-    assert_eq!((&wild["locks"], &wild["locks_max"], &wild["waiters"]), (&3.into(), &3.into(), &0.into()));
+    assert_eq!(
+        (&wild["locks"], &wild["locks_max"], &wild["waiters"]),
+        (&3.into(), &3.into(), &0.into())
+    );
     assert!(wild["refused"].as_u64() >= Some(2), "{wild}");
     let table = fixture.server.run(["teams"]).exits(0).stdout;
-    assert!(table.lines().any(|line| line.starts_with("wild ") && line.contains("3 of 3")), "{table}");
+    assert!(
+        table.lines().any(|line| line.starts_with("wild ") && line.contains("3 of 3")),
+        "{table}"
+    );
 
     fixture.run("wild", &["unlock", "a"]).exits(0);
     fixture.run("wild", &["lock", "e"]).exits(0);
@@ -120,9 +135,10 @@ fn memory_and_stream_quotas_are_enforced() {
     let takes = |name: &str| fixture.run("wild", &["lock", name, "--metadata", &metadata]);
     let taken = (0..10).take_while(|n| takes(&n.to_string()).code == Some(0)).count();
     assert!((2..=3).contains(&taken), "{taken}");
-    takes("more")
-        .exits(1)
-        .complains(&["wild has reached its memory quota in the lock table", "KiB in use, limit 16.0 KiB"]);
+    takes("more").exits(1).complains(&[
+        "wild has reached its memory quota in the lock table",
+        "KiB in use, limit 16.0 KiB",
+    ]);
 
     let watch = |name: &str| Running::printing(fixture.command("wild", &["watch", name]));
     let watches = [watch("a"), watch("b")];
@@ -142,8 +158,9 @@ fn memory_and_stream_quotas_are_enforced() {
 async fn rejected_clients_and_retries_do_not_count_against_the_stream_quota() {
     let fixture = AclServer::start(&[("wild", "streams = 1")], &[]);
     let client = async || {
-        let client =
-            Client::builder().endpoints(&*fixture.server.address).auth_token_file(fixture.token("wild"));
+        let client = Client::builder()
+            .endpoints(&*fixture.server.address)
+            .auth_token_file(fixture.token("wild"));
         client.connect().await.expect("it serves")
     };
     let (first, rejected) = (client().await, client().await);
@@ -167,7 +184,8 @@ async fn rejected_clients_and_retries_do_not_count_against_the_stream_quota() {
         tokio::spawn(async move {
             let connection = (ClientEnvironment::production().dial)(address.clone()).await?;
             let channel =
-                raftlock::channel(connection, &address, Some(&token), Duration::from_secs(10)).await?;
+                raftlock::channel(connection, &address, Some(&token), Duration::from_secs(10))
+                    .await?;
             let request = LockRequest {
                 resource_id: "d".into(),
                 client_id: "me".into(),
@@ -177,12 +195,15 @@ async fn rejected_clients_and_retries_do_not_count_against_the_stream_quota() {
             };
             let response = RaftLockClient::new(channel).lock(request).await;
             std::io::Result::Ok(
-                response.map(|response| response.into_inner().success).map_err(|status| status.code()),
+                response
+                    .map(|response| response.into_inner().success)
+                    .map_err(|status| status.code()),
             )
         })
     };
     let first = wait("1");
-    eventually("it waits", async || (fixture.principal("wild")["waiters"] == 1).then_some(())).await;
+    eventually("it waits", async || (fixture.principal("wild")["waiters"] == 1).then_some(()))
+        .await;
     let again = wait("1");
     let other = wait("2").await.expect("it ends").expect("it serves");
     assert_eq!(other, Err(tonic::Code::ResourceExhausted));
@@ -198,9 +219,17 @@ fn the_holder_filter_finds_one_of_many_shared_holders() {
     share("old/1");
     (0..70).for_each(|n| drop(share(&format!("new/{n}"))));
     let listed = server.run(["list", "--holder", "old/", "--json"]).exits(0).json();
-    assert_eq!((listed[0]["owner"].as_str(), listed.as_array().map(Vec::len)), (Some("old/1"), Some(1)));
     assert_eq!(
-        server.run(["list", "--holder", "older/", "--json"]).exits(0).json().as_array().map(Vec::len),
+        (listed[0]["owner"].as_str(), listed.as_array().map(Vec::len)),
+        (Some("old/1"), Some(1))
+    );
+    assert_eq!(
+        server
+            .run(["list", "--holder", "older/", "--json"])
+            .exits(0)
+            .json()
+            .as_array()
+            .map(Vec::len),
         Some(0)
     );
     let freed = server.run(["revoke", "--holder", "old/", "--yes", "--now"]).exits(0);
@@ -216,12 +245,16 @@ fn a_stuck_lock_is_found_and_revoked() {
     let fixture = AclServer::start(&[("reports", ""), ("web", "")], &["--history=1MiB"]);
     for n in 0..30 {
         fixture
-            .run("web", &["lock", &format!("web:{n}"), "--ttl", "1h", "--id", &format!("w{}", n % 3)])
+            .run(
+                "web",
+                &["lock", &format!("web:{n}"), "--ttl", "1h", "--id", &format!("w{}", n % 3)],
+            )
             .exits(0);
     }
     fixture.run("reports", &["lock", "deploy", "--ttl", "1h"]).exits(0);
     let waits = ["deploy", "deploy", "deploy", "web:7"];
-    let waiting = waits.map(|name| Running::start(fixture.command("web", &["run", name, "--", "true"])));
+    let waiting =
+        waits.map(|name| Running::start(fixture.command("web", &["run", name, "--", "true"])));
     let listed = || fixture.server.run(["list", "--waiting", "--json"]).exits(0).json();
     until("all wait", || listed()[0]["queue_length"] == 3 && listed()[1]["queue_length"] == 1);
 
@@ -248,7 +281,11 @@ fn a_stuck_lock_is_found_and_revoked() {
 
     // A bulk revocation first reports how many locks match. With `--yes`, it revokes exactly those.
     let revoke = ["revoke", "--holder", "web/w", "--now"];
-    fixture.server.run(revoke).exits(2).complains(&["30 locks from 3 holders", "add --yes to confirm"]);
+    fixture
+        .server
+        .run(revoke)
+        .exits(2)
+        .complains(&["30 locks from 3 holders", "add --yes to confirm"]);
     let all = fixture.server.run([&revoke[..], &["--yes"]].concat()).exits(0).stdout;
     assert_eq!(all, "revoked 30 locks from 3 holders, effective immediately\n");
     let mut fourth = fourth;
@@ -284,7 +321,11 @@ fn health_reports_that_new_locks_are_being_rejected() {
     server.run(["lock", "b"]).exits(0);
     server.run(["lock", "c"]).exits(1).complains(&["locks: limit of 2 reached"]);
     let full = server.run(["health"]).exits(0);
-    assert!(full.stderr.contains("is rejecting new locks: locks: limit of 2 reached"), "{}", full.stderr);
+    assert!(
+        full.stderr.contains("is rejecting new locks: locks: limit of 2 reached"),
+        "{}",
+        full.stderr
+    );
     server.run(["health", "--new-locks"]).exits(69).complains(&["is rejecting new locks"]);
     server.run(["unlock", "a"]).exits(0);
     server.run(["health", "--new-locks"]).exits(0);
@@ -303,7 +344,10 @@ fn a_history_survives_a_restart_without_a_gap() {
     server.run(["run", "backup", "--id", "host2", "--", "true"]).exits(0);
     until("both are written", || server.run(["history", "backup"]).stdout.contains("host2"));
     let history = server.run(["history", "backup"]).exits(0).stdout;
-    assert!(history.contains("host1") && !history.contains("None of these servers has history"), "{history}");
+    assert!(
+        history.contains("host1") && !history.contains("None of these servers has history"),
+        "{history}"
+    );
     let earlier = server.run(["history", "backup", "--at", "2020-01-01 00:00"]).exits(0).stdout;
     assert!(earlier.starts_with("Unknown: "), "{earlier}");
 }

@@ -18,8 +18,10 @@ const GUIDES: [&str; 3] = [
 
 /// The shell block that contains `text`.
 fn recipe(text: &str) -> &'static str {
-    let mut blocks =
-        GUIDES.iter().flat_map(|guide| guide.split("```")).filter_map(|block| block.strip_prefix("sh\n"));
+    let mut blocks = GUIDES
+        .iter()
+        .flat_map(|guide| guide.split("```"))
+        .filter_map(|block| block.strip_prefix("sh\n"));
     blocks.find(|block| block.contains(text)).expect("a guide has the recipe")
 }
 
@@ -36,16 +38,21 @@ impl Host {
         };
         // A file that this process wrote could still be open in another test's fork, and so could not be executed.
         for (name, body) in scripts {
-            host.run(&format!("cat > {name} <<'END'\n#!/bin/sh\n{body}\nEND\nchmod +x {name}")).exits(0);
+            host.run(&format!("cat > {name} <<'END'\n#!/bin/sh\n{body}\nEND\nchmod +x {name}"))
+                .exits(0);
         }
         host
     }
 
     fn command(&self, script: &str) -> Command {
         let binaries = Path::new(tested_binary()).parent().expect("a directory");
-        let path = format!(".:{}:{}", binaries.display(), std::env::var("PATH").expect("PATH is set"));
+        let path =
+            format!(".:{}:{}", binaries.display(), std::env::var("PATH").expect("PATH is set"));
         let mut command = clean_command("bash".as_ref(), ["-c", script]);
-        command.current_dir(&self.dir).env("PATH", path).env("RAFTLOCK_ENDPOINTS", &self.server.address);
+        command
+            .current_dir(&self.dir)
+            .env("PATH", path)
+            .env("RAFTLOCK_ENDPOINTS", &self.server.address);
         command
     }
 
@@ -76,7 +83,10 @@ fn a_hung_job_is_terminated_and_runs_again() {
     for name in ["backup.sh", "report.sh"] {
         let host = Host::with(&[(name, "sleep ${HANG:-0} && echo finished")]);
         let line = recipe(&format!("--max-hold 1h -- ./{name}"));
-        assert_eq!(host.run(&format!("HANG=600 {}", line.replace("1h", "1s"))).exits(76).stdout, "");
+        assert_eq!(
+            host.run(&format!("HANG=600 {}", line.replace("1h", "1s"))).exits(76).stdout,
+            ""
+        );
         assert_eq!(host.run(line).exits(0).stdout, "finished\n");
     }
 }
@@ -84,13 +94,20 @@ fn a_hung_job_is_terminated_and_runs_again() {
 #[test]
 fn the_manual_script_releases_only_its_own_lock() {
     let script = recipe("trap ");
-    let host = Host::with(&[("migrate.sh", "eval \"${FAULT:-}\""), ("restart.sh", "echo restarted")]);
+    let host =
+        Host::with(&[("migrate.sh", "eval \"${FAULT:-}\""), ("restart.sh", "echo restarted")]);
     let restarts = |fault: &str, code| {
-        host.run(&format!("export FAULT='{fault}'\n{script}")).exits(code).stdout.contains("restarted")
+        host.run(&format!("export FAULT='{fault}'\n{script}"))
+            .exits(code)
+            .stdout
+            .contains("restarted")
     };
     assert!(!restarts("exit 3", 3));
     assert!(restarts("", 0));
-    assert!(!restarts("raftlock revoke deploy --now; raftlock lock deploy --id cli-client --ttl 1h", 75));
+    assert!(!restarts(
+        "raftlock revoke deploy --now; raftlock lock deploy --id cli-client --ttl 1h",
+        75
+    ));
     assert!(!restarts("", 75));
     host.run("raftlock unlock deploy").exits(0);
 }
@@ -105,7 +122,9 @@ fn nested_jobs_both_run_but_never_overlap() {
     let mut first = host.start(incremental);
     host.until_exists("busy");
     let mut second = host.start(full);
-    until("the full job waits", || host.run("raftlock get sync --json").json()["queue_length"] == 1);
+    until("the full job waits", || {
+        host.run("raftlock get sync --json").json()["queue_length"] == 1
+    });
     host.run("touch go").exits(0);
     assert!(first.wait().success() && second.wait().success());
     host.until_exists("full");
@@ -113,7 +132,8 @@ fn nested_jobs_both_run_but_never_overlap() {
 
 #[test]
 fn a_pipeline_on_three_hosts_leaves_the_backup_intact() {
-    let host = Host::with(&[("pg_dump", "echo $ROWS; exit $CODE"), ("upload.sh", "cp $1 uploaded.gz")]);
+    let host =
+        Host::with(&[("pg_dump", "echo $ROWS; exit $CODE"), ("upload.sh", "cp $1 uploaded.gz")]);
     host.run("echo yesterday | gzip > uploaded.gz").exits(0);
     // The first host's dump fails midway, the second host takes over, and the third skips the job.
     for (rows, code, backup) in
@@ -127,7 +147,8 @@ fn a_pipeline_on_three_hosts_leaves_the_backup_intact() {
 #[test]
 fn the_heartbeat_is_sent_only_for_a_job_that_has_succeeded() {
     let host = Host::with(&[("report.sh", "exit $CODE"), ("curl", "echo heartbeat")]);
-    let sent = [1, 0, 1].map(|code| host.run(&format!("CODE={code} {}", recipe("HEARTBEAT_URL"))).stdout);
+    let sent =
+        [1, 0, 1].map(|code| host.run(&format!("CODE={code} {}", recipe("HEARTBEAT_URL"))).stdout);
     assert_eq!(sent, ["", "heartbeat\n", "heartbeat\n"]);
 }
 

@@ -8,7 +8,9 @@ use std::path::Path;
 use std::process::Command;
 
 use raftlock::tls::TlsFiles;
-use raftlock_harness::issuer::{ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now};
+use raftlock_harness::issuer::{
+    ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now,
+};
 use raftlock_harness::proxy::Proxy;
 use raftlock_testing::wait::until;
 use tokio_rustls::rustls::{ClientConnection, StreamOwned};
@@ -20,8 +22,8 @@ use crate::jwt::IssuerFiles;
 /// Starts a gateway, and returns it with its address.
 pub fn gateway(command: Command) -> (Running, String) {
     let gateway = Running::printing(command);
-    let address =
-        gateway.line(|line| Some(line.strip_prefix("listening on ")?.replace("0.0.0.0", "127.0.0.1")));
+    let address = gateway
+        .line(|line| Some(line.strip_prefix("listening on ")?.replace("0.0.0.0", "127.0.0.1")));
     (gateway, address)
 }
 
@@ -98,7 +100,8 @@ fn sigterm_exits_cleanly_and_leaves_the_locks_held() {
 #[test]
 fn a_public_gateway_waits_for_a_server_before_it_gives_up() {
     let began = tokio::time::Instant::now();
-    let gateway = raftlock(["redis", "--listen=0.0.0.0:0", "--insecure", "--endpoints", &dead_endpoint()]);
+    let gateway =
+        raftlock(["redis", "--listen=0.0.0.0:0", "--insecure", "--endpoints", &dead_endpoint()]);
     finish(gateway).exits(69).complains(&["no server responded", "cannot verify"]);
     assert!(began.elapsed().as_secs() >= 10);
 }
@@ -154,10 +157,11 @@ fn a_public_gateway_never_uses_its_own_certificate_on_behalf_of_clients() {
         "--tls",
         &path("foreign/gateway"),
     ]));
-    let config =
-        TlsFiles::read(Path::new(&path("n1"))).and_then(|files| files.client_config()).expect("valid files");
-    let session =
-        ClientConnection::new(config, "localhost".try_into().expect("a name")).expect("a TLS session");
+    let config = TlsFiles::read(Path::new(&path("n1")))
+        .and_then(|files| files.client_config())
+        .expect("valid files");
+    let session = ClientConnection::new(config, "localhost".try_into().expect("a name"))
+        .expect("a TLS session");
     let mut redis = StreamOwned::new(session, connect(&address));
     for (command, start) in [
         ("SET billing:1 v NX EX 600", "-NOAUTH"),
@@ -183,7 +187,8 @@ async fn an_expired_jwt_affects_only_the_client_that_sent_it() {
     let exp = unix_now() + 8;
     let [short, lasting] = [exp, exp + 3_600].map(|exp| key.sign(&claims(ISSUER, exp)));
     replace_file(&file, &short);
-    let mut command = raftlock(["redis", "--listen=127.0.0.1:0", "--endpoints", &cluster.endpoints()]);
+    let mut command =
+        raftlock(["redis", "--listen=127.0.0.1:0", "--endpoints", &cluster.endpoints()]);
     command.arg("--auth-token-file").arg(&file);
     let (_gateway, address) = gateway(command);
     let [mut own, mut expiring, mut other] = [(); 3].map(|()| connect(&address));
@@ -202,8 +207,10 @@ async fn an_expired_jwt_affects_only_the_client_that_sent_it() {
     let mut expiring = connect(&address);
     assert_eq!(ask(&mut expiring, &format!("AUTH {lasting}")), "+OK");
     assert_eq!(ask(&mut expiring, "DEL job"), ":1");
-    let reply =
-        ask(&mut expiring, &format!("AUTH {}", SigningKey::p256().sign(&claims(ISSUER, exp + 3_600))));
+    let reply = ask(
+        &mut expiring,
+        &format!("AUTH {}", SigningKey::p256().sign(&claims(ISSUER, exp + 3_600))),
+    );
     assert!(
         reply.starts_with("-NOAUTH") && reply.contains("JWKS file"),
         "not a failure of the server: {reply}"
@@ -238,13 +245,15 @@ fn concurrent_lua_scripts_share_one_memory_limit() {
     command.stderr(std::process::Stdio::null());
     let (running, address) = gateway(command);
     let peak_kib = || {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", running.id())).expect("it runs");
-        let peak = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", running.id())).expect("it runs");
+        let peak = status.lines().find_map(|line| {
+            line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
+        });
         peak.expect("a peak")
     };
-    let (before, mut clients) = (peak_kib(), (0..200).map(|_| connect(&address)).collect::<Vec<_>>());
+    let (before, mut clients) =
+        (peak_kib(), (0..200).map(|_| connect(&address)).collect::<Vec<_>>());
     for (number, client) in clients.iter_mut().enumerate() {
         send(client, &["EVAL", &format!("local s = '{number}' while true do s = s .. s end"), "0"]);
     }
@@ -260,7 +269,8 @@ fn an_idle_connection_gets_a_keepalive_within_a_minute() {
     let (_gateway, address) = gateway(server.command(["redis", "--listen=127.0.0.1:0"]));
     let mut redis = connect(&address);
     assert_eq!(ask(&mut redis, "PING"), "+PONG");
-    let ports = [redis.peer_addr(), redis.local_addr()].map(|end| format!(":{:04X}", end.unwrap().port()));
+    let ports =
+        [redis.peer_addr(), redis.local_addr()].map(|end| format!(":{:04X}", end.unwrap().port()));
     // The sixth column has the kind of the pending timer, which is 2 for a keepalive, and its delay in hundredths of a second.
     let keepalive_delay = || {
         std::fs::read_to_string("/proc/net/tcp").unwrap().lines().find_map(|line| {

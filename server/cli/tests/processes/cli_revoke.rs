@@ -54,7 +54,10 @@ pub fn revoke_a_cooperative_command() -> Duration {
     finish(run(&server, &["--wait", "60s"], "exit 0")).exits(0);
     let after = asked.elapsed();
 
-    assert!(told.starts_with("revoked \"k\": it will be free when a releases it, or in "), "{told}");
+    assert!(
+        told.starts_with("revoked \"k\": it will be free when a releases it, or in "),
+        "{told}"
+    );
     after
 }
 
@@ -77,7 +80,10 @@ fn revoking_a_free_lock_or_a_stale_token_exits_with_75_and_has_no_effect() {
     let old = take(&server, &[]);
     server.run(["revoke", "k", "--token", &old, "--now"]).exits(0);
     take(&server, &["--id", "b"]);
-    server.run(["revoke", "k", "--token", &old]).exits(75).complains(&["under this token", "held by b"]);
+    server
+        .run(["revoke", "k", "--token", &old])
+        .exits(75)
+        .complains(&["under this token", "held by b"]);
     let holder = &server.run(["get", "k", "--json"]).exits(0).json()["holders"][0];
     assert_eq!((&holder["owner"], &holder["revoked_by"]), (&"b".into(), &"".into()));
 }
@@ -87,7 +93,11 @@ fn a_fencing_token_selects_one_of_several_holders() {
     let server = Server::start();
     let first = take(&server, &["--shared"]);
     take(&server, &["--shared", "--id", "b"]);
-    server.run(["revoke", "k"]).exits(2).complains(&["k has 2 holders", "--token", "raftlock get k"]);
+    server.run(["revoke", "k"]).exits(2).complains(&[
+        "k has 2 holders",
+        "--token",
+        "raftlock get k",
+    ]);
     server.run(["revoke", "k", "--now", "--token", &first]).exits(0);
     let left = server.run(["get", "k", "--json"]).exits(0).json();
     assert_eq!((&left["holder_count"], &left["holders"][0]["owner"]), (&1.into(), &"b".into()));
@@ -130,8 +140,9 @@ fn a_revoked_lock_is_not_renewed_and_renew_says_so() {
 async fn any_server_accepts_a_revocation_and_all_servers_log_it() {
     let processes = Processes::start(3, CALM).await;
     for server in &processes.servers {
-        let at =
-            |arguments: &[&str]| finish(raftlock([&["--endpoints", &server.listen], arguments].concat()));
+        let at = |arguments: &[&str]| {
+            finish(raftlock([&["--endpoints", &server.listen], arguments].concat()))
+        };
         at(&["lock", "k", "--id", "holder"]).exits(0);
         at(&["revoke", "k", "--id", "ann", "--reason", &server.name]).exits(0);
         let seen = at(&["get", "k"]).exits(0).stdout;

@@ -52,9 +52,11 @@ fn with_signals_denied(command: &mut Command) {
         command.pre_exec(move || {
             // On a terminal, the filter would also keep the watchdog from dismissing its listener.
             libc::setsid();
-            let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+            let program =
+                libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
             let is_set = libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
-                && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) == 0;
+                && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program)
+                    == 0;
             if is_set { Ok(()) } else { Err(io::Error::last_os_error()) }
         });
     }
@@ -72,7 +74,9 @@ fn the_exit_code_passes_through_and_the_lock_is_free_afterwards() {
 #[test]
 fn the_double_dash_before_the_command_is_optional() {
     let server = Server::start();
-    let ran = server.run(["run", "k", "--ttl", "9s", "sh", "-c", "echo $0 $RAFTLOCK_NAME", "--ttl"]).exits(0);
+    let ran = server
+        .run(["run", "k", "--ttl", "9s", "sh", "-c", "echo $0 $RAFTLOCK_NAME", "--ttl"])
+        .exits(0);
     assert_eq!(ran.stdout, "--ttl k\n");
     server.run(["run", "k", "--tll", "9s", "true"]).exits(2).complains(&["--tll"]);
 }
@@ -80,8 +84,14 @@ fn the_double_dash_before_the_command_is_optional() {
 #[test]
 fn run_exits_with_126_or_127_if_the_command_cannot_start() {
     let server = Server::start();
-    server.run(["run", "k", "--", "/nonexistent/command"]).exits(127).complains(&["/nonexistent/command"]);
-    server.run(["run", "k", "--", "./work.sh --flag"]).exits(127).complains(&["runs without a shell"]);
+    server
+        .run(["run", "k", "--", "/nonexistent/command"])
+        .exits(127)
+        .complains(&["/nonexistent/command"]);
+    server
+        .run(["run", "k", "--", "./work.sh --flag"])
+        .exits(127)
+        .complains(&["runs without a shell"]);
     server.run(["run", "k", "--", "/dev/null"]).exits(126).complains(&["/dev/null"]);
     assert_eq!(server.run(["get", "k"]).exits(0).stdout, "k is free\n");
 }
@@ -138,7 +148,15 @@ fn commands_under_the_same_lock_never_overlap() {
     let start = |number: usize| {
         let mut command = server.command(["run", "k", "--ttl", "5s", "--wait", "10m", "--"]);
         let conflict_code = OVERLAP.to_string();
-        command.args(["flock", "--nonblock", "--conflict-exit-code", &conflict_code, "only-one", "sh", "-c"]);
+        command.args([
+            "flock",
+            "--nonblock",
+            "--conflict-exit-code",
+            &conflict_code,
+            "only-one",
+            "sh",
+            "-c",
+        ]);
         command.arg(format!("echo {number} >> began; sleep 0.3")).current_dir(dir.path());
         Running::start(command)
     };
@@ -172,8 +190,13 @@ fn commands_under_the_same_lock_never_overlap() {
 fn without_a_server_run_exits_with_69_and_starts_nothing() {
     let arguments = ["run", "k", "--endpoints", &dead_endpoint(), "--", "echo", "ran"];
     assert_eq!(finish(raftlock(arguments)).exits(69).stdout, "");
-    let arguments = ["run", "k", "--wait", "1", "--endpoints", &dead_endpoint(), "--", "echo", "ran"];
-    assert_eq!(finish(raftlock(arguments)).exits(69).stdout, "", "69 even with --wait: no holder is known");
+    let arguments =
+        ["run", "k", "--wait", "1", "--endpoints", &dead_endpoint(), "--", "echo", "ran"];
+    assert_eq!(
+        finish(raftlock(arguments)).exits(69).stdout,
+        "",
+        "69 even with --wait: no holder is known"
+    );
 }
 
 #[test]
@@ -220,7 +243,8 @@ fn a_signal_while_waiting_cancels_the_request() {
 #[test]
 fn leftover_processes_are_terminated_before_the_release() {
     let server = Server::start();
-    let left = "sh -c 'echo $$ > left.new; mv left.new left; while [ -e left ]; do sleep 0.05; done'";
+    let left =
+        "sh -c 'echo $$ > left.new; mv left.new left; while [ -e left ]; do sleep 0.05; done'";
     for start in [format!("{left} &"), format!("(setsid {left} &)")] {
         let script = format!("{start}\nwhile ! [ -e left ]; do sleep 0.01; done; exit 4");
         let mut held = hold(&server, &[], &script);
@@ -322,7 +346,8 @@ fn the_lock_stays_held_while_an_unkillable_process_is_alive() {
     fs::remove_file(held.dir.path().join("child")).expect("it is there");
     says(&held.run, &format!("cannot kill {left} (sh)"));
     let is_free = || server.run(["get", "k", "--json"]).exits(0).json()["free"] == true;
-    let held_ms = || server.run(["get", "k", "--json"]).exits(0).json()["holders"][0]["held_ms"].as_u64();
+    let held_ms =
+        || server.run(["get", "k", "--json"]).exits(0).json()["holders"][0]["held_ms"].as_u64();
     until("the lock has outlasted its TTL", || held_ms() > Some(6_000));
     assert!(!is_free() && !is_dead(left));
     kill(left);
@@ -333,7 +358,8 @@ fn the_lock_stays_held_while_an_unkillable_process_is_alive() {
 #[test]
 fn max_hold_keeps_the_lock_until_an_unkillable_process_exits_or_it_is_revoked() {
     let server = Server::start();
-    let job = "sh -c 'echo $$ > child.new; mv child.new child; while [ -e child ]; do sleep 0.05; done'";
+    let job =
+        "sh -c 'echo $$ > child.new; mv child.new child; while [ -e child ]; do sleep 0.05; done'";
     let jobs = [("running", ""), ("leftover", "&"), ("revoked", "")].map(|(name, background)| {
         let mut command = server.command(["once", name, "--keep=1h", "--ttl=8s", "--max-hold=1s"]);
         command.args(["--", "sh", "-c", &format!("{job} {background}")]);
@@ -410,7 +436,8 @@ fn a_watchdog_that_was_killed_during_the_wait_leaves_the_lock_free() {
 fn if_the_watchdog_is_killed_a_simultaneous_signal_does_not_free_the_lock() {
     let server = Server::start();
     let start = |name: String| {
-        let mut command = server.command(["run", "--ttl", "1h", &name, "--", "sh", "-c", RUN_FOREVER]);
+        let mut command =
+            server.command(["run", "--ttl", "1h", &name, "--", "sh", "-c", RUN_FOREVER]);
         command.stdin(Stdio::null());
         (name, Held::start(command))
     };
@@ -451,13 +478,17 @@ fn alive_for_the_next_holder(server: &Server, processes: [i32; 3]) -> String {
 fn all_are_dead_before_the_next_holder_starts_though_run_is_partitioned() {
     let server = Server::start();
     let proxy = Proxy::to(&server.address);
-    let mut held = hold(&server, &[KILLED_BY_LEASE, &["--endpoints", &proxy.address]].concat(), STUBBORN);
+    let mut held =
+        hold(&server, &[KILLED_BY_LEASE, &["--endpoints", &proxy.address]].concat(), STUBBORN);
     let all = held.all_three();
     proxy.cut();
     assert_eq!(alive_for_the_next_holder(&server, all), "");
     assert_eq!(held.run.wait().code(), Some(76));
     let said = held.run.rest();
-    assert!(said.contains("could not be renewed") && said.contains("the lock k was lost"), "{said}");
+    assert!(
+        said.contains("could not be renewed") && said.contains("the lock k was lost"),
+        "{said}"
+    );
 }
 
 #[test]
@@ -497,9 +528,13 @@ fn a_command_whose_lease_expired_while_suspended_is_not_resumed() {
     );
     let (run, child) = (held.run.id(), held.process("child"));
     held.run.signal(libc::SIGTSTP);
-    until("both are stopped", || state(run) == Some('T') && (state(child) == Some('T') || is_dead(child)));
+    until("both are stopped", || {
+        state(run) == Some('T') && (state(child) == Some('T') || is_dead(child))
+    });
     let beat = fs::read(held.dir.path().join("beat")).unwrap_or_default();
-    until("the lock is free again", || server.run(["get", "k", "--json"]).exits(0).json()["free"] == true);
+    until("the lock is free again", || {
+        server.run(["get", "k", "--json"]).exits(0).json()["free"] == true
+    });
     held.run.signal(libc::SIGCONT);
     assert_eq!(held.run.wait().code(), Some(76));
     assert_eq!(fs::read(held.dir.path().join("beat")).unwrap_or_default(), beat);

@@ -21,7 +21,8 @@ pub const STUBBORN: &str = r#"
 "#;
 
 /// A command that writes its PID to the file `child`, and runs until a signal terminates it.
-pub const RUN_FOREVER: &str = "echo $$ > child.new; mv child.new child; while :; do sleep 0.05; done";
+pub const RUN_FOREVER: &str =
+    "echo $$ > child.new; mv child.new child; while :; do sleep 0.05; done";
 
 /// A command that prints which of the processes in its arguments are alive.
 pub const PRINT_ALIVE: &str =
@@ -73,7 +74,8 @@ pub fn parent(process: i32) -> i32 {
 
 /// A field of `/proc/PID/stat`, counted from the state letter, if the process exists.
 fn field(process: i32, at: usize) -> Option<String> {
-    let stat = fs::read_to_string(Path::new("/proc").join(process.to_string()).join("stat")).ok()?;
+    let stat =
+        fs::read_to_string(Path::new("/proc").join(process.to_string()).join("stat")).ok()?;
     stat.rsplit_once(')')?.1.split_whitespace().nth(at).map(str::to_owned)
 }
 

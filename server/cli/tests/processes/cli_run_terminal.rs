@@ -40,9 +40,11 @@ impl Script {
         command.stdin(dup()).stdout(dup()).stderr(dup());
         // SAFETY: between fork and exec the closure makes system calls only, and allocates nothing.
         unsafe {
-            command.pre_exec(|| match libc::setsid() != -1 && libc::ioctl(0, libc::TIOCSCTTY, 0) != -1 {
-                true => Ok(()),
-                false => Err(io::Error::last_os_error()),
+            command.pre_exec(|| {
+                match libc::setsid() != -1 && libc::ioctl(0, libc::TIOCSCTTY, 0) != -1 {
+                    true => Ok(()),
+                    false => Err(io::Error::last_os_error()),
+                }
             });
         }
         let shell = command.spawn().expect("a shell");
@@ -83,8 +85,8 @@ impl Script {
         self.types(CTRL_C);
         self.shows("^C");
         let watchdog = parent(child).expect("it runs");
-        let children =
-            fs::read_to_string(format!("/proc/{watchdog}/task/{watchdog}/children")).expect("it runs");
+        let children = fs::read_to_string(format!("/proc/{watchdog}/task/{watchdog}/children"))
+            .expect("it runs");
         children.split_whitespace().for_each(|id| until_idle(id.parse().expect("a process id")));
         until_idle(parent(watchdog).expect("it runs"));
     }
@@ -111,7 +113,8 @@ impl Drop for Script {
 fn pseudo_terminal() -> (OwnedFd, OwnedFd) {
     let (mut master, mut slave) = (-1, -1);
     // SAFETY: both output variables outlive the call, and the null pointers select the defaults.
-    let made = unsafe { libc::openpty(&raw mut master, &raw mut slave, null_mut(), null(), null()) };
+    let made =
+        unsafe { libc::openpty(&raw mut master, &raw mut slave, null_mut(), null(), null()) };
     assert_eq!(made, 0, "{}", io::Error::last_os_error());
     // SAFETY: the kernel has just opened both descriptors, and nothing else owns them.
     unsafe {
@@ -133,7 +136,8 @@ fn in_the_foreground(process: i32) -> Option<i32> {
 
 /// A field of `/proc/PID/stat`, counted from the state letter, if the process exists.
 fn field(process: i32, at: usize) -> Option<i32> {
-    let stat = fs::read_to_string(Path::new("/proc").join(process.to_string()).join("stat")).ok()?;
+    let stat =
+        fs::read_to_string(Path::new("/proc").join(process.to_string()).join("stat")).ok()?;
     let fields = stat.rsplit_once(')').expect("a name in brackets").1;
     fields.split_whitespace().nth(at)?.parse().ok()
 }
@@ -162,8 +166,10 @@ fn the_terminal_passes_to_the_command_and_back_to_the_script() {
 #[test]
 fn a_command_that_cannot_be_started_leaves_the_terminal_to_the_script() {
     let server = Server::start();
-    let mut script =
-        Script::start(&server, r#"raftlock run k -- /nonexistent; echo "code $?"; read y; echo "read <$y>""#);
+    let mut script = Script::start(
+        &server,
+        r#"raftlock run k -- /nonexistent; echo "code $?"; read y; echo "read <$y>""#,
+    );
     script.types("one\n");
     script.shows("code 127");
     script.shows("read <one>");
@@ -217,9 +223,11 @@ fn ctrl_c_releases_the_lock_and_stops_the_calling_script() {
     let server = Server::start();
     let job = "raftlock run k --ttl 1h -- tail -f ready";
     for shell in ["sh", "bash"] {
-        for line in
-            [job.to_owned(), format!("{job} < /dev/null"), format!("raftlock once outer --keep 1h -- {job}")]
-        {
+        for line in [
+            job.to_owned(),
+            format!("{job} < /dev/null"),
+            format!("raftlock once outer --keep 1h -- {job}"),
+        ] {
             let mut script =
                 Script::in_shell(shell, &server, &format!("echo began > ready; {line}; echo next"));
             script.shows("began");
@@ -233,7 +241,8 @@ fn ctrl_c_releases_the_lock_and_stops_the_calling_script() {
 #[test]
 fn ctrl_c_stops_the_script_during_the_wait_and_with_a_lock_delay() {
     let server = Server::start();
-    let line = "echo began > ready; raftlock run k --ttl 1h --lock-delay 1m -- tail -f ready; echo next";
+    let line =
+        "echo began > ready; raftlock run k --ttl 1h --lock-delay 1m -- tail -f ready; echo next";
     for state in ["began", "waiting for k"] {
         let mut script = Script::in_shell("bash", &server, line);
         script.shows(state);
@@ -251,7 +260,8 @@ fn ctrl_c_in_an_interactive_shell_spares_the_script_but_prevents_the_done_mark()
         ("raftlock once k --keep 1h -- bash --norc", 0, 130),
         ("trap : INT; raftlock once k --keep 1h -- raftlock run inner -- bash --norc", 0, 130),
     ] {
-        let mut script = Script::start(&server, &format!("export HISTFILE=history; {line}; echo code $?."));
+        let mut script =
+            Script::start(&server, &format!("export HISTFILE=history; {line}; echo code $?."));
         script.types("echo $$ > child; PS1=ready$?\n");
         script.shows("ready0");
         script.interrupts_command();
@@ -333,11 +343,16 @@ fn a_job_that_exits_with_0_after_ctrl_c_is_not_marked_done() {
 fn timeout_terminates_a_command_that_waits_for_the_terminal() {
     let server = Server::start();
     let job = "sh -c 'echo $$ > child.new; mv child.new child; read x < /dev/tty'";
-    let script =
-        Script::start(&server, &format!("timeout 1h raftlock run k --ttl 1h -- {job}; echo code $?"));
+    let script = Script::start(
+        &server,
+        &format!("timeout 1h raftlock run k --ttl 1h -- {job}; echo code $?"),
+    );
     let run = parent(script.process("child")).and_then(parent).expect("it runs");
     until("the job is suspended", || crate::cli_run_support::state(run) == Some('T'));
-    crate::support::signal_process(parent(run).expect("timeout runs").cast_unsigned(), libc::SIGALRM);
+    crate::support::signal_process(
+        parent(run).expect("timeout runs").cast_unsigned(),
+        libc::SIGALRM,
+    );
     script.shows("code 124");
     assert!(is_free(&server, "k"));
 }
@@ -351,7 +366,8 @@ fn a_loss_or_a_kill_ends_the_command_but_not_the_script() {
             "raftlock run {end} --signal-command-only --kill-after 0 -- sh -c {job}; echo code $?; exec sleep 600"
         );
         let script = Script::start(&server, &line);
-        let [child, grandchild, daemon] = ["child", "grandchild", "daemon"].map(|name| script.process(name));
+        let [child, grandchild, daemon] =
+            ["child", "grandchild", "daemon"].map(|name| script.process(name));
         let watchdog = parent(child).expect("it runs");
         match end {
             "revoke" => drop(server.run(["revoke", end]).exits(0)),

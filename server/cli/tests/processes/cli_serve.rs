@@ -31,7 +31,9 @@ fn an_invalid_setting_is_reported_and_the_server_does_not_start() {
         command.arg(&path);
         finish(command).exits(2).complains(&[flag]);
     }
-    for (flag, value) in [("--heartbeat", "soon"), ("--ballast", "64 stones"), ("--log-format", "verse")] {
+    for (flag, value) in
+        [("--heartbeat", "soon"), ("--ballast", "64 stones"), ("--log-format", "verse")]
+    {
         finish(raftlock(["serve", flag, value])).exits(2).complains(&[flag]);
     }
     assert!(!path.exists());
@@ -41,8 +43,11 @@ fn an_invalid_setting_is_reported_and_the_server_does_not_start() {
 fn flags_override_the_environment_which_overrides_the_config_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("raftlock.toml");
-    fs::write(&file, "node-name = 'file'\ncluster-name = 'file'\ndefault-ttl = '12s'\nseeds = []\n")
-        .expect("written");
+    fs::write(
+        &file,
+        "node-name = 'file'\ncluster-name = 'file'\ndefault-ttl = '12s'\nseeds = []\n",
+    )
+    .expect("written");
     let server = Server::with(|serve| {
         serve.arg("--config").arg(&file).args(["--node-name", "flag"]);
         serve
@@ -51,7 +56,10 @@ fn flags_override_the_environment_which_overrides_the_config_file() {
             .env("RAFTLOCK_VOTERS", "1");
     });
     let status = server.run(["status", "--json"]).exits(0).json();
-    assert_eq!((&status[0]["node"]["name"], &status[0]["cluster_name"]), (&"flag".into(), &"env".into()));
+    assert_eq!(
+        (&status[0]["node"]["name"], &status[0]["cluster_name"]),
+        (&"flag".into(), &"env".into())
+    );
     let lock = server.run(["lock", "a", "--json"]).exits(0).json();
     assert_eq!(lock["remaining_ms"], 12_000);
 }
@@ -75,7 +83,10 @@ fn the_node_id_and_cluster_nodes_variables_are_fallbacks() {
     told("CLUSTER_NODES", "node1");
     // Invalid values cause no error if `RAFTLOCK_…` variables override them.
     let server = Server::with(|serve| {
-        serve.env("NODE_ID", "first").env("CLUSTER_NODES", "node1").env("RAFTLOCK_NODE_NAME", "ours");
+        serve
+            .env("NODE_ID", "first")
+            .env("CLUSTER_NODES", "node1")
+            .env("RAFTLOCK_NODE_NAME", "ours");
         serve.env("RAFTLOCK_SEEDS", &port).args(["--peer-listen", &port]);
     });
     let status = server.run(["status", "--json"]).exits(0).json();
@@ -100,13 +111,16 @@ fn errors_in_the_config_file_name_the_file_and_the_key() {
     told("voters = 4").complains(&["raftlock.toml: voters: must be odd"]);
     told("voters = '4'").complains(&["raftlock.toml: voters: must be odd"]);
     told("heartbeat = 60").complains(&["raftlock.toml: heartbeat: ", "60s"]);
-    finish(raftlock(["serve", "--config", "/nonexistent.toml"])).exits(2).complains(&["/nonexistent.toml"]);
+    finish(raftlock(["serve", "--config", "/nonexistent.toml"]))
+        .exits(2)
+        .complains(&["/nonexistent.toml"]);
 }
 
 #[test]
 fn settings_that_risk_an_accidental_bootstrap_stop_only_a_new_server() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (data, quoted, empty) = (dir.path().join("data"), dir.path().join("data'"), dir.path().join("empty"));
+    let (data, quoted, empty) =
+        (dir.path().join("data"), dir.path().join("data'"), dir.path().join("empty"));
     fs::write(&empty, "\n").expect("written");
     let with_empty_file = |data: &Path| {
         let mut serve = serve(data);
@@ -117,7 +131,9 @@ fn settings_that_risk_an_accidental_bootstrap_stop_only_a_new_server() {
     finish(serve(&quoted)).exits(2).complains(&["--data-dir: ", "data'\"", "; use ", "/data\n"]);
     let mut at_home = serve("~/locks".as_ref());
     at_home.env("HOME", dir.path()).current_dir(dir.path());
-    finish(at_home).exits(2).complains(&["~/locks", &format!("use {}/locks", dir.path().display())]);
+    finish(at_home)
+        .exits(2)
+        .complains(&["~/locks", &format!("use {}/locks", dir.path().display())]);
     assert_eq!(fs::read_dir(dir.path()).expect("ours").count(), 1, "nothing was made");
 
     // A server with existing data may have been running with these settings all along, so it only warns.
@@ -148,7 +164,10 @@ fn a_comment_after_the_data_directory_does_not_bootstrap_a_cluster() {
 fn a_misspelled_variable_is_logged_without_its_value() {
     let data = tempfile::tempdir().expect("a directory");
     let mut command = serve(data.path());
-    command.env("RAFTLOCK_SEED", "n7").env("RAFTLOCK_SERVICE_HOST", "10.0.0.7").env("RAFTLOCK_VOTERS", "1");
+    command
+        .env("RAFTLOCK_SEED", "n7")
+        .env("RAFTLOCK_SERVICE_HOST", "10.0.0.7")
+        .env("RAFTLOCK_VOTERS", "1");
     let server = Running::start(command);
     let line = server.line(|line| line.contains("misspelled").then(|| line.to_owned()));
     assert!(line.contains("\"RAFTLOCK_SEED\"") && !line.contains("n7"), "{line}");
@@ -179,7 +198,8 @@ fn a_signal_shuts_the_server_down_gracefully_and_its_locks_persist() {
     for signal in [libc::SIGTERM, libc::SIGINT] {
         let mut server = Server::start();
         let token =
-            server.run(["lock", "a", "--ttl", "1h", "--json"]).exits(0).json()["fencing_token"].clone();
+            server.run(["lock", "a", "--ttl", "1h", "--json"]).exits(0).json()["fencing_token"]
+                .clone();
         server.stop(signal);
         server.logs("server stopped");
 
@@ -238,7 +258,8 @@ fn a_server_with_a_corrupt_log_exits_with_74() {
     server.run(["lock", "a"]).exits(0);
     server.stop(libc::SIGTERM);
     let file = rusqlite::Connection::open(server.data.join("raft.db")).expect("a SQLite file");
-    let damage = "UPDATE log SET data = zeroblob(length(data)) WHERE idx = (SELECT max(idx) FROM log)";
+    let damage =
+        "UPDATE log SET data = zeroblob(length(data)) WHERE idx = (SELECT max(idx) FROM log)";
     assert_eq!(file.execute(damage, ()).expect("written"), 1);
     drop(file);
     finish(serve(&server.data)).exits(74).complains(&["raft.db", "replace"]);
@@ -271,7 +292,9 @@ fn a_server_that_is_waiting_for_peers_exits_on_sigterm() {
         "waiting for",
         "--bootstrap-expect",
     ]);
-    finish(raftlock(["lock", "a", "--endpoints", &address])).exits(69).complains(&["nothing was done"]);
+    finish(raftlock(["lock", "a", "--endpoints", &address]))
+        .exits(69)
+        .complains(&["nothing was done"]);
     server.signal(libc::SIGTERM);
     assert_eq!(server.wait().code(), Some(0));
 }
@@ -292,8 +315,10 @@ async fn a_server_keeps_serving_if_its_log_output_is_not_read() {
         let mut client = eventually("the server listens", connect).await;
         for number in 0..20 {
             let (resource_id, client_id) = (format!("lock-{number}"), "ann".into());
-            let lock = LockRequest { resource_id, client_id, ttl_seconds: 600, ..Default::default() };
-            let response = eventually("the server responds", async || client.lock(lock.clone()).await.ok());
+            let lock =
+                LockRequest { resource_id, client_id, ttl_seconds: 600, ..Default::default() };
+            let response =
+                eventually("the server responds", async || client.lock(lock.clone()).await.ok());
             assert!(response.await.into_inner().success);
         }
         drop(client);
@@ -312,11 +337,13 @@ fn an_exhausted_disk_quota_is_not_reported_as_a_disk_failure() {
     let mut command = sh("trap '' XFSZ; ulimit -f 1000; exec \"$0\" \"$@\"");
     command.arg(serve.get_program()).args(serve.get_args()).args(["--listen", address]);
     let mut server = Running::start(command);
-    let run = |arguments: &[&str]| finish(raftlock(arguments.iter().chain(&["--endpoints", address])));
+    let run =
+        |arguments: &[&str]| finish(raftlock(arguments.iter().chain(&["--endpoints", address])));
     until("it serves", || run(&["health"]).code == Some(0));
     let metadata = format!("k={}", "x".repeat(4_000));
     until("the file cannot grow", || {
-        run(&["lock", &format!("l{}", rand::random::<u64>()), "--metadata", &metadata]).code != Some(0)
+        run(&["lock", &format!("l{}", rand::random::<u64>()), "--metadata", &metadata]).code
+            != Some(0)
     });
     assert_eq!(server.wait().code(), Some(1));
     assert!(server.rest().contains("a quota is used up"));

@@ -36,14 +36,25 @@ async fn ten_hosts_with_three_permits_run_three_at_a_time_through_a_leader_crash
     let (endpoints, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let job = "echo + >> log; until [ -e go ]; do sleep 0.02; done; sleep 0.1; echo - >> log";
     let mut hosts = [(); 10].map(|()| {
-        let mut run =
-            raftlock(["run", "job", "--permits", "1/3", "--endpoints", &endpoints, "--", "sh", "-c", job]);
+        let mut run = raftlock([
+            "run",
+            "job",
+            "--permits",
+            "1/3",
+            "--endpoints",
+            &endpoints,
+            "--",
+            "sh",
+            "-c",
+            job,
+        ]);
         run.current_dir(dir.path());
         Running::start(run)
     });
     let log = || fs::read_to_string(dir.path().join("log")).unwrap_or_default();
     until("three run and seven wait", || {
-        let lock = finish(raftlock(["get", "job", "--json", "--endpoints", &endpoints])).exits(0).json();
+        let lock =
+            finish(raftlock(["get", "job", "--json", "--endpoints", &endpoints])).exits(0).json();
         lock["queue_length"] == 7 && log().lines().count() >= 3
     });
 
@@ -63,7 +74,9 @@ async fn ten_hosts_with_three_permits_run_three_at_a_time_through_a_leader_crash
 
 #[test]
 fn shared_commands_and_several_leaders_run_together() {
-    for (flags, holders) in [(&["run", "k", "--shared"][..], 3), (&["elect", "k", "--permits", "1/2"], 2)] {
+    for (flags, holders) in
+        [(&["run", "k", "--shared"][..], 3), (&["elect", "k", "--permits", "1/2"], 2)]
+    {
         let server = Server::start();
         let _hosts = [(); 3].map(|()| Held::start(running(&server, flags, RUN_FOREVER)));
         until_counts(&server, holders, 3 - holders);
@@ -122,8 +135,11 @@ fn waiting_commands_survive_reload_signals() {
 #[test]
 fn a_reelected_command_still_receives_reload_signals() {
     let server = Server::start();
-    let leader =
-        service(running(&server, &["elect", "k"], &format!("trap 'echo > reloaded' HUP; {RUN_FOREVER}")));
+    let leader = service(running(
+        &server,
+        &["elect", "k"],
+        &format!("trap 'echo > reloaded' HUP; {RUN_FOREVER}"),
+    ));
     leader.process("child");
     fs::remove_file(leader.dir.path().join("child")).expect("it exists");
     server.run(["revoke", "k"]).exits(0);
@@ -184,7 +200,8 @@ fn stopping_an_example_unit_signals_the_command_once_and_frees_the_lock() {
         (include_str!("../../../../deploy/systemd/raftlock-elect.service"), 0),
         (include_str!("../../../../deploy/systemd/raftlock-once.service"), 143),
     ] {
-        let setting = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        let setting =
+            |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         let flags: Vec<&str> = setting("ExecStart")
             .expect("a command")
             .split(' ')
@@ -193,8 +210,9 @@ fn stopping_an_example_unit_signals_the_command_once_and_frees_the_lock() {
             .collect();
         let mut held = service(running(&server, &flags, COUNTS_SIGTERM));
         let command = held.process("child");
-        let signals =
-            || fs::read_to_string(held.dir.path().join("signals")).unwrap_or_default().lines().count();
+        let signals = || {
+            fs::read_to_string(held.dir.path().join("signals")).unwrap_or_default().lines().count()
+        };
         held.run.signal(libc::SIGTERM);
         until("the command gets SIGTERM", || signals() > 0);
         if setting("KillMode") != Some("mixed") {

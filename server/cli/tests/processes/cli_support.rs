@@ -28,7 +28,10 @@ pub fn sh(script: &str) -> Command {
 
 /// A command that inherits neither RaftLock's environment variables nor ignored signals from the test run. Its `PATH` has the
 /// binary under test, so that scripts can call `raftlock` without quoting a path.
-pub fn clean_command<I: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterator<Item = I>) -> Command {
+pub fn clean_command<I: AsRef<OsStr>>(
+    program: &Path,
+    arguments: impl IntoIterator<Item = I>,
+) -> Command {
     raftlock_harness::cpu::reserve();
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -237,7 +240,8 @@ impl Server {
 
     pub fn of(tls: Option<PathBuf>, change: impl FnOnce(&mut Command)) -> Server {
         let processes = Processes::alone();
-        let (address, data) = (processes.servers[0].listen.clone(), processes.servers[0].data.clone());
+        let (address, data) =
+            (processes.servers[0].listen.clone(), processes.servers[0].data.clone());
         let mut server = Server { processes, address, http: String::new(), data, tls };
         server.start_with(change);
         server
@@ -288,7 +292,12 @@ impl Server {
 pub fn serve(data: &Path) -> Command {
     let mut command = raftlock(SERVE);
     command
-        .args(["--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--log-format=json", "--data-dir"])
+        .args([
+            "--listen=127.0.0.1:0",
+            "--peer-listen=127.0.0.1:0",
+            "--log-format=json",
+            "--data-dir",
+        ])
         .arg(data);
     command
 }

@@ -22,7 +22,8 @@ async fn a_transfer_from_a_leader_with_a_hung_disk_succeeds() {
     let run = |line: &[&str]| finish(raftlock([line, &["--endpoints", &old.listen]].concat()));
 
     disks[leader].set(Duration::from_secs(3_600));
-    eventually("the stall is reported", async || run(&["health"]).stderr.find("stalled disk")).await;
+    eventually("the stall is reported", async || run(&["health"]).stderr.find("stalled disk"))
+        .await;
     run(&["transfer-leader", "nobody"]).complains(&["error: ", "nobody"]);
     assert_eq!(
         run(&["transfer-leader", &new.name]).exits(0).stdout,

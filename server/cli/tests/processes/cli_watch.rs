@@ -11,9 +11,14 @@ fn each_change_prints_one_line() {
     let watch = Running::printing(server.command(["watch", "scheduler"]));
     let next = || watch.line(|line| Some(line.split_once("Z ")?.1.to_owned()));
     assert_eq!(next(), "scheduler  free");
-    let taken =
-        server.run(["lock", "scheduler", "--id", "n3", "--metadata", "addr=n3:80", "--json"]).exits(0).json();
-    assert_eq!(next(), format!("scheduler  held by n3, token {}, addr=n3:80", taken["fencing_token"]));
+    let taken = server
+        .run(["lock", "scheduler", "--id", "n3", "--metadata", "addr=n3:80", "--json"])
+        .exits(0)
+        .json();
+    assert_eq!(
+        next(),
+        format!("scheduler  held by n3, token {}, addr=n3:80", taken["fencing_token"])
+    );
     server.run(["unlock", "scheduler", "--id", "n3", "--keep", "1h"]).exits(0);
     assert_eq!(next(), "scheduler  done by n3, closed for 1h more, addr=n3:80");
 }
@@ -33,8 +38,12 @@ async fn watch_leaves_a_follower_that_the_leader_cannot_dial() {
 #[test]
 fn watch_exits_when_its_stdout_is_closed() {
     let server = Server::start();
-    let mut first =
-        Command::new("head").arg("-1").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("head");
+    let mut first = Command::new("head")
+        .arg("-1")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("head");
     let mut watch = server.command(["watch", "k"]);
     watch.stdout(first.stdin.take().expect("a pipe"));
     let mut watch = Running::start(watch);
@@ -56,5 +65,7 @@ fn watch_requires_exactly_one_valid_name_or_prefix() {
     server.run(["watch"]).exits(2);
     server.run(["watch", "k", "--prefix", "k"]).exits(2);
     server.run(["watch", &"x".repeat(513)]).exits(2).complains(&["512 bytes"]);
-    finish(server.command(["watch", "--prefix", &"x".repeat(513)])).exits(2).complains(&["512 bytes"]);
+    finish(server.command(["watch", "--prefix", &"x".repeat(513)]))
+        .exits(2)
+        .complains(&["512 bytes"]);
 }

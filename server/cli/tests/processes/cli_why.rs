@@ -26,19 +26,23 @@ fn deadlocks_are_listed_and_the_suggested_commands_break_them() {
         .map(|(own, other)| Held::start(nested(&server, None, [own, other], &has(other))));
     let mut cycle_of_three = [("a", "x", "y"), ("b", "y", "z"), ("c", "z", "x")]
         .map(|(id, own, other)| Held::start(nested(&server, Some(id), [own, other], &has(other))));
-    let waited_for = |name: &str| server.run(["get", name, "--json"]).exits(0).json()["queue_length"] == 1;
+    let waited_for =
+        |name: &str| server.run(["get", name, "--json"]).exits(0).json()["queue_length"] == 1;
     until("all wait", || ["ledger", "audit", "x", "y", "z"].into_iter().all(waited_for));
 
     // With a lock name, `why` shows only the deadlock that involves this lock.
     let chain = server.run(["why", "x"]).exits(0).stdout;
-    for link in ["a has waited ", " for y, which b has held for ", "b has waited ", "c has waited "] {
+    for link in ["a has waited ", " for y, which b has held for ", "b has waited ", "c has waited "]
+    {
         assert_eq!(chain.matches(link).count(), 1, "{link}: {chain}");
     }
     assert!(!chain.contains("ledger"), "{chain}");
 
     let all = server.run(["why"]).exits(0).stdout;
-    let proposals: Vec<&str> =
-        all.lines().filter_map(|line| line.strip_prefix("To break the deadlock: raftlock ")).collect();
+    let proposals: Vec<&str> = all
+        .lines()
+        .filter_map(|line| line.strip_prefix("To break the deadlock: raftlock "))
+        .collect();
     assert_eq!(proposals.len(), 2, "{all}");
     for proposal in proposals {
         let (arguments, reason) = proposal.split_once(" --reason ").expect("it has a reason");
@@ -56,11 +60,13 @@ fn deadlocks_are_listed_and_the_suggested_commands_break_them() {
 #[test]
 fn a_principal_finds_and_frees_a_stuck_lock_under_its_own_prefix() {
     let acl = tempfile::NamedTempFile::new().expect("a file");
-    let permissions = ["lock", "read", "force"].map(|permission| format!("{permission} = ['payment:*']\n"));
+    let permissions =
+        ["lock", "read", "force"].map(|permission| format!("{permission} = ['payment:*']\n"));
     std::fs::write(acl.path(), format!("[anonymous]\nobserve = true\n{}", permissions.concat()))
         .expect("written");
     let server = Server::with(|serve| _ = serve.arg("--auth").arg(acl.path()));
-    let mut stuck = Held::start(server.command(["run", "payment:1", "--id=hung", "--", "sleep", "600"]));
+    let mut stuck =
+        Held::start(server.command(["run", "payment:1", "--id=hung", "--", "sleep", "600"]));
     until("it holds the lock", || server.run(["list", "payment:"]).stdout.contains("hung"));
 
     let why = server.run(["why", "payment:1"]).exits(0).complains(&["--prefix"]).stdout;

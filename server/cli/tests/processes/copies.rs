@@ -17,7 +17,8 @@ async fn copies_of_all_servers_exit_with_74_and_the_originals_keep_their_locks()
         finish(raftlock(arguments.iter().chain(&["--endpoints", &endpoints, "--tls", &client])))
     };
     run(&["lock", "held", "--ttl", "10m"]).exits(0);
-    let token = || run(&["get", "held", "--json"]).exits(0).json()["holders"][0]["fencing_token"].clone();
+    let token =
+        || run(&["get", "held", "--json"]).exits(0).json()["holders"][0]["fencing_token"].clone();
     let held = token();
     assert!(!held.is_null());
 
@@ -41,8 +42,11 @@ async fn copies_of_all_servers_exit_with_74_and_the_originals_keep_their_locks()
     assert_eq!(token(), held);
 
     // The runbook relies on this, in case the copy is all that is left.
-    let listed =
-        finish(raftlock(["list".as_ref(), "--stopped".as_ref(), copies.servers[0].data.as_os_str()]));
+    let listed = finish(raftlock([
+        "list".as_ref(),
+        "--stopped".as_ref(),
+        copies.servers[0].data.as_os_str(),
+    ]));
     listed.exits(0).complains(&["--token-floor"]);
 }
 
@@ -116,7 +120,10 @@ async fn assert_refuses(copies: &mut Processes, at: usize, original_address: &st
     let code = eventually("the copy exits", async || copies.ended(at)).await;
     let log = copies.log(at);
     assert_eq!(code, Some(74), "{log}");
-    assert!(log.contains(&format!("the original server is running at {original_address}")), "{log}");
+    assert!(
+        log.contains(&format!("the original server is running at {original_address}")),
+        "{log}"
+    );
     assert!(!log.contains("server starting"), "the copy has opened its ports: {log}");
     copies.kill(at);
 }

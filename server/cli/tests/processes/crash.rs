@@ -28,7 +28,8 @@ async fn held(client: &Client) -> BTreeSet<(String, u64)> {
     let locks = eventually("the locks can be listed", async || client.list("").await.ok()).await;
     let mut held = BTreeSet::new();
     for lock in locks {
-        let info = eventually("the lock can be read", async || client.get(&lock.name).await.ok()).await;
+        let info =
+            eventually("the lock can be read", async || client.get(&lock.name).await.ok()).await;
         held.extend(info.holders.iter().map(|holder| (lock.name.clone(), holder.token.get())));
     }
     held

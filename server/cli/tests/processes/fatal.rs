@@ -50,7 +50,8 @@ async fn a_server_exits_with_the_cause_of_a_fatal_raft_error() {
     let code = eventually("the process ends", async || processes.ended(0)).await;
     let log = processes.log(0);
     assert_eq!(code, Some(1), "{log}");
-    let said = log.lines().rfind(|line| line.starts_with("error:")).unwrap_or_else(|| panic!("{log}"));
+    let said =
+        log.lines().rfind(|line| line.starts_with("error:")).unwrap_or_else(|| panic!("{log}"));
     assert!(said.contains("Raft") && said.contains("is not a valid lock table batch"), "{said}");
     assert!(said.contains(&index.to_string()), "{said}");
 }
@@ -60,8 +61,9 @@ async fn a_removed_server_exits_gracefully_and_cannot_restart() {
     let mut processes = Processes::start(1, &[]).await;
     let removed = processes.add(0);
     processes.ready().await;
-    let ended =
-        async |processes: &mut Processes| eventually("it ends", async || processes.ended(removed)).await;
+    let ended = async |processes: &mut Processes| {
+        eventually("it ends", async || processes.ended(removed)).await
+    };
     finish(raftlock(["members", "remove", "n2", "--endpoints", &processes.endpoints()])).exits(0);
     assert_eq!(ended(&mut processes).await, Some(0), "{}", processes.log(removed));
     processes.kill(removed);
@@ -90,7 +92,10 @@ async fn with_stay_when_failed_a_failed_server_keeps_serving_its_probes() {
     std::fs::rename(&backup, &data).expect("it was copied");
     processes.spawn(2);
 
-    eventually("it waits", async || processes.log(2).contains("waiting for a signal").then_some(())).await;
+    eventually("it waits", async || {
+        processes.log(2).contains("waiting for a signal").then_some(())
+    })
+    .await;
     let port = processes.http(2);
     assert_eq!(get(&port, "/livez").await.0, 200);
     let (code, why) = get(&port, "/readyz").await;
@@ -98,5 +103,9 @@ async fn with_stay_when_failed_a_failed_server_keeps_serving_its_probes() {
     for closed in [&processes.servers[2].listen, &processes.servers[2].peer] {
         assert!(tokio::net::TcpStream::connect(closed).await.is_err(), "{closed} is open");
     }
-    assert_eq!(processes.terminate(2).await, Some(74), "the exit code says that it must not restart");
+    assert_eq!(
+        processes.terminate(2).await,
+        Some(74),
+        "the exit code says that it must not restart"
+    );
 }

@@ -76,7 +76,9 @@ fn framed(message: &impl Message, compressed: bool) -> Bytes {
 /// Compresses an encoded message, and adds the prefix that gRPC uses.
 fn gzipped(message: &[u8]) -> Bytes {
     let mut packed = Vec::new();
-    GzEncoder::new(message, Compression::best()).read_to_end(&mut packed).expect("from memory to memory");
+    GzEncoder::new(message, Compression::best())
+        .read_to_end(&mut packed)
+        .expect("from memory to memory");
     let mut bytes = BytesMut::new();
     bytes.put_u8(1);
     bytes.put_u32(packed.len() as u32);
@@ -100,7 +102,8 @@ async fn call(stream: TcpStream, path: &str, headers: &[(&str, &str)], body: Byt
         let (response, mut send) = client.ready().await?.send_request(request, false)?;
         send.send_data(body, true)?;
         let mut response = response.await?;
-        let (http, mut grpc) = (response.status().as_u16(), response.headers().get("grpc-status").cloned());
+        let (http, mut grpc) =
+            (response.status().as_u16(), response.headers().get("grpc-status").cloned());
         while let Some(data) = response.body_mut().data().await {
             let size = data?.len();
             response.body_mut().flow_control().release_capacity(size)?;
@@ -190,7 +193,11 @@ async fn malformed_and_unsupported_requests_get_the_appropriate_status() {
     let result = ask(LOCK, &gzip, gzipped(&message[5..])).await;
     assert_eq!(result.expect("a response"), (200, Some("0".to_owned())), "compressed");
     let result = ask("/grpc.health.v1.Health/Check", &gzip, gzipped(&[])).await;
-    assert_eq!(result.expect("a response"), (200, Some("0".to_owned())), "a compressed health check");
+    assert_eq!(
+        result.expect("a response"),
+        (200, Some("0".to_owned())),
+        "a compressed health check"
+    );
     let result = ask(LOCK, &gzip, gzipped(&vec![0; 16 << 20])).await;
     assert_eq!(result.expect("a response"), (200, Some("8".to_owned())), "a decompression bomb");
     let result = ask(LOCK, &gzip, lock_message("k", true)).await;
@@ -211,7 +218,11 @@ async fn malformed_and_unsupported_requests_get_the_appropriate_status() {
     for version in ["v1", "v1alpha"] {
         let path = format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
         let result = ask(&path, &GRPC, Bytes::new()).await;
-        assert_eq!(result.expect("a response"), (200, Some("0".to_owned())), "reflection {version}");
+        assert_eq!(
+            result.expect("a response"),
+            (200, Some("0".to_owned())),
+            "reflection {version}"
+        );
     }
     let html = [("content-type", "text/html")];
     let result = ask(LOCK, &html, Bytes::from_static(b"<html>")).await;
@@ -221,7 +232,10 @@ async fn malformed_and_unsupported_requests_get_the_appropriate_status() {
     assert_eq!(result.expect("a response"), invalid, "no gRPC message");
 
     let mut plain = dial(&address, LOCALHOST).await;
-    plain.write_all(b"GET / HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").await.expect("it is open");
+    plain
+        .write_all(b"GET / HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
+        .await
+        .expect("it is open");
     let mut received = Vec::new();
     let _ = soon("the response ends", plain.read_to_end(&mut received)).await;
     let received = String::from_utf8_lossy(&received);
@@ -297,7 +311,8 @@ impl Raw {
         let (kind, _, settings) = read_frame(&mut stream).await.expect("a frame");
         assert_eq!(kind, SETTINGS, "the server's first frame");
         let number = |bytes: &[u8]| bytes.iter().fold(0, |sum, byte| sum << 8 | u32::from(*byte));
-        let setting = settings.chunks(6).find(|setting| number(&setting[..2]) == MAX_CONCURRENT_STREAMS);
+        let setting =
+            settings.chunks(6).find(|setting| number(&setting[..2]) == MAX_CONCURRENT_STREAMS);
         let streams_max = number(&setting.expect("there is a bound")[2..]);
         Raw { stream, streams_max }
     }
@@ -319,8 +334,9 @@ impl Raw {
                     received.hung_up = true;
                     break;
                 };
-                let code =
-                    |at: usize| payload[at..at + 4].try_into().map(u32::from_be_bytes).expect("4 bytes");
+                let code = |at: usize| {
+                    payload[at..at + 4].try_into().map(u32::from_be_bytes).expect("4 bytes")
+                };
                 match kind {
                     GOAWAY => received.goaway = Some(code(4)),
                     RST_STREAM => drop(received.resets.insert(stream, code(0))),
@@ -412,7 +428,8 @@ async fn frame_floods_close_the_connection_and_cost_little_memory() {
 
     let begin = frame(HEADERS, 0, 1, &headers);
     let more = [&[0x00, 1, b'x', 100][..], &[b'y'; 100]].concat().repeat(100);
-    let endless = std::iter::once(begin).chain((0..100_000).map(|_| frame(CONTINUATION, 0, 1, &more)));
+    let endless =
+        std::iter::once(begin).chain((0..100_000).map(|_| frame(CONTINUATION, 0, 1, &more)));
     let received = Raw::connect(&address).await.flood(endless).await;
     assert!(calmed(&received), "CONTINUATION: {received:?}");
 
@@ -423,7 +440,8 @@ async fn frame_floods_close_the_connection_and_cost_little_memory() {
 
     // The server acknowledges each of these frames and keeps no state for them, so the connection can stay open.
     for harmless in [frame(SETTINGS, 0, 0, &[]), frame(PING, 0, 0, &[0; 8])] {
-        let received = Raw::connect(&address).await.flood((0..100_000).map(|_| harmless.clone())).await;
+        let received =
+            Raw::connect(&address).await.flood((0..100_000).map(|_| harmless.clone())).await;
         assert!(!received.hung_up && received.others >= 100_000, "{received:?}");
     }
     assert_grew_less(pid, before, FLOODS_BYTES);
@@ -457,7 +475,8 @@ async fn idle_streams_cost_little_memory() {
 
 /// A large message full of invalid requests. Each rejection is longer than its request.
 fn invalid_requests() -> Bytes {
-    let open = |key| SessionOp { op: Some(Op::Open(OpenSession { key, ..OpenSession::default() })) };
+    let open =
+        |key| SessionOp { op: Some(Op::Open(OpenSession { key, ..OpenSession::default() })) };
     let mut message = SessionRequest::default();
     for key in 1.. {
         message.ops.push(open(key));
@@ -513,7 +532,8 @@ pub async fn flood_without_reading() -> Duration {
         let Ok(data) = data else { break };
         body.flow_control().release_capacity(data.len()).expect("it was taken");
     }
-    let trailers = body.trailers().await.expect("the stream closes gracefully").expect("with a status");
+    let trailers =
+        body.trailers().await.expect("the stream closes gracefully").expect("with a status");
     assert_eq!(
         trailers.get("grpc-status").map(|code| code.as_bytes()),
         Some(&b"10"[..]),

@@ -82,7 +82,10 @@ fn metadata(rng: &mut StdRng) -> BTreeMap<String, String> {
     }
 }
 
-fn operation(rng: &mut StdRng, Hold { name: resource_id, owner: client_id, token }: Hold) -> Operation {
+fn operation(
+    rng: &mut StdRng,
+    Hold { name: resource_id, owner: client_id, token }: Hold,
+) -> Operation {
     let request_id = if rng.random() { rng.random_range(0..64).to_string() } else { String::new() };
     let fencing_token = if rng.random_ratio(1, 4) { 0 } else { token };
     match rng.random_range(0..3) {
@@ -111,14 +114,21 @@ fn operation(rng: &mut StdRng, Hold { name: resource_id, owner: client_id, token
                 keep_ms,
             })
         }
-        _ => {
-            Operation::Renew(v1::RenewRequest { resource_id, client_id, fencing_token, ..Default::default() })
-        }
+        _ => Operation::Renew(v1::RenewRequest {
+            resource_id,
+            client_id,
+            fencing_token,
+            ..Default::default()
+        }),
     }
 }
 
 fn check_size(response: &impl Message) {
-    assert!(response.encoded_len() <= RESPONSE_BYTES_MAX, "a response has {} bytes", response.encoded_len());
+    assert!(
+        response.encoded_len() <= RESPONSE_BYTES_MAX,
+        "a response has {} bytes",
+        response.encoded_len()
+    );
 }
 
 async fn send_batch(client: &mut Client, operations: Vec<Operation>) -> Result<(), Status> {
@@ -139,7 +149,13 @@ async fn call(client: &mut Client, rng: &mut StdRng, holds: &Holds) -> Result<()
         0..5 => {
             let (metadata, sequence) = (metadata(rng), rng.random_range(1..4));
             client
-                .annotate(v1::AnnotateRequest { resource_id, client_id, fencing_token, metadata, sequence })
+                .annotate(v1::AnnotateRequest {
+                    resource_id,
+                    client_id,
+                    fencing_token,
+                    metadata,
+                    sequence,
+                })
                 .await?;
         }
         5 => {
@@ -156,7 +172,10 @@ async fn call(client: &mut Client, rng: &mut StdRng, holds: &Holds) -> Result<()
             }
         }
         6 => check_size(
-            client.get_lock(v1::GetLockRequest { resource_id, ..Default::default() }).await?.get_ref(),
+            client
+                .get_lock(v1::GetLockRequest { resource_id, ..Default::default() })
+                .await?
+                .get_ref(),
         ),
         7 => {
             let request = v1::ListLocksRequest {
@@ -188,7 +207,8 @@ async fn call(client: &mut Client, rng: &mut StdRng, holds: &Holds) -> Result<()
         _ => match operation(rng, hold) {
             Operation::Lock(request) => {
                 let response = client.lock(request).await?.into_inner();
-                let granted = Hold { name: resource_id, owner: client_id, token: response.fencing_token };
+                let granted =
+                    Hold { name: resource_id, owner: client_id, token: response.fencing_token };
                 holds.0[1].lock().unwrap().extend(response.success.then_some(granted));
             }
             Operation::Unlock(request) => drop(client.unlock(request).await?),
@@ -202,7 +222,8 @@ async fn call_forever(mut client: Client, seed: u64, holds: &Holds) {
     let mut rng = StdRng::seed_from_u64(seed);
     loop {
         if let Err(status) = soon("a response", call(&mut client, &mut rng, holds)).await {
-            let documented = [Code::InvalidArgument, Code::FailedPrecondition, Code::ResourceExhausted];
+            let documented =
+                [Code::InvalidArgument, Code::FailedPrecondition, Code::ResourceExhausted];
             assert!(documented.contains(&status.code()), "{status:?}");
         }
     }
@@ -226,11 +247,14 @@ async fn large_session(client: &mut Client, round: u8, holds: &Holds) {
         ..Default::default()
     }))
     .await;
-    let mut responses = client.session(ReceiverStream::new(receiver)).await.expect("a stream").into_inner();
+    let mut responses =
+        client.session(ReceiverStream::new(receiver)).await.expect("a stream").into_inner();
     let name = |ticket: u64, at: u64| format!("s{round}-{ticket}-{at}");
     loop {
-        let response =
-            soon("an event", responses.message()).await.expect("the stream is open").expect("a message");
+        let response = soon("an event", responses.message())
+            .await
+            .expect("the stream is open")
+            .expect("a message");
         check_size(&response);
         for event in response.events.into_iter().filter_map(|event| event.event) {
             match event {
@@ -241,7 +265,13 @@ async fn large_session(client: &mut Client, round: u8, holds: &Holds) {
                         } else {
                             vec![DONE.to_owned()]
                         };
-                        send(Op::Acquire(v1::Acquire { session, ticket, names, ..Default::default() })).await;
+                        send(Op::Acquire(v1::Acquire {
+                            session,
+                            ticket,
+                            names,
+                            ..Default::default()
+                        }))
+                        .await;
                     }
                 }
                 Event::Outcome(v1::TicketOutcome { session, ticket, outcome }) => {
@@ -295,8 +325,9 @@ async fn no_sequence_of_valid_calls_stops_the_leader_or_gets_an_unbounded_respon
     assert!(client.unlock(finish).await.expect("a response").into_inner().success);
 
     let holds = Holds::default();
-    let callers =
-        join_all((0..CALLERS).map(|caller| call_forever(client.clone(), seed * CALLERS + caller, &holds)));
+    let callers = join_all(
+        (0..CALLERS).map(|caller| call_forever(client.clone(), seed * CALLERS + caller, &holds)),
+    );
     let rounds = async {
         for round in 0..raftlock_harness::sweep_size(3, 6) {
             large_session(&mut client, round, &holds).await;
@@ -309,5 +340,9 @@ async fn no_sequence_of_valid_calls_stops_the_leader_or_gets_an_unbounded_respon
     let rejected = (0..256).map(|at| Operation::Lock(lock(format!("b{at}"))));
     soon("all results", send_batch(&mut client, rejected.collect())).await.expect("a batch");
     assert_eq!(servers.ended(0), None);
-    assert!(peak_memory(servers.pid(0)) < MEMORY_BYTES_MAX, "{} bytes", peak_memory(servers.pid(0)));
+    assert!(
+        peak_memory(servers.pid(0)) < MEMORY_BYTES_MAX,
+        "{} bytes",
+        peak_memory(servers.pid(0))
+    );
 }

@@ -18,7 +18,8 @@ use crate::support::Processes;
 /// Starts a server, waits until it has caught up with its log, and acquires a lock. Some metrics appear only after that.
 async fn ready() -> Server {
     let server = Server::start();
-    eventually("it is ready", async || (get(&server.http, "/readyz").await.0 == 200).then_some(())).await;
+    eventually("it is ready", async || (get(&server.http, "/readyz").await.0 == 200).then_some(()))
+        .await;
     let client = Client::connect(&server.address).await.expect("it serves");
     client.lock("first").await.expect("granted").release().await.expect("it was held");
     server
@@ -48,7 +49,8 @@ fn metrics(text: &str) -> BTreeSet<&str> {
 async fn alerts_and_dashboard_use_metrics_that_exist() {
     let server = ready().await;
     let page = get(&server.http, "/metrics").await.1;
-    let samples: String = page.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n");
+    let samples: String =
+        page.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n");
     // These metrics exist only on a server with TLS or an ACL file.
     let others = [
         "raftlock_tls_not_after_timestamp_seconds",
@@ -129,7 +131,8 @@ pub async fn send_too_slowly() -> Duration {
         assert_eq!(String::from_utf8_lossy(&response), "");
         began.elapsed()
     };
-    let (silent, slow) = tokio::join!(closed_after(None), closed_after(Some(Duration::from_secs(1))));
+    let (silent, slow) =
+        tokio::join!(closed_after(None), closed_after(Some(Duration::from_secs(1))));
     assert!(silent.min(slow) >= Duration::from_secs(4), "{silent:?} and {slow:?}");
     silent.max(slow)
 }
@@ -137,11 +140,18 @@ pub async fn send_too_slowly() -> Duration {
 #[tokio::test]
 async fn with_tls_probes_and_metrics_need_no_client_certificate() {
     let cluster = Processes::start_with_tls(1, &[]).await;
-    eventually("it is ready", async || (cluster.get(0, "/readyz").await.0 == 200).then_some(())).await;
+    eventually("it is ready", async || (cluster.get(0, "/readyz").await.0 == 200).then_some(()))
+        .await;
     let page = cluster.get(0, "/metrics").await.1;
-    let end = page.lines().find_map(|line| line.strip_prefix("raftlock_tls_not_after_timestamp_seconds "));
+    let end = page
+        .lines()
+        .find_map(|line| line.strip_prefix("raftlock_tls_not_after_timestamp_seconds "));
     let started = page.lines().find_map(|line| line.strip_prefix("process_start_time_seconds "));
-    let seconds = |value: Option<&str>| value.and_then(|value| value.parse::<f64>().ok()).expect("a time");
+    let seconds =
+        |value: Option<&str>| value.and_then(|value| value.parse::<f64>().ok()).expect("a time");
     let days = (seconds(end) - seconds(started)) / 86_400.0;
-    assert!((364.0..367.0).contains(&days), "`raftlock cert` makes certificates for a year, not {days} days");
+    assert!(
+        (364.0..367.0).contains(&days),
+        "`raftlock cert` makes certificates for a year, not {days} days"
+    );
 }

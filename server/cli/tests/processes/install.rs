@@ -22,8 +22,9 @@ fn items(array: &Value) -> impl Iterator<Item = &Value> {
 #[test]
 fn the_server_pins_each_openraft_crate() {
     let lock: Value = toml::from_str(include_str!("../../../../Cargo.lock")).expect("TOML");
-    let is_openraft =
-        |package: &&Value| package["name"].as_str().is_some_and(|name| name.starts_with("openraft"));
+    let is_openraft = |package: &&Value| {
+        package["name"].as_str().is_some_and(|name| name.starts_with("openraft"))
+    };
     let tested: Vec<&Value> = items(&lock["package"]).filter(is_openraft).collect();
     assert!(!tested.is_empty());
     let workspace = cargo("metadata --no-deps --format-version=1");
@@ -63,9 +64,11 @@ fn no_dependency_is_a_prerelease_or_patched() {
 fn only_the_simulation_has_debug_assertions() {
     let with_assertions = |profile: &str| {
         let graph = cargo(&format!("build --profile {profile} -Zunstable-options --unit-graph"));
-        let checked = items(&graph["units"]).filter(|unit| unit["profile"]["debug_assertions"] == true);
-        let mut names: Vec<String> =
-            checked.map(|unit| unit["target"]["name"].as_str().expect("a name").to_owned()).collect();
+        let checked =
+            items(&graph["units"]).filter(|unit| unit["profile"]["debug_assertions"] == true);
+        let mut names: Vec<String> = checked
+            .map(|unit| unit["target"]["name"].as_str().expect("a name").to_owned())
+            .collect();
         names.sort();
         names
     };

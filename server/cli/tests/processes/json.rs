@@ -20,15 +20,19 @@ impl Call {
             "POST /raftlock.v1.RaftLock/{method} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n{headers}"
         );
         let length = body.to_string().len();
-        let request =
-            format!("{head}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}");
+        let request = format!(
+            "{head}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
+        );
         stream.write_all(request.as_bytes()).await.expect("it reads");
         Call(BufReader::new(stream).lines())
     }
 
     async fn next(&mut self) -> Value {
         loop {
-            let line = soon("a response", self.0.next_line()).await.expect("it is open").expect("a response");
+            let line = soon("a response", self.0.next_line())
+                .await
+                .expect("it is open")
+                .expect("a response");
             if line.starts_with('{') {
                 return serde_json::from_str(&line).expect("JSON");
             }
@@ -61,10 +65,14 @@ async fn a_batch_streams_its_results_as_they_become_known() {
     let processes = Processes::start(1, &[]).await;
     let address = &processes.servers[0].listen;
     call(address, "Lock", of("ann")).await;
-    let operations = json!([{ "lock": long_poll("bob", 600_000) }, { "renew": { "resourceId": "k" } }]);
+    let operations =
+        json!([{ "lock": long_poll("bob", 600_000) }, { "renew": { "resourceId": "k" } }]);
     let mut batch = Call::with(address, "Batch", "", json!({ "operations": operations })).await;
     let rejected = batch.next().await["results"][0].take();
-    assert_eq!((&rejected["index"], &rejected["error"]["code"]), (&json!(1), &json!("invalid_argument")));
+    assert_eq!(
+        (&rejected["index"], &rejected["error"]["code"]),
+        (&json!(1), &json!("invalid_argument"))
+    );
     call(address, "Unlock", of("ann")).await;
     let granted = batch.next().await["results"][0].take();
     assert_eq!((&granted["index"], &granted["lock"]["success"]), (&Value::Null, &json!(true)));
@@ -99,7 +107,8 @@ async fn a_queue_position_is_kept_for_ten_seconds_after_the_last_poll() {
     call(at, "Lock", long_poll("holder", 1)).await;
     let began = Instant::now();
     assert_eq!(call(at, "Lock", long_poll("gone", 2_000)).await["queued"], true);
-    eventually("it is forgotten", async || (cluster.status(0).await?.waiters == 0).then_some(())).await;
+    eventually("it is forgotten", async || (cluster.status(0).await?.waiters == 0).then_some(()))
+        .await;
     assert!(began.elapsed() > Duration::from_millis(11_900), "{:?}", began.elapsed());
     assert_eq!(cluster.expired_sessions(0).await, 1);
 }
@@ -108,7 +117,8 @@ async fn a_queue_position_is_kept_for_ten_seconds_after_the_last_poll() {
 async fn open_poll(cluster: &Processes, owner: &str, headers: &str) -> Call {
     let commands = async || Some(cluster.status(0).await?.counters?.commands);
     let before = eventually("the server responds", async || commands().await).await;
-    let poll = Call::with(&cluster.servers[0].listen, "Lock", headers, long_poll(owner, 500_000)).await;
+    let poll =
+        Call::with(&cluster.servers[0].listen, "Lock", headers, long_poll(owner, 500_000)).await;
     eventually("the poll is proposed", async || commands().await.filter(|now| *now > before)).await;
     poll
 }
@@ -160,9 +170,12 @@ async fn invalid_and_unsupported_long_polls_are_rejected() {
         assert!(rejection["message"].to_string().contains("answer_ms"), "{rejection}");
     }
     // This data has state machine version 1, which does not support long polling.
-    let cluster =
-        Processes::start_from(&raftlock_harness::released::compat_dir().join("23e4108/data.tar.gz")).await;
-    let rejection = call(&cluster.servers[cluster.leader().await].listen, "Lock", long_poll("me", 1)).await;
+    let cluster = Processes::start_from(
+        &raftlock_harness::released::compat_dir().join("23e4108/data.tar.gz"),
+    )
+    .await;
+    let rejection =
+        call(&cluster.servers[cluster.leader().await].listen, "Lock", long_poll("me", 1)).await;
     assert_eq!(rejection["code"], "invalid_argument");
     assert!(rejection["message"].to_string().contains("answerMs"), "{rejection}");
 }
@@ -170,7 +183,8 @@ async fn invalid_and_unsupported_long_polls_are_rejected() {
 #[tokio::test]
 async fn the_rate_limit_exempts_later_polls_and_its_errors_include_a_retry_delay() {
     let acl = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(&acl, "[anonymous]\nlock = [\"*\"]\nobserve = true\nrate = 4\n").expect("written");
+    std::fs::write(&acl, "[anonymous]\nlock = [\"*\"]\nobserve = true\nrate = 4\n")
+        .expect("written");
     let cluster = Processes::start(1, &[&format!("--auth={}", acl.path().display())]).await;
     let at = &cluster.servers[0].listen;
     call(at, "Lock", long_poll("holder", 1)).await;
@@ -180,7 +194,9 @@ async fn the_rate_limit_exempts_later_polls_and_its_errors_include_a_retry_delay
     let rejected = async || call(at, "Lock", of("hasty")).await.get("details").cloned();
     let details = eventually("it is rate limited", rejected).await;
     assert_eq!(details[0]["debug"]["reason"], "RATE_LIMITED");
-    let delay = details[1]["debug"]["retryDelay"].as_str().and_then(|it| it.strip_suffix('s')?.parse().ok());
+    let delay = details[1]["debug"]["retryDelay"]
+        .as_str()
+        .and_then(|it| it.strip_suffix('s')?.parse().ok());
     assert!(delay.is_some_and(|seconds: f64| 0.0 < seconds && seconds < 0.26), "{details}");
 }
 
@@ -193,15 +209,18 @@ async fn a_watch_streams_json_lines_and_the_last_one_has_the_error() {
     let mut short = Call::with(at, "Watch", "connect-timeout-ms: 2000\r\n", lock).await;
     let mut head = String::new();
     while !head.ends_with("\n\n") {
-        head += &(soon("a header", watch.0.next_line()).await.expect("it is open").expect("a line") + "\n");
+        head +=
+            &(soon("a header", watch.0.next_line()).await.expect("it is open").expect("a line")
+                + "\n");
     }
     assert!(head.contains("x-accel-buffering: no\n"), "nginx would buffer the stream: {head}");
     watch.next().await;
     let token = call(at, "Lock", of("holder")).await["fencingToken"].take();
     let told = async || watch.next().await.pointer("/locks/0/holders/0/fencingToken").cloned();
     assert_eq!(eventually("it is told", told).await, token);
-    let end =
-        async |call: &mut Call| eventually("it ends", async || call.next().await.get("error").cloned()).await;
+    let end = async |call: &mut Call| {
+        eventually("it ends", async || call.next().await.get("error").cloned()).await
+    };
     assert_eq!(end(&mut short).await["code"], "deadline_exceeded");
     cluster.terminate(0).await;
     assert_eq!(end(&mut watch).await["code"], "unavailable");
@@ -213,7 +232,8 @@ async fn grpc_compression_headers_do_not_break_json_calls() {
     let headers = "grpc-encoding: gzip\r\ngrpc-accept-encoding: gzip\r\n";
     for (method, field) in [("GetLock", "holders"), ("Watch", "locks")] {
         let mut call =
-            Call::with(&cluster.servers[0].listen, method, headers, json!({ "resourceId": "k" })).await;
+            Call::with(&cluster.servers[0].listen, method, headers, json!({ "resourceId": "k" }))
+                .await;
         assert!(call.next().await[field].is_array());
     }
 }
@@ -226,7 +246,8 @@ async fn released_holds_do_not_count_against_the_limit_of_a_query_for_lost_holds
     call(at, "Lock", long_poll("released", 60_000)).await;
     call(at, "Unlock", of("released")).await;
     let newest = async |only_lost: bool| {
-        call(at, "History", json!({ "most": 1, "onlyLost": only_lost })).await["holds"][0]["owner"].clone()
+        call(at, "History", json!({ "most": 1, "onlyLost": only_lost })).await["holds"][0]["owner"]
+            .clone()
     };
     eventually("it is written", async || (newest(false).await == "released").then_some(())).await;
     assert_eq!(newest(true).await, "lost");

@@ -46,8 +46,13 @@ impl Load {
                 let (mut longest, mut last) = (Duration::ZERO, Instant::now());
                 while !stop.load(Ordering::Relaxed) {
                     let (name, asked) = (format!("lock-{at}"), history.now());
-                    let guard = client.lock(&name).ttl(Duration::from_secs(10)).await.expect("no call fails");
-                    let hold = history.granted(&format!("c{at}"), &name, guard.token().get(), asked);
+                    let guard = client
+                        .lock(&name)
+                        .ttl(Duration::from_secs(10))
+                        .await
+                        .expect("no call fails");
+                    let hold =
+                        history.granted(&format!("c{at}"), &name, guard.token().get(), asked);
                     history.releasing(hold);
                     guard.release().await.expect("no call fails");
                     history.released(hold);
@@ -97,13 +102,17 @@ async fn no_call_fails_during_rolling_restarts() {
         }
     }
     load.await_progress().await;
-    println!("{ROUNDS} rolling restarts: longest gap between two grants of a client {:?}", load.end().await);
+    println!(
+        "{ROUNDS} rolling restarts: longest gap between two grants of a client {:?}",
+        load.end().await
+    );
 }
 
 /// The manual's wait between restarts. `tls` is the client's certificate directory, if the servers require one.
 pub async fn next_may_restart(processes: &Processes, tls: Option<&Path>) {
     eventually("the next server may restart", async || {
-        let mut health = raftlock(["health", "--before-restart", "--endpoints", &processes.endpoints()]);
+        let mut health =
+            raftlock(["health", "--before-restart", "--endpoints", &processes.endpoints()]);
         health.envs(tls.map(|dir| ("RAFTLOCK_TLS", dir)));
         finish(health).code.filter(|code| *code == 0)
     })
@@ -121,8 +130,10 @@ pub async fn leader_has_reconnected(processes: &Processes, at: usize) {
     eventually("the leader reaches the restarted server", async || {
         let since_restart = restarted.elapsed().as_millis() as u64;
         let members = processes.status(processes.leader().await).await?.members;
-        let member = members.into_iter().find(|member| member.name == processes.servers[at].name)?;
-        (member.leader || (member.matched_index? > index && member.last_contact_ms? < since_restart))
+        let member =
+            members.into_iter().find(|member| member.name == processes.servers[at].name)?;
+        (member.leader
+            || (member.matched_index? > index && member.last_contact_ms? < since_restart))
             .then_some(())
     })
     .await;
@@ -162,8 +173,9 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
     let [current, old] = &binaries;
     succeeds(old, "lock renewed --ttl 1h");
     succeeds(old, "run before --id ann -- true");
-    let status =
-        async |processes: &Processes, at| eventually("a status", async || processes.status(at).await).await;
+    let status = async |processes: &Processes, at| {
+        eventually("a status", async || processes.status(at).await).await
+    };
     let version = status(&processes, 0).await.rules;
     let load = Load::start(&processes, 4).await;
     for next in &binaries {
@@ -182,7 +194,10 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
             }
             for leader in [at, (at + 1) % 3] {
                 if processes.leader().await != leader {
-                    succeeds(current, &format!("transfer-leader {}", processes.servers[leader].name));
+                    succeeds(
+                        current,
+                        &format!("transfer-leader {}", processes.servers[leader].name),
+                    );
                 }
                 for client in &binaries {
                     succeeds(client, "run job --ttl 10s -- true");
@@ -192,9 +207,14 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
                     assert_eq!(held["holder_count"], 2, "{held}");
                 }
             }
-            assert_eq!(status(&processes, at).await.rules, version, "a downgrade must remain possible");
+            assert_eq!(
+                status(&processes, at).await.rules,
+                version,
+                "a downgrade must remain possible"
+            );
             if has_history {
-                let line = format!("history before --json --endpoints {}", processes.servers[at].listen);
+                let line =
+                    format!("history before --json --endpoints {}", processes.servers[at].listen);
                 let history = succeeds(current, &line).json();
                 assert_eq!(history["holds"][0]["owner"], "ann", "{history}");
             }
@@ -247,7 +267,10 @@ pub async fn kill_members() -> Duration {
         for other in (0..3).filter(|at| *at != victim) {
             eventually("it is seen dead", async || {
                 let members = processes.status(other).await?.members;
-                members.iter().any(|member| member.name == name && member.state == "dead").then_some(())
+                members
+                    .iter()
+                    .any(|member| member.name == name && member.state == "dead")
+                    .then_some(())
             })
             .await;
             longest = longest.max(begun.elapsed());

@@ -20,7 +20,8 @@ fn times(file: &Path) -> Vec<u128> {
 /// A command that holds the lock `name` and keeps appending timestamps to `file`. It runs the shell code `after_write` after each one.
 fn worker(name: &str, file: &Path, after_write: &str, endpoints: &str) -> Command {
     let script = format!("while :; do date +%s%N >> {}; {after_write}; done", file.display());
-    let mut run = raftlock(["run", name, "--ttl=8s", "--endpoints", endpoints, "--", "sh", "-c", &script]);
+    let mut run =
+        raftlock(["run", name, "--ttl=8s", "--endpoints", endpoints, "--", "sh", "-c", &script]);
     run.stderr(std::process::Stdio::null());
     run
 }
@@ -60,8 +61,10 @@ async fn a_new_cluster_grants_no_lock_until_the_old_clusters_leases_have_expired
     assert!(known.stdout.lines().any(|line| line.starts_with("early ")), "{known:?}");
     let told = finish(raftlock(["list", "--stopped", &data, "--commands"])).exits(0).stdout;
     assert!(told.contains("raftlock limits table_bytes_max 2147483648\n"), "{told}");
-    let done =
-        told.lines().find(|line| line.starts_with("raftlock once --keep ")).expect("the finished work");
+    let done = told
+        .lines()
+        .find(|line| line.starts_with("raftlock once --keep "))
+        .expect("the finished work");
     assert!(done.ends_with(" -- '-it'\\''s done' true"), "{told}");
 
     // The new cluster has new addresses, so the old clients cannot reach it. Its servers start with the flags that `list`
@@ -84,8 +87,10 @@ async fn a_new_cluster_grants_no_lock_until_the_old_clusters_leases_have_expired
     assert!(limits.contains("2147483648"), "{limits}");
     for (name, old_worker) in ["early", "late"].into_iter().zip(&mut workers) {
         let (before, after) = (file(name), file(&format!("{name}.new")));
-        let _new = Running::unread(worker(name, &after, "exit", &endpoints), std::process::Stdio::null());
-        let began = eventually("the new cluster grants it", async || times(&after).first().copied()).await;
+        let _new =
+            Running::unread(worker(name, &after, "exit", &endpoints), std::process::Stdio::null());
+        let began =
+            eventually("the new cluster grants it", async || times(&after).first().copied()).await;
         old_worker.wait();
         let ended = times(&before).last().copied().expect("it worked");
         assert!(ended < began, "{name} had two holders for {} ms", (ended - began) / 1_000_000);

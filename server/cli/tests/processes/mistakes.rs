@@ -22,9 +22,15 @@ async fn two_rebuilt_voters_lead_to_the_quorum_loss_runbook() {
     }
 
     let survivor = until_health_says(&cluster.servers[0].listen, "in place of n").await;
-    survivor.exits(69).complains(&["2 of 3 voters are dead", "empty disk", "original disk", RUNBOOK]);
+    survivor.exits(69).complains(&[
+        "2 of 3 voters are dead",
+        "empty disk",
+        "original disk",
+        RUNBOOK,
+    ]);
     for at in [1, 2] {
-        let rebuilt = until_health_says(&cluster.servers[at].listen, "has a new data directory").await;
+        let rebuilt =
+            until_health_says(&cluster.servers[at].listen, "has a new data directory").await;
         rebuilt.exits(69).complains(&[RUNBOOK]);
     }
     for at in 0..3 {
@@ -33,8 +39,11 @@ async fn two_rebuilt_voters_lead_to_the_quorum_loss_runbook() {
     }
 
     cluster.kill(1);
-    let listed =
-        finish(raftlock(["list".as_ref(), "--stopped".as_ref(), cluster.servers[1].data.as_os_str()]));
+    let listed = finish(raftlock([
+        "list".as_ref(),
+        "--stopped".as_ref(),
+        cluster.servers[1].data.as_os_str(),
+    ]));
     let listed = listed.exits(0).complains(&["contains no cluster data"]);
     assert!(!listed.stderr.contains("--token-floor"), "{listed:?}");
 }
@@ -94,8 +103,10 @@ async fn an_invalid_tls_key_blocks_the_restart_check_but_an_invalid_jwks_file_do
     let (acl, jwks) = (dir.path().join("auth.toml"), dir.path().join("jwks.json"));
     std::fs::write(&acl, "[client]\nobserve = true\n").expect("written");
     std::fs::write(&jwks, "<html>").expect("written");
-    let flags =
-        [format!("--auth={}", acl.display()), format!("--jwks=https://issuer.example={}", jwks.display())];
+    let flags = [
+        format!("--auth={}", acl.display()),
+        format!("--jwks=https://issuer.example={}", jwks.display()),
+    ];
     let cluster = Processes::start_with_tls(3, &[&flags[0], &flags[1]]).await;
     let tls = format!("--tls={}", cluster.tls("client").display());
     let check = || health(&cluster.endpoints(), &["--before-restart", &tls]);
@@ -103,8 +114,10 @@ async fn an_invalid_tls_key_blocks_the_restart_check_but_an_invalid_jwks_file_do
 
     let key = cluster.tls("n2").join("tls.key");
     std::fs::copy(cluster.tls("n1").join("tls.key"), &key).expect("copied");
-    let refusal =
-        format!("{} would fail to restart, because it cannot load the TLS files", cluster.servers[1].listen);
+    let refusal = format!(
+        "{} would fail to restart, because it cannot load the TLS files",
+        cluster.servers[1].listen
+    );
     check().exits(69).complains(&[&refusal]);
     cluster.until_logged("key does not match tls.crt").await;
 }
@@ -122,7 +135,8 @@ async fn a_peer_port_on_loopback_is_named_if_the_seeds_are_not() {
 
     for at in 0..2 {
         cluster.spawn(at);
-        let named = until_health_says(&cluster.servers[at].listen, "listens on the loopback address").await;
+        let named =
+            until_health_says(&cluster.servers[at].listen, "listens on the loopback address").await;
         named.exits(69).complains(&["set --peer-listen", "sidecar", "found 1 of 2"]);
     }
     cluster.until_logged("listens on the loopback address").await;
@@ -152,7 +166,9 @@ async fn client_ports_in_the_seeds_are_named_with_tls() {
     cluster.spawn(0);
 
     let tls = format!("--tls={}", cluster.tls("client").display());
-    let says = async || health(&cluster.servers[0].listen, &[&tls]).stderr.find("--seeds needs peer ports");
+    let says = async || {
+        health(&cluster.servers[0].listen, &[&tls]).stderr.find("--seeds needs peer ports")
+    };
     eventually("health names the client port", says).await;
 }
 
@@ -166,7 +182,8 @@ async fn a_missing_bootstrap_expect_is_named() {
         cluster.spawn(at);
     }
 
-    let named = until_health_says(&cluster.servers[0].listen, "waiting for a cluster to join").await;
+    let named =
+        until_health_says(&cluster.servers[0].listen, "waiting for a cluster to join").await;
     named.exits(69).complains(&["start the new servers with --bootstrap-expect"]);
 }
 
@@ -188,14 +205,18 @@ async fn an_advertised_address_that_leads_to_another_server_is_named() {
 #[tokio::test]
 async fn correct_clusters_get_no_warning_even_during_a_rolling_restart() {
     for count in [1, 3, 5] {
-        let mut cluster = Processes::start(count, &[PATIENT, &[&format!("--voters={count}")]].concat()).await;
+        let mut cluster =
+            Processes::start(count, &[PATIENT, &[&format!("--voters={count}")]].concat()).await;
         cluster.until_voter(0, "n1", count).await;
         let endpoints = cluster.endpoints();
         let assert_no_advice = || {
             let stderr = health(&endpoints, &[]).stderr;
             let is_advice = |line: &&str| line.starts_with("warning:") || line.starts_with("note:");
             let mut advice = stderr.lines().filter(is_advice);
-            assert!(advice.all(|line| line.ends_with("is down; restart or replace it")), "{stderr}");
+            assert!(
+                advice.all(|line| line.ends_with("is down; restart or replace it")),
+                "{stderr}"
+            );
             assert!(!stderr.contains("runbook"), "{stderr}");
         };
 
@@ -219,11 +240,17 @@ fn a_certificate_for_a_different_cluster_causes_a_warning() {
         cert.arg(dir.path());
         finish(cert).exits(0)
     };
-    for flags in [["--cluster-name=prod", "--node=n1"], ["--cluster-name=prod", "--client=billing"]] {
+    for flags in [["--cluster-name=prod", "--node=n1"], ["--cluster-name=prod", "--client=billing"]]
+    {
         assert!(!cert(&flags).stderr.contains("warning"));
     }
 
-    cert(&["--client=search"]).complains(&["warning", "cluster raftlock", "billing", "--cluster-name"]);
+    cert(&["--client=search"]).complains(&[
+        "warning",
+        "cluster raftlock",
+        "billing",
+        "--cluster-name",
+    ]);
     let repaired = cert(&["--cluster-name=prod", "--client=search"]);
     assert!(!repaired.stderr.contains("warning"), "{repaired:?}");
 }

@@ -26,7 +26,8 @@ fn run(processes: &Processes, line: &str) -> Done {
 /// A leader of an earlier release rejects the transfer until it has reconnected to a restarted server, so this retries.
 async fn make_leader(processes: &Processes, at: usize) {
     let transfer = format!("transfer-leader {}", processes.servers[at].name);
-    let leads = async || processes.leader().await == at || run(processes, &transfer).code == Some(0);
+    let leads =
+        async || processes.leader().await == at || run(processes, &transfer).code == Some(0);
     eventually("that server leads", async || leads().await.then_some(())).await;
 }
 
@@ -34,11 +35,17 @@ async fn make_leader(processes: &Processes, at: usize) {
 async fn ignores_version_3(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
-    let hold =
-        RenewRequest { resource_id: resource_id.clone(), client_id: client_id.clone(), ..Default::default() };
+    let hold = RenewRequest {
+        resource_id: resource_id.clone(),
+        client_id: client_id.clone(),
+        ..Default::default()
+    };
     let lock = LockRequest { resource_id, client_id, ttl_ms: 10 * MINUTE_MS, ..Default::default() };
     let granted = client.lock(lock).await.expect("a response").into_inner();
-    assert!(granted.success && granted.lease_version == 0 && granted.fencing_token < FLOOR, "{granted:?}");
+    assert!(
+        granted.success && granted.lease_version == 0 && granted.fencing_token < FLOOR,
+        "{granted:?}"
+    );
     for (request, remaining_ms) in [
         (RenewRequest { at_least_ms: 1_000, ..hold.clone() }, 10 * MINUTE_MS),
         (RenewRequest { at_least_ms: 60 * MINUTE_MS, ..hold.clone() }, 10 * MINUTE_MS),
@@ -58,8 +65,11 @@ async fn ignores_version_3(processes: &Processes, at: usize, name: &str) {
 async fn uses_version_3(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
-    let hold =
-        RenewRequest { resource_id: resource_id.clone(), client_id: client_id.clone(), ..Default::default() };
+    let hold = RenewRequest {
+        resource_id: resource_id.clone(),
+        client_id: client_id.clone(),
+        ..Default::default()
+    };
     let lock = LockRequest { resource_id, client_id, ttl_ms: 10 * MINUTE_MS, ..Default::default() };
     let granted = client.lock(lock).await.expect("a response").into_inner();
     assert!(granted.success && granted.lease_version > 0, "{granted:?}");
@@ -67,7 +77,8 @@ async fn uses_version_3(processes: &Processes, at: usize, name: &str) {
         async |request: RenewRequest| client.renew(request).await.expect("a response").into_inner();
     let extended = renew(RenewRequest { at_least_ms: 60 * MINUTE_MS, ..hold.clone() }).await;
     assert_eq!(extended.remaining_ms, 60 * MINUTE_MS, "{name}");
-    let shorten = |lease_version| RenewRequest { ttl_ms: 5 * MINUTE_MS, lease_version, ..hold.clone() };
+    let shorten =
+        |lease_version| RenewRequest { ttl_ms: 5 * MINUTE_MS, lease_version, ..hold.clone() };
     let stale = renew(shorten(granted.lease_version)).await;
     assert!(stale.remaining_ms > 10 * MINUTE_MS, "{name}: {stale:?}");
     assert_eq!(renew(shorten(stale.lease_version)).await.remaining_ms, 5 * MINUTE_MS, "{name}");
@@ -80,16 +91,28 @@ async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) 
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let lock = |number| {
         let (resource_id, client_id) = (format!("{name}-{number}"), "batch".to_owned());
-        Operation::Lock(LockRequest { resource_id, client_id, wait_ms: 1_000, ..Default::default() })
+        Operation::Lock(LockRequest {
+            resource_id,
+            client_id,
+            wait_ms: 1_000,
+            ..Default::default()
+        })
     };
     // Call twice: by the second call, a follower has learned whether the leader implements `Batch`.
     for first in [0, 2] {
         match batch::outcomes(&mut client, [first, first + 1].map(lock)).await {
             Ok(all) => {
-                assert!(all.iter().all(|one| matches!(one, Outcome::Lock(lock) if lock.success)), "{all:?}")
+                assert!(
+                    all.iter().all(|one| matches!(one, Outcome::Lock(lock) if lock.success)),
+                    "{all:?}"
+                )
             }
             Err(error) => {
-                assert_eq!((has_batch, error.code()), (false, tonic::Code::Unimplemented), "{error}")
+                assert_eq!(
+                    (has_batch, error.code()),
+                    (false, tonic::Code::Unimplemented),
+                    "{error}"
+                )
             }
         }
     }
@@ -117,7 +140,8 @@ async fn servers_of_two_versions_use_state_machine_version_3_only_if_both_suppor
                     true => uses_version_3(&processes, at, &name).await,
                     false => ignores_version_3(&processes, at, &name).await,
                 }
-                batches(&processes, at, &name, has_version_3 || (step == "upgraded" && at == 0)).await;
+                batches(&processes, at, &name, has_version_3 || (step == "upgraded" && at == 0))
+                    .await;
             }
         }
         // A server exits if the hash of its lock table differs from the leader's, so this proves that all servers agree.
@@ -139,10 +163,13 @@ async fn servers_of_two_versions_elect_each_other_and_exchange_snapshots() {
         make_leader(&processes, 1).await;
         processes.kill(0);
         // The leader keeps appending entries while this lock is held.
-        let token = run(&processes, "lock held --ttl 1h --json").exits(0).json()["fencing_token"].clone();
-        let missed = eventually("a status", async || processes.status(1).await).await.last_log_index;
+        let token =
+            run(&processes, "lock held --ttl 1h --json").exits(0).json()["fencing_token"].clone();
+        let missed =
+            eventually("a status", async || processes.status(1).await).await.last_log_index;
         for at in [1, 2] {
-            let is_purged = async || (processes.status(at).await?.purged_index > missed).then_some(());
+            let is_purged =
+                async || (processes.status(at).await?.purged_index > missed).then_some(());
             eventually("the log is purged", is_purged).await;
         }
 
@@ -150,8 +177,14 @@ async fn servers_of_two_versions_elect_each_other_and_exchange_snapshots() {
         processes.spawn(0);
         assert_ne!(processes.leader().await, 0, "its log is too short");
         make_leader(&processes, 0).await;
-        let held = run(&processes, &format!("get held --json --endpoints {}", processes.servers[0].listen));
-        assert!(token.is_u64() && held.exits(0).json()["holders"][0]["fencing_token"] == token, "{token}");
+        let held = run(
+            &processes,
+            &format!("get held --json --endpoints {}", processes.servers[0].listen),
+        );
+        assert!(
+            token.is_u64() && held.exits(0).json()["holders"][0]["fencing_token"] == token,
+            "{token}"
+        );
     };
     tokio::join!(exchange(&[0]), exchange(&[1, 2]));
 }

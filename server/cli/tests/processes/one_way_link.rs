@@ -22,11 +22,15 @@ impl OneWayLink {
         let follower = 0;
         let mut cluster = Processes::of(3, &[]);
         let firewall = Proxy::to(&cluster.servers[follower].peer);
-        let flags = [format!("--peer-advertise={}", firewall.address), "--last-resort-leader".to_owned()];
+        let flags =
+            [format!("--peer-advertise={}", firewall.address), "--last-resort-leader".to_owned()];
         cluster.servers[follower].args.extend(flags);
         (0..3).for_each(|at| cluster.spawn(at));
         cluster.ready().await;
-        eventually("another server leads", async || (cluster.leader().await != follower).then_some(())).await;
+        eventually("another server leads", async || {
+            (cluster.leader().await != follower).then_some(())
+        })
+        .await;
 
         let others = [1, 2].map(|at| (at, Proxy::to(&dead_endpoint()))).into();
         OneWayLink { cluster, follower, firewall, others }
@@ -47,7 +51,8 @@ impl OneWayLink {
         self.firewall.cut();
 
         let endpoints = Vec::from_iter(self.others.iter().map(|(_, proxy)| proxy.address.as_str()));
-        let holder = Client::connect(endpoints.join(",")).await.expect("the other servers have a quorum");
+        let holder =
+            Client::connect(endpoints.join(",")).await.expect("the other servers have a quorum");
         let guard = holder.lock(name).await.expect("free");
         (holder, guard)
     }

@@ -30,14 +30,23 @@ fn with_acl(text: &str) -> (Server, TempDir) {
 
 async fn connect(server: &Server) -> RaftLockClient<ServerChannel> {
     let target = ConnectTarget::named(&server.address);
-    let connection = (ClientEnvironment::production().dial)(target.clone()).await.expect("it listens");
+    let connection =
+        (ClientEnvironment::production().dial)(target.clone()).await.expect("it listens");
     let channel = raftlock::channel(connection, &target, None, Duration::from_secs(10)).await;
     RaftLockClient::new(channel.expect("it serves"))
 }
 
 fn lock(name: &str, owner: &str, wait_ms: i64) -> v1::LockRequest {
-    let (resource_id, client_id, request_id) = (name.to_owned(), owner.to_owned(), owner.to_owned());
-    v1::LockRequest { resource_id, client_id, request_id, wait_ms, ttl_seconds: 600, ..Default::default() }
+    let (resource_id, client_id, request_id) =
+        (name.to_owned(), owner.to_owned(), owner.to_owned());
+    v1::LockRequest {
+        resource_id,
+        client_id,
+        request_id,
+        wait_ms,
+        ttl_seconds: 600,
+        ..Default::default()
+    }
 }
 
 #[test]
@@ -51,7 +60,8 @@ fn watch_warns_once_at_the_limit_and_keeps_retrying() {
         .env("RAFTLOCK_LOG", "warn,raftlock::keeper::streams=debug");
     let second = Running::printing(second);
     // Each attempt also logs the reason at the debug level.
-    let is_warning = |line: &str| line.contains("limit of 1 streams").then(|| line.contains("WARN"));
+    let is_warning =
+        |line: &str| line.contains("limit of 1 streams").then(|| line.contains("WARN"));
     assert_eq!([(); 4].map(|()| second.line(is_warning)), [true, false, false, false]);
     drop(first);
     second.line(|line| line.find("b  free"));
@@ -69,7 +79,9 @@ async fn the_stream_quota_counts_only_calls_that_wait() {
             .map(|response| response.into_inner())
             .map_err(|status| status.code())
     };
-    let free = join_all((0..60).map(|n| call(Request::new(lock(&format!("k{n}"), "holder", 60_000))))).await;
+    let free =
+        join_all((0..60).map(|n| call(Request::new(lock(&format!("k{n}"), "holder", 60_000)))))
+            .await;
     assert!(free.iter().all(|response| response.as_ref().is_ok_and(|it| it.success)), "{free:?}");
 
     let waits = async {
@@ -80,7 +92,8 @@ async fn the_stream_quota_counts_only_calls_that_wait() {
     let others = async {
         eventually("it waits", async || {
             let request = v1::GetLockRequest { resource_id: "k0".into(), ..Default::default() };
-            (client.clone().get_lock(request).await.ok()?.into_inner().queue_length == 1).then_some(())
+            (client.clone().get_lock(request).await.ok()?.into_inner().queue_length == 1)
+                .then_some(())
         })
         .await;
         let mut direct = Request::new(lock("k0", "other", 60_000));
@@ -106,11 +119,14 @@ async fn at_its_quota_a_session_still_learns_that_a_lock_is_busy_or_done() {
 async fn a_watch_survives_the_rotation_of_its_auth_token() {
     let (old, new) =
         (finish(raftlock(["token", "app"])).exits(0), finish(raftlock(["token", "app"])).exits(0));
-    let acl = |entry: &str| format!("{entry}\nlock = [\"*\"]\n[anonymous]\nlock = [\"*\"]\nobserve = true\n");
+    let acl = |entry: &str| {
+        format!("{entry}\nlock = [\"*\"]\n[anonymous]\nlock = [\"*\"]\nobserve = true\n")
+    };
     let (server, directory) = with_acl(&acl(&old.stderr));
     let replace = |name: &str, text: &str| {
         std::fs::write(directory.path().join("next"), text).expect("written");
-        std::fs::rename(directory.path().join("next"), directory.path().join(name)).expect("replaced");
+        std::fs::rename(directory.path().join("next"), directory.path().join(name))
+            .expect("replaced");
     };
     replace("token", &old.stdout);
     let builder = Client::builder().endpoints(&*server.address);
@@ -134,14 +150,21 @@ async fn a_watch_survives_the_rotation_of_its_auth_token() {
 async fn a_bulk_revocation_says_why_it_waits_and_blocks_no_other_holder() {
     let server = Server::start();
     let client = connect(&server).await;
-    let take =
-        async |n: usize| client.clone().lock(lock(&format!("r{n}"), "dead", 0)).await.expect("it is free");
+    let take = async |n: usize| {
+        client.clone().lock(lock(&format!("r{n}"), "dead", 0)).await.expect("it is free")
+    };
     stream::iter(0..4_097).map(take).buffer_unordered(200).count().await;
     server.run(["lock", "deploy", "--id", "other", "--ttl=1h"]).exits(0);
 
     let proxy = Proxy::to(&server.address);
-    let mut bulk =
-        Running::start(raftlock(["revoke", "--holder", "dead", "--yes", "--endpoints", &proxy.address]));
+    let mut bulk = Running::start(raftlock([
+        "revoke",
+        "--holder",
+        "dead",
+        "--yes",
+        "--endpoints",
+        &proxy.address,
+    ]));
     bulk.line(|line| line.ends_with("waiting for revoked leases to expire").then_some(()));
     let connections = proxy.connections();
     assert!(connections < 400, "{connections} connections for 4,096 locks");

@@ -10,7 +10,8 @@ use crate::support::{PATIENT, Processes};
 pub async fn until_readyz_passes(cluster: &Processes, at: usize) {
     eventually("the HTTP port is open", async || cluster.log(at).find("http=")).await;
     let address = cluster.http(at);
-    eventually("/readyz passes", async || (get(&address, "/readyz").await.0 == 200).then_some(())).await;
+    eventually("/readyz passes", async || (get(&address, "/readyz").await.0 == 200).then_some(()))
+        .await;
 }
 
 /// The proxy stands in for a DNS name that still resolves to the server's old address.
@@ -23,14 +24,22 @@ async fn a_restarted_server_is_unready_until_the_leader_reaches_it() {
     cluster.servers[moved].args.push(format!("--peer-advertise={}", name.address));
     cluster.restart_with(moved, None).await;
     eventually("the leader knows the advertised address", async || {
-        cluster.status(leader).await?.members.into_iter().find(|member| member.peer_address == name.address)
+        cluster
+            .status(leader)
+            .await?
+            .members
+            .into_iter()
+            .find(|member| member.peer_address == name.address)
     })
     .await;
 
     name.redirect(&dead_endpoint());
     cluster.restart_with(moved, None).await;
     eventually("the server knows every member's lag", async || {
-        cluster.status(moved).await.filter(|status| status.members.iter().all(|member| member.lag.is_some()))
+        cluster
+            .status(moved)
+            .await
+            .filter(|status| status.members.iter().all(|member| member.lag.is_some()))
     })
     .await;
     let (code, reason) = get(&cluster.http(moved), "/readyz").await;
@@ -68,12 +77,15 @@ async fn servers_that_advertise_unreachable_addresses_name_the_flag() {
     let mut cluster = Processes::of(3, &["--peer-advertise", &advertised]);
     (0..3).for_each(|at| cluster.spawn(at));
     for at in 0..3 {
-        eventually("the log names the flag", async || cluster.log(at).find("--peer-advertise")).await;
+        eventually("the log names the flag", async || cluster.log(at).find("--peer-advertise"))
+            .await;
         finish(raftlock(["health", "--endpoints", &cluster.servers[at].listen]))
             .exits(69)
             .complains(&["--peer-advertise"]);
     }
-    cluster.until_logged(&format!("cannot connect to {advertised}: check --peer-advertise on n")).await;
+    cluster
+        .until_logged(&format!("cannot connect to {advertised}: check --peer-advertise on n"))
+        .await;
 }
 
 /// Cloned machines have one host name, which each of them resolves to itself.

@@ -64,7 +64,8 @@ async fn data_written_by_released_servers_can_be_opened() {
 
 async fn assert_opens(release: &Path) {
     let before: Value =
-        serde_json::from_slice(&std::fs::read(release.join("data.json")).expect("a file")).expect("JSON");
+        serde_json::from_slice(&std::fs::read(release.join("data.json")).expect("a file"))
+            .expect("JSON");
     let processes = Processes::start_from_with(&release.join("data.tar.gz"), &[WITH_HISTORY]).await;
     assert_preserved("", &before, &visible_state(&processes).await);
     let locks = before["list"].as_array().expect("an array");
@@ -88,15 +89,19 @@ async fn assert_opens(release: &Path) {
 fn assert_preserved(at: &str, before: &Value, now: &Value) {
     match (before, now) {
         (Value::Object(fields), Value::Object(_)) => {
-            fields
-                .iter()
-                .for_each(|(name, value)| assert_preserved(&format!("{at}.{name}"), value, &now[name]));
+            fields.iter().for_each(|(name, value)| {
+                assert_preserved(&format!("{at}.{name}"), value, &now[name])
+            });
         }
         (Value::Array(items), Value::Array(same)) if items.len() == same.len() => {
             let pairs = items.iter().zip(same).enumerate();
-            pairs.for_each(|(number, (item, same))| assert_preserved(&format!("{at}[{number}]"), item, same));
+            pairs.for_each(|(number, (item, same))| {
+                assert_preserved(&format!("{at}[{number}]"), item, same)
+            });
         }
-        (Value::Number(before), Value::Number(now)) if at.ends_with("_ms") && !at.starts_with(".history") => {
+        (Value::Number(before), Value::Number(now))
+            if at.ends_with("_ms") && !at.starts_with(".history") =>
+        {
             let [before, now] = [before, now].map(|number| number.as_i64().expect("milliseconds"));
             let passed = if at.ends_with("remaining_ms") { before - now } else { now - before };
             assert!((0..=300_000).contains(&passed), "{at} was {before}, and is {now}");
@@ -108,8 +113,13 @@ fn assert_preserved(at: &str, before: &Value, now: &Value) {
 /// What users see of the locks, the limits, the state machine version, and the history of each server.
 async fn visible_state(processes: &Processes) -> Value {
     let list = run(processes, "list --json");
-    let names = list.as_array().expect("an array").iter().map(|lock| lock["name"].as_str().expect("a name"));
-    let locks: Vec<Value> = names.map(|name| run(processes, &format!("get {name} --json"))).collect();
+    let names = list
+        .as_array()
+        .expect("an array")
+        .iter()
+        .map(|lock| lock["name"].as_str().expect("a name"));
+    let locks: Vec<Value> =
+        names.map(|name| run(processes, &format!("get {name} --json"))).collect();
     let version = eventually("a status", async || processes.status(0).await).await.rules;
     let history: Vec<Value> =
         processes.servers.iter().map(|server| ended_holds(processes, &server.listen)).collect();
@@ -136,7 +146,8 @@ fn run(processes: &Processes, line: &str) -> Value {
 
 /// Records `data.tar.gz` and `data.json` for a new release, using that release's binary.
 async fn write(release: &Path) {
-    let mut processes = Processes::start_released(3, &["--snapshot-log-bytes=1", WITH_HISTORY]).await;
+    let mut processes =
+        Processes::start_released(3, &["--snapshot-log-bytes=1", WITH_HISTORY]).await;
     let mut holders = Vec::new();
     create_locks(&processes, &mut holders, IN_THE_SNAPSHOT).await;
     let last = processes.status(processes.leader().await).await.expect("it serves").applied_index;

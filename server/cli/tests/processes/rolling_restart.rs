@@ -56,9 +56,14 @@ async fn the_check_waits_only_once_for_an_endpoint_that_may_be_down() {
     next_may_restart(&cluster, None).await;
     let endpoints = format!("{},{}", silent.address, cluster.endpoints());
     let report =
-        finish(raftlock(["health", "--before-restart", "--json", "--endpoints", &endpoints])).exits(0).json();
+        finish(raftlock(["health", "--before-restart", "--json", "--endpoints", &endpoints]))
+            .exits(0)
+            .json();
     assert_eq!(silent.connections(), 1);
-    assert!(report[0]["error"].as_str().is_some_and(|error| error.contains("sent nothing")), "{report}");
+    assert!(
+        report[0]["error"].as_str().is_some_and(|error| error.contains("sent nothing")),
+        "{report}"
+    );
 }
 
 /// The servers are released ones, and the check is the current one.

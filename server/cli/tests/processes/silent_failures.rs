@@ -25,14 +25,19 @@ async fn a_server_with_a_corrupt_wal_exits_with_74_and_can_still_be_listed() {
     let at = wal.windows(6).position(|bytes| bytes == b"rotten").expect("the lock is in the WAL");
     wal[at] ^= 1;
     fs::write(data.join("raft.db-wal"), wal).expect("written");
-    let files = || ["raft.db", "raft.db-wal"].map(|file| fs::read(data.join(file)).expect("the file exists"));
+    let files = || {
+        ["raft.db", "raft.db-wal"].map(|file| fs::read(data.join(file)).expect("the file exists"))
+    };
     let before = files();
 
     cluster.spawn(0);
     let code = eventually("the server exits", async || cluster.ended(0)).await;
     let log = cluster.log(0);
     assert_eq!(code, Some(74), "{log}");
-    assert!(log.contains("raft.db-wal: the frame at byte") && log.contains("replace the server"), "{log}");
+    assert!(
+        log.contains("raft.db-wal: the frame at byte") && log.contains("replace the server"),
+        "{log}"
+    );
     assert!(files() == before, "the files were changed");
 
     let listed = finish(raftlock(["list", "--stopped", data.to_str().expect("ASCII")])).exits(0);
@@ -74,10 +79,13 @@ fn analyzing_a_stopped_servers_database_is_not_corruption() {
 async fn a_voter_whose_files_were_deleted_must_restart_first() {
     let mut cluster = Processes::start(3, &[]).await;
     let endpoints = cluster.endpoints();
-    let health = |flags: &[&str]| finish(raftlock([&["health", "--endpoints", &endpoints], flags].concat()));
+    let health =
+        |flags: &[&str]| finish(raftlock([&["health", "--endpoints", &endpoints], flags].concat()));
     let may_restart = async || health(&["--before-restart"]).code.filter(|code| *code == 0);
-    let deletions =
-        [|data: &Path| fs::remove_file(data.join("raft.db-wal")), |data: &Path| fs::remove_dir_all(data)];
+    let deletions = [
+        |data: &Path| fs::remove_file(data.join("raft.db-wal")),
+        |data: &Path| fs::remove_dir_all(data),
+    ];
     for delete in deletions {
         eventually("the restart check passes", may_restart).await;
         let leader = cluster.leader().await;
@@ -85,9 +93,13 @@ async fn a_voter_whose_files_were_deleted_must_restart_first() {
         delete(&cluster.servers[leader].data).expect("deleted");
         let advice = format!("{name} has lost its data files: restart it next");
         eventually("health names the server", async || health(&[]).stderr.find(&advice)).await;
-        eventually("another server leads", async || (cluster.leader().await != leader).then_some(())).await;
-        let is_allowed =
-            async || health(&["--before-restart", "--restart-first", &name]).code.filter(|code| *code == 0);
+        eventually("another server leads", async || {
+            (cluster.leader().await != leader).then_some(())
+        })
+        .await;
+        let is_allowed = async || {
+            health(&["--before-restart", "--restart-first", &name]).code.filter(|code| *code == 0)
+        };
         eventually("that server may restart", is_allowed).await;
         health(&["--before-restart"]).exits(69).complains(&[&format!("voter {name} has lost")]);
         cluster.terminate(leader).await;
@@ -112,13 +124,17 @@ async fn following_health_repairs_a_wal_that_was_deleted_on_every_voter() {
                 (advice.matches("has lost its data files").count() == count).then_some(advice)
             });
             let advice = alone.await;
-            assert!(advice.contains("with all endpoints") && !advice.contains("restart it next"), "{advice}");
+            assert!(
+                advice.contains("with all endpoints") && !advice.contains("restart it next"),
+                "{advice}"
+            );
         }
         for damaged in (1..=count).rev() {
             let next = eventually("health names the next server", async || {
                 let advice = run(&["health"]).stderr;
                 let is_next = |at: &usize| {
-                    advice.contains(&format!("n{} has lost its data files: restart it next", at + 1))
+                    advice
+                        .contains(&format!("n{} has lost its data files: restart it next", at + 1))
                 };
                 assert!((0..count).filter(is_next).count() <= 1, "{advice}");
                 (0..count)
@@ -154,13 +170,16 @@ async fn health_names_a_hung_disk_in_an_idle_cluster() {
     disk.spawn(&mut cluster, 2);
     cluster.ready().await;
     let endpoints = cluster.endpoints();
-    let health = |flags: &[&str]| finish(raftlock([&["health", "--endpoints", &endpoints], flags].concat()));
+    let health =
+        |flags: &[&str]| finish(raftlock([&["health", "--endpoints", &endpoints], flags].concat()));
     let may_restart = async || health(&["--before-restart"]).code.filter(|code| *code == 0);
     eventually("the restart check passes", may_restart).await;
 
     disk.set(Duration::from_secs(3_600));
-    eventually("health names the server", async || health(&[]).stderr.find("warning: n3 has a stalled disk"))
-        .await;
+    eventually("health names the server", async || {
+        health(&[]).stderr.find("warning: n3 has a stalled disk")
+    })
+    .await;
     health(&["--before-restart"]).exits(69).complains(&["voter n3"]);
     health(&["--before-restart", "--restart-first=n3"]).exits(0);
     // `health` asks n3 directly, whereas n1 learns of the stall from a later ping.
@@ -169,8 +188,9 @@ async fn health_names_a_hung_disk_in_an_idle_cluster() {
     })
     .await;
     let page = get(&cluster.http(2), "/metrics").await.1;
-    let waited =
-        page.lines().find_map(|line| line.strip_prefix("raftlock_disk_wait_seconds ")?.parse::<f64>().ok());
+    let waited = page
+        .lines()
+        .find_map(|line| line.strip_prefix("raftlock_disk_wait_seconds ")?.parse::<f64>().ok());
     assert!(waited >= Some(5.0), "{waited:?}");
     assert_eq!(get(&cluster.http(2), "/livez").await.0, 200);
 

@@ -57,8 +57,10 @@ async fn assert_clients_are_served(cluster: &Processes) {
         driver.ask("kept", &format!("lock kept-{at}"), "held").await;
         let began = Instant::now();
         for round in (0..).take_while(|_| began.elapsed() < 60 * SECOND) {
-            let (id, names) =
-                (format!("{at}-{round}"), [format!("a{at}"), format!("a{at},b{at}"), "contended".to_owned()]);
+            let (id, names) = (
+                format!("{at}-{round}"),
+                [format!("a{at}"), format!("a{at},b{at}"), "contended".to_owned()],
+            );
             driver.ask(&id, &format!("lock {}", names[round % 3]), "held").await;
             driver.ask(&id, "release", "released").await;
         }
@@ -113,7 +115,10 @@ async fn a_checkpoint_causes_no_election_with_fsyncs_of_1_s() {
     // A write reaches the main file only in a checkpoint, which is due when the WAL has 8 MiB.
     let sizes = |file: &str| {
         Vec::from_iter(
-            cluster.servers.iter().map(|server| server.data.join(file).metadata().expect("a file").len()),
+            cluster
+                .servers
+                .iter()
+                .map(|server| server.data.join(file).metadata().expect("a file").len()),
         )
     };
     let write = async || {
@@ -149,7 +154,10 @@ async fn assert_fails_over(fsync: Duration, released: usize, limit: Duration) {
     let (leader, killed) = (cluster.leader().await, Instant::now());
     cluster.kill(leader);
     let _guard = client.lock("new").wait(60 * SECOND).await.expect("granted");
-    println!("fsyncs of {fsync:?}, {released} released servers: granted after {:?}", killed.elapsed());
+    println!(
+        "fsyncs of {fsync:?}, {released} released servers: granted after {:?}",
+        killed.elapsed()
+    );
     assert!(killed.elapsed() <= limit && held.is_held());
 }
 

@@ -26,7 +26,9 @@ impl SlowFsync {
 
     pub fn spawn(&self, cluster: &mut Processes, at: usize) {
         let [library, delay] = ["slow.so", "delay"].map(|name| self.dir.path().join(name));
-        cluster.spawn_with(at, |command| _ = command.env("LD_PRELOAD", library).env("SLOW_FSYNC", delay));
+        cluster.spawn_with(at, |command| {
+            _ = command.env("LD_PRELOAD", library).env("SLOW_FSYNC", delay)
+        });
     }
 
     /// Sets the delay, including that of the fsyncs in progress.

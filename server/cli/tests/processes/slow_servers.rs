@@ -23,18 +23,23 @@ pub async fn name_a_slow_leader() -> Duration {
     let delays = [(); 3].map(|()| watch::Sender::new(Duration::ZERO));
     let round_trips = delays.each_ref().map(watch::Sender::subscribe);
     let no_elections = |config: &mut Config| {
-        (config.election_min, config.election_max) = (Duration::from_secs(20), Duration::from_secs(30));
+        (config.election_min, config.election_max) =
+            (Duration::from_secs(20), Duration::from_secs(30));
     };
     let cluster = TestCluster::start_on(3, no_elections, move |at, environment| {
         let net = DelayedNet { net: environment.net.clone(), round_trip: round_trips[at].clone() };
         Environment { net: Arc::new(net), ..environment }
     })
     .await;
-    let warnings = || finish(raftlock(["health", "--endpoints", &cluster.endpoints()])).exits(0).stderr;
+    let warnings =
+        || finish(raftlock(["health", "--endpoints", &cluster.endpoints()])).exits(0).stderr;
     let until_round_trips_reach = async |least: Duration| {
         let members = || (0..3).flat_map(|at| cluster.status(at).members);
-        let count =
-            || members().filter(|member| member.round_trip_us >= Some(least.as_micros() as u64)).count();
+        let count = || {
+            members()
+                .filter(|member| member.round_trip_us >= Some(least.as_micros() as u64))
+                .count()
+        };
         eventually("all round trips are measured", async || (count() == 6).then_some(())).await;
     };
     until_round_trips_reach(Duration::ZERO).await;

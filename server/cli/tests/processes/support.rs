@@ -47,7 +47,8 @@ pub struct ServerProcess {
 }
 
 /// The arguments that all test servers share.
-pub const SERVE: [&str; 4] = ["serve", "--allow-volatile-data", "--ballast=0", "--http-listen=127.0.0.1:0"];
+pub const SERVE: [&str; 4] =
+    ["serve", "--allow-volatile-data", "--ballast=0", "--http-listen=127.0.0.1:0"];
 
 /// Long timeouts for tests that must have no election: on a busy machine, a heartbeat can be delayed beyond the default timeout.
 pub const CALM: &[&str] = &["--heartbeat=1s", "--election-min=20s", "--election-max=30s"];
@@ -134,7 +135,9 @@ impl Processes {
     pub fn alone() -> Processes {
         let mut processes = Processes::of(1, &[]);
         let server = &mut processes.servers[0];
-        server.args.truncate(server.args.iter().position(|arg| arg == "--node-name").expect("it has a name"));
+        server.args.truncate(
+            server.args.iter().position(|arg| arg == "--node-name").expect("it has a name"),
+        );
         processes
     }
 
@@ -145,7 +148,8 @@ impl Processes {
         self.ready().await;
         // The first leader reports ready just before it commits the cluster's settings. Until then, a server has no cluster data.
         for at in 0..self.servers.len() {
-            let has_settings = async || self.status(at).await.filter(|status| !status.limits.is_empty());
+            let has_settings =
+                async || self.status(at).await.filter(|status| !status.limits.is_empty());
             eventually("the server has applied the cluster's settings", has_settings).await;
         }
     }
@@ -180,9 +184,14 @@ impl Processes {
     pub async fn channel(&self, at: usize) -> Option<ServerChannel> {
         let server = &self.servers[at];
         let connection = (server.dial)(ConnectTarget::named(&server.listen)).await.ok()?;
-        raftlock::channel(connection, &ConnectTarget::named(&server.listen), None, Duration::from_secs(10))
-            .await
-            .ok()
+        raftlock::channel(
+            connection,
+            &ConnectTarget::named(&server.listen),
+            None,
+            Duration::from_secs(10),
+        )
+        .await
+        .ok()
     }
 
     /// Starts an additional server, which joins through the server `seed`. Returns its index.
@@ -191,7 +200,8 @@ impl Processes {
         let at = self.servers.len();
         let flags = ["--seeds", &self.servers[seed].peer.clone()];
         let (peer, listen) = (&ports.addresses[0], &ports.addresses[1]);
-        let server = ServerProcess::new(format!("n{}", at + 1), listen, peer, self.dir.path(), &flags);
+        let server =
+            ServerProcess::new(format!("n{}", at + 1), listen, peer, self.dir.path(), &flags);
         self.servers.push(server);
         self.ports.push(ports);
         self.spawn(at);
@@ -209,8 +219,8 @@ impl Processes {
         let server = &mut self.servers[at];
         assert!(server.child.is_none(), "{} is up", server.name);
         server.starts += 1;
-        let log =
-            File::create(dir.join(format!("{}.{}.log", server.name, server.starts))).expect("a log file");
+        let log = File::create(dir.join(format!("{}.{}.log", server.name, server.starts)))
+            .expect("a log file");
         let mut command = match server.descriptors_max {
             None => clean_command(server.binary(), &server.args),
             Some(most) => {
@@ -224,7 +234,8 @@ impl Processes {
         };
         // Set the thread count explicitly, because its default depends on the machine. Earlier releases do not have this setting.
         if server.binary.is_none() || server.binary == Some(chosen_binary()) {
-            command.env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
+            command
+                .env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
         }
         change(&mut command);
         let child = command
@@ -274,7 +285,8 @@ impl Processes {
 
     /// Waits until every running server is ready.
     pub async fn ready(&self) {
-        for (at, _) in self.servers.iter().enumerate().filter(|(_, server)| server.child.is_some()) {
+        for (at, _) in self.servers.iter().enumerate().filter(|(_, server)| server.child.is_some())
+        {
             let ready = eventually("the server is ready", async || {
                 self.status(at).await.filter(|status| status.ready)
             });
@@ -316,7 +328,8 @@ impl Processes {
     }
 
     pub fn endpoints(&self) -> String {
-        let endpoints: Vec<&str> = self.servers.iter().map(|server| server.listen.as_str()).collect();
+        let endpoints: Vec<&str> =
+            self.servers.iter().map(|server| server.listen.as_str()).collect();
         endpoints.join(",")
     }
 
@@ -325,7 +338,8 @@ impl Processes {
         eventually(&format!("{name} votes, one of {voters}"), async || {
             let members = self.status(seen_by).await?.members;
             let is_voter = |member: &&MemberStatus| member.role == "voter";
-            let is_there = members.iter().filter(is_voter).any(|m| m.name == name && m.state == "alive");
+            let is_there =
+                members.iter().filter(is_voter).any(|m| m.name == name && m.state == "alive");
             (is_there && members.iter().filter(is_voter).count() == voters).then_some(())
         })
         .await;
@@ -341,7 +355,8 @@ impl Processes {
     /// Sends a GET request to a server's HTTP port over TLS, without a client certificate.
     pub async fn get(&self, at: usize, path: &str) -> (u16, String) {
         let dir = self.ca_only();
-        let config = TlsDirectory::open(dir.path(), TlsFiles::client_config).expect("a CA is enough");
+        let config =
+            TlsDirectory::open(dir.path(), TlsFiles::client_config).expect("a CA is enough");
         let mut config = (*config.current().await).clone();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let stream = Box::new(TcpStream::connect(self.http(at)).await.expect("it listens"));
@@ -358,7 +373,8 @@ impl Processes {
     /// A certificate directory that contains only `ca.crt`.
     pub fn ca_only(&self) -> tempfile::TempDir {
         let dir = tempfile::tempdir().expect("a directory");
-        std::fs::copy(self.tls("client").join("ca.crt"), dir.path().join("ca.crt")).expect("copied");
+        std::fs::copy(self.tls("client").join("ca.crt"), dir.path().join("ca.crt"))
+            .expect("copied");
         dir
     }
 
@@ -441,8 +457,11 @@ pub fn signal_process(pid: u32, signal: i32) {
 pub fn until_idle(pid: i32) {
     // A thread's `status` file counts its context switches, so two equal readings show that no thread ran in between.
     let threads = || -> String {
-        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("it is not reaped").flatten();
-        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok()).collect()
+        let threads =
+            std::fs::read_dir(format!("/proc/{pid}/task")).expect("it is not reaped").flatten();
+        threads
+            .filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok())
+            .collect()
     };
     until("the process is idle", || {
         let before = threads();
@@ -453,8 +472,10 @@ pub fn until_idle(pid: i32) {
 /// The CPU time that a process has used, in seconds.
 pub fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
-    let fields: Vec<&str> = stat.rsplit(')').next().expect("a name in brackets").split_whitespace().collect();
-    let ticks: u64 = fields[11..13].iter().map(|ticks| ticks.parse::<u64>().expect("a number")).sum();
+    let fields: Vec<&str> =
+        stat.rsplit(')').next().expect("a name in brackets").split_whitespace().collect();
+    let ticks: u64 =
+        fields[11..13].iter().map(|ticks| ticks.parse::<u64>().expect("a number")).sum();
     ticks as f64 / 100.0
 }
 
@@ -468,7 +489,9 @@ pub fn peak_memory(pid: u32) -> usize {
 /// The binary under test: the absolute path in `PACKAGED_PROGRAM`, or else the binary that Cargo built.
 pub fn tested_binary() -> &'static str {
     static PATH: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    PATH.get_or_init(|| std::env::var("PACKAGED_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_raftlock").into()))
+    PATH.get_or_init(|| {
+        std::env::var("PACKAGED_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_raftlock").into())
+    })
 }
 
 /// The binary in `RAFTLOCK_PROGRAM`, or else the one under test.
@@ -479,5 +502,8 @@ pub fn chosen_binary() -> PathBuf {
 /// Metadata at the size limit, with as many entries as two-letter keys allow.
 pub fn largest_metadata() -> BTreeMap<String, String> {
     let letters = || ('a'..='z').chain('A'..='Z');
-    letters().flat_map(|a| letters().map(move |b| (format!("{a}{b}"), String::new()))).take(2_048).collect()
+    letters()
+        .flat_map(|a| letters().map(move |b| (format!("{a}{b}"), String::new())))
+        .take(2_048)
+        .collect()
 }

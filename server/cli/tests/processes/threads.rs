@@ -10,9 +10,13 @@ use crate::support::{CALM, Processes};
 /// The CPU time of each connection thread so far, in nanoseconds.
 fn connection_threads(pid: u32) -> Vec<u64> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten();
-    let read = |thread: &std::fs::DirEntry, file| std::fs::read_to_string(thread.path().join(file)).ok();
-    let serving = threads.filter(|thread| read(thread, "comm").is_some_and(|name| name == "raftlock-conn\n"));
-    serving.filter_map(|thread| read(&thread, "schedstat")?.split(' ').next()?.parse().ok()).collect()
+    let read =
+        |thread: &std::fs::DirEntry, file| std::fs::read_to_string(thread.path().join(file)).ok();
+    let serving =
+        threads.filter(|thread| read(thread, "comm").is_some_and(|name| name == "raftlock-conn\n"));
+    serving
+        .filter_map(|thread| read(&thread, "schedstat")?.split(' ').next()?.parse().ok())
+        .collect()
 }
 
 #[tokio::test]
@@ -24,8 +28,12 @@ async fn one_thread_runs_raft_and_the_others_serve_connections() {
         for number in 0..6 {
             let mut client = RaftLockClient::new(servers.channel(0).await.expect("it serves"));
             let (resource_id, client_id) = ("job".into(), format!("client-{number}"));
-            let lock = LockRequest { resource_id, client_id, ttl_seconds: 600, ..Default::default() };
-            assert_eq!(client.lock(lock).await.expect("a response").into_inner().success, number == 0);
+            let lock =
+                LockRequest { resource_id, client_id, ttl_seconds: 600, ..Default::default() };
+            assert_eq!(
+                client.lock(lock).await.expect("a response").into_inner().success,
+                number == 0
+            );
             clients.push(client);
         }
     }

@@ -14,14 +14,17 @@ use raftlock::{Client, LockGuard};
 use raftlock_harness::cluster::{eventually, soon};
 use raftlock_server::Node;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
-    IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, version::TLS13};
+use tokio_rustls::rustls::{
+    ClientConfig, ClientConnection, RootCertStore, ServerConfig, version::TLS13,
+};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::cli_support::{Done, Server, finish, raftlock};
@@ -120,8 +123,10 @@ async fn try_certificate(address: &str, ca: &str, (certificate, key): &(String, 
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).expect("a CA")).expect("a CA");
     let config = ClientConfig::builder_with_provider(raftlock::tls::provider());
-    let config = config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_root_certificates(roots);
-    let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).expect("a certificate")];
+    let config =
+        config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_root_certificates(roots);
+    let chain =
+        vec![CertificateDer::from_pem_slice(certificate.as_bytes()).expect("a certificate")];
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
     let mut config = config.with_client_auth_cert(chain, key).expect("the key matches");
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -143,9 +148,11 @@ async fn try_certificate(address: &str, ca: &str, (certificate, key): &(String, 
 async fn wrong_server((certificate, key): &(String, String)) -> String {
     let config = ServerConfig::builder_with_provider(raftlock::tls::provider());
     let config = config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_no_client_auth();
-    let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).expect("a certificate")];
+    let chain =
+        vec![CertificateDer::from_pem_slice(certificate.as_bytes()).expect("a certificate")];
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
-    let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).expect("the key matches")));
+    let acceptor =
+        TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).expect("the key matches")));
     let port = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = port.local_addr().expect("bound").to_string();
     tokio::spawn(async move {
@@ -163,7 +170,8 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
     let good = ca.certify(|_| {});
     let revoked = ca.certify(|params| params.serial_number = Some(SerialNumber::from(7)));
     let server_tls = cert_dir(dir.path(), "node", &ca.pem, &good);
-    fs::write(server_tls.join("crl.pem"), ca.revocation_list(SerialNumber::from(7))).expect("written");
+    fs::write(server_tls.join("crl.pem"), ca.revocation_list(SerialNumber::from(7)))
+        .expect("written");
     let server = Server::with_tls(&server_tls);
     assert_eq!(try_certificate(&server.address, &ca.pem, &good).await, "accepted");
 
@@ -175,9 +183,21 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
     // it, and from a server that loads it as its own.
     let table = [
         ("ended", &ended, "CertificateExpired", "expired ", "expired "),
-        ("early", &early, "CertificateExpired", "is not valid for another ", "is not valid for another "),
+        (
+            "early",
+            &early,
+            "CertificateExpired",
+            "is not valid for another ",
+            "is not valid for another ",
+        ),
         ("revoked", &revoked, "CertificateRevoked", "was revoked", "was revoked"),
-        ("for servers only", &half, "UnsupportedCertificate", "", "is not valid for client authentication"),
+        (
+            "for servers only",
+            &half,
+            "UnsupportedCertificate",
+            "",
+            "is not valid for client authentication",
+        ),
         (
             "for clients only",
             &other_half,
@@ -205,11 +225,15 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
         assert!(told.contains(by_server), "{what}: {told}");
         if !by_client.is_empty() {
             let told = status(&wrong_server(certificate).await, &server_tls).exits(69);
-            assert!(told.stderr.contains(&format!("remote certificate {by_client}")), "{what}: {told:?}");
+            assert!(
+                told.stderr.contains(&format!("remote certificate {by_client}")),
+                "{what}: {told:?}"
+            );
         }
         let own = cert_dir(dir.path(), what, &ca.pem, certificate);
         fs::copy(server_tls.join("crl.pem"), own.join("crl.pem")).expect("copied");
-        let mut serve = raftlock(["serve", "--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--tls"]);
+        let mut serve =
+            raftlock(["serve", "--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--tls"]);
         serve.arg(&own).arg("--data-dir").arg(dir.path().join("none"));
         finish(serve).exits(2).complains(&["--tls: ", "tls.crt: ", by_owner]);
     }
@@ -229,9 +253,9 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
     fs::write(stranger.join("tls.key"), good.1.replace('\n', "")).expect("written");
     // The expected message ends with a newline, to prove that the PEM parser's own error is not appended. That error would reveal
     // the key.
-    status(&server.address, &stranger)
-        .exits(2)
-        .complains(&["tls.key: malformed PEM: the file is truncated or has lost its line breaks\n"]);
+    status(&server.address, &stranger).exits(2).complains(&[
+        "tls.key: malformed PEM: the file is truncated or has lost its line breaks\n",
+    ]);
     let locked = good.1.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
     fs::write(stranger.join("tls.key"), locked).expect("written");
     status(&server.address, &stranger).exits(2).complains(&["tls.key: key is encrypted"]);
@@ -251,7 +275,9 @@ fn the_cert_command_rejects_a_ca_created_by_another_tool() {
     let mut cert = raftlock(["cert", "--node=n1"]);
     cert.arg(dir.path());
     finish(cert).exits(1).complains(&["were not created by `raftlock cert`"]);
-    finish(raftlock(["cert", "none", "--node=n1:50051"])).exits(2).complains(&["--node: ", "without a port"]);
+    finish(raftlock(["cert", "none", "--node=n1:50051"]))
+        .exits(2)
+        .complains(&["--node: ", "without a port"]);
     assert!(!dir.path().join("n1").exists());
 }
 
@@ -283,7 +309,8 @@ async fn a_server_without_a_certificate_cannot_join() {
     let cluster = Processes::start_with_tls(1, &[]).await;
     let dir = tempfile::tempdir().expect("a directory");
     let server = |name: &str| {
-        let server = Node::builder().bind("127.0.0.1:0").seeds([&cluster.servers[0].peer]).name(name);
+        let server =
+            Node::builder().bind("127.0.0.1:0").seeds([&cluster.servers[0].peer]).name(name);
         server.data_dir(dir.path().join(name)).allow_volatile_data(true).ballast_bytes(0)
     };
     let stranger = server("stranger").start().await.expect("it starts");
@@ -305,7 +332,8 @@ async fn a_mismatch_between_tls_and_plaintext_is_reported_immediately() {
     // The commands must not retry. If they did, their errors would contain "within 5s".
     let mut lock = raftlock(["lock", "x", "--endpoints", &plain.address, "--tls"]);
     lock.arg(cluster.tls("client"));
-    let told = finish(lock).exits(69).complains(&["remote host is not using TLS", "nothing was done"]);
+    let told =
+        finish(lock).exits(69).complains(&["remote host is not using TLS", "nothing was done"]);
     assert!(!told.stderr.contains("unknown") && !told.stderr.contains("within"), "{told:?}");
     let lock = raftlock(["lock", "x", "--endpoints", &cluster.servers[0].listen]);
     let told = finish(lock).exits(69).complains(&["the server requires TLS", "nothing was done"]);
@@ -319,14 +347,17 @@ async fn handshakes_are_counted_by_result_and_rejections_are_logged() {
     finish(raftlock(["status", "--endpoints", address])).exits(69);
     status(address, cluster.ca_only().path()).exits(69);
     let (dir, foreign) = (tempfile::tempdir().expect("a directory"), TestCa::new("foreign"));
-    status(address, &cert_dir(dir.path(), "stranger", &foreign.pem, &foreign.certify(|_| {}))).exits(69);
+    status(address, &cert_dir(dir.path(), "stranger", &foreign.pem, &foreign.certify(|_| {})))
+        .exits(69);
     // The server closes the connection of a client that sends nothing, and counts that handshake as `broken`.
     let _silent = TcpStream::connect(address).await.expect("it listens");
     for result in ["ok", "no_tls", "certificate", "refused", "broken"] {
-        let start = format!("raftlock_tls_handshakes_total{{port=\"public\",result=\"{result}\"}} ");
+        let start =
+            format!("raftlock_tls_handshakes_total{{port=\"public\",result=\"{result}\"}} ");
         eventually(&start, async || {
             let page = cluster.get(0, "/metrics").await.1;
-            let count = page.lines().find_map(|line| line.strip_prefix(&start)).expect("it is there");
+            let count =
+                page.lines().find_map(|line| line.strip_prefix(&start)).expect("it is there");
             (count != "0").then_some(())
         })
         .await;
@@ -338,7 +369,10 @@ async fn handshakes_are_counted_by_result_and_rejections_are_logged() {
         status(address, &stranger).exits(69);
         let log = cluster.log(0);
         let rejected = log.lines().find(|line| line.contains("names=\"localhost"))?;
-        assert!(rejected.contains("WARN audit: a TLS handshake failed address=127.0.0.1"), "{rejected}");
+        assert!(
+            rejected.contains("WARN audit: a TLS handshake failed address=127.0.0.1"),
+            "{rejected}"
+        );
         Some(())
     })
     .await;
@@ -355,7 +389,9 @@ async fn the_expiry_time_of_a_client_certificate_is_reported() {
     usage.arg(cluster.tls("client"));
     let table = finish(usage).exits(0).stdout;
     let ends = |name: &str| {
-        table.lines().any(|line| line.starts_with(&format!("{name} ")) && line.trim_end().ends_with(" days"))
+        table
+            .lines()
+            .any(|line| line.starts_with(&format!("{name} ")) && line.trim_end().ends_with(" days"))
     };
     assert!(ends("client") && !ends("late"), "{table}");
     let metric = "raftlock_principal_tls_not_after_timestamp_seconds{principal=";
@@ -365,7 +401,8 @@ async fn the_expiry_time_of_a_client_certificate_is_reported() {
 
 #[tokio::test]
 async fn the_expiry_metric_includes_the_ca_in_use_but_no_other() {
-    let [retired, current, next] = [2021, 2090, 2095].map(|year| TestCa::expiring("the same name", year));
+    let [retired, current, next] =
+        [2021, 2090, 2095].map(|year| TestCa::expiring("the same name", year));
     let bundle = format!("\u{feff}{}{}{}", current.pem, retired.pem, next.pem);
     let mut cluster = Processes::of(1, &[]);
     let own = current.certify(|params| params.not_after = date_time_ymd(2099, 1, 1));
@@ -376,7 +413,9 @@ async fn the_expiry_metric_includes_the_ca_in_use_but_no_other() {
     cluster.spawn(0);
     cluster.ready().await;
     let page = cluster.get(0, "/metrics").await.1;
-    let end = page.lines().find_map(|line| line.strip_prefix("raftlock_tls_not_after_timestamp_seconds "));
+    let end = page
+        .lines()
+        .find_map(|line| line.strip_prefix("raftlock_tls_not_after_timestamp_seconds "));
     assert_eq!(end, Some(&*date_time_ymd(2090, 1, 1).unix_timestamp().to_string()));
 }
 
@@ -388,7 +427,8 @@ pub struct Dialer {
 
 impl Dialer {
     pub fn new(dir: &Path, address: &str) -> Dialer {
-        let config = TlsFiles::read(dir).and_then(|files| files.client_config()).expect("valid files");
+        let config =
+            TlsFiles::read(dir).and_then(|files| files.client_config()).expect("valid files");
         Dialer { config, address: address.to_owned() }
     }
 
@@ -501,7 +541,8 @@ async fn a_new_ca_takes_over_without_a_restart() {
     .await;
     for name in ["n1", "n2", "n3", "client"] {
         for file in ["tls.crt", "tls.key"] {
-            fs::copy(cluster.tls("new").join(name).join(file), cluster.tls(name).join(file)).expect("copied");
+            fs::copy(cluster.tls("new").join(name).join(file), cluster.tls(name).join(file))
+                .expect("copied");
         }
     }
     trust(&cluster, &["new"]);
@@ -531,9 +572,14 @@ async fn a_swapped_certificate_directory_is_reloaded_unless_its_files_are_invali
     link_to(&first);
     let metric = async |name: &str| {
         let page = cluster.get(0, "/metrics").await.1;
-        page.lines().find_map(|line| line.strip_prefix(name)).expect("it is there").trim().to_owned()
+        page.lines()
+            .find_map(|line| line.strip_prefix(name))
+            .expect("it is there")
+            .trim()
+            .to_owned()
     };
-    let (end, failed) = ("raftlock_tls_not_after_timestamp_seconds", "raftlock_reload_failed{file=\"tls\"}");
+    let (end, failed) =
+        ("raftlock_tls_not_after_timestamp_seconds", "raftlock_reload_failed{file=\"tls\"}");
     let before = (metric(end).await, metric(failed).await);
     assert_eq!(before.1, "0");
 
@@ -549,7 +595,10 @@ async fn a_swapped_certificate_directory_is_reloaded_unless_its_files_are_invali
     // The new certificate is issued at least a second after the old one, so its expiry time differs.
     fs::remove_file(&dir).expect("a link");
     cluster.certify("");
-    eventually("the new certificate is in use", async || (metric(end).await != before.0).then_some(())).await;
+    eventually("the new certificate is in use", async || {
+        (metric(end).await != before.0).then_some(())
+    })
+    .await;
     assert_eq!(metric(failed).await, "0");
 }
 

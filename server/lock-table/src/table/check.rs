@@ -39,7 +39,8 @@ impl LockTable {
         for (sequence, request) in self.requests.iter() {
             self.check_request(sequence, request)?;
         }
-        for (name, lock) in self.locks.iter().filter(|(_, lock)| matches!(lock, Lock::Expanded(_))) {
+        for (name, lock) in self.locks.iter().filter(|(_, lock)| matches!(lock, Lock::Expanded(_)))
+        {
             self.check_lock(name, lock).map_err(|problem| format!("lock {name:?}: {problem}"))?;
         }
         self.check_finished()?;
@@ -64,7 +65,10 @@ impl LockTable {
         }
         for ((id, ticket), _) in self.finished.iter() {
             let highest = self.session(id).highest;
-            ensure!(!highest.is_below(ticket), "session {id}: finished ticket {ticket} is above the highest");
+            ensure!(
+                !highest.is_below(ticket),
+                "session {id}: finished ticket {ticket} is above the highest"
+            );
         }
         self.check_sizes()?;
         self.check_principals()?;
@@ -88,17 +92,19 @@ impl LockTable {
                 "session {id}: lease version {version} was never issued"
             );
         }
-        let request = || self.live.get(id, ONLY_TICKET).and_then(|sequence| self.requests.get(sequence));
+        let request =
+            || self.live.get(id, ONLY_TICKET).and_then(|sequence| self.requests.get(sequence));
         match &session.kind {
             SessionKind::Stream(_) => {}
             SessionKind::Unary { name, .. } => ensure!(
-                request().is_some_and(|request| request.names.as_slice() == std::slice::from_ref(name)),
+                request()
+                    .is_some_and(|request| request.names.as_slice() == std::slice::from_ref(name)),
                 "unary session {id} has no request for its name"
             ),
             SessionKind::Done => ensure!(
                 request().is_some_and(|request| {
-                    let is_single =
-                        matches!(request.names, Names::One(_)) && request.mode == LockMode::Exclusive;
+                    let is_single = matches!(request.names, Names::One(_))
+                        && request.mode == LockMode::Exclusive;
                     is_single && !request.is_queued()
                 }),
                 "session {id} is a done mark, but does not hold exactly one exclusive lock"
@@ -109,7 +115,9 @@ impl LockTable {
 
     fn check_revocation(&self, sequence: Sequence, revoked: &EndingHold) -> Result<(), String> {
         let request = self.requests.get(sequence).filter(|request| !request.is_queued());
-        let Some(request) = request else { return Err(format!("request {sequence}: revoked, but not held")) };
+        let Some(request) = request else {
+            return Err(format!("request {sequence}: revoked, but not held"));
+        };
         let session = self.session(request.session);
         let is_valid = match &session.kind {
             SessionKind::Stream(_) => request.state.due().is_some_and(|due| due <= revoked.ends),
@@ -141,7 +149,10 @@ impl LockTable {
                 let key = self.unary_key(id);
                 let is_queued = self.unary_request(id).1.is_queued();
                 let index = if is_queued { &self.unary.queued } else { &self.unary.held };
-                ensure!(index.get(&key) == Some(&id), "unary session {id}: its key is not in the index");
+                ensure!(
+                    index.get(&key) == Some(&id),
+                    "unary session {id}: its key is not in the index"
+                );
             }
             SessionKind::Done => {}
         }
@@ -165,7 +176,10 @@ impl LockTable {
         };
         if let SessionKind::Stream(stream) = &session.kind {
             let ahead = request.ticket.get().saturating_sub(stream.acked.get());
-            ensure!(ahead < TICKET_WINDOW_CEILING, "request {sequence}: its ticket is {ahead} ahead");
+            ensure!(
+                ahead < TICKET_WINDOW_CEILING,
+                "request {sequence}: its ticket is {ahead} ahead"
+            );
         } else {
             ensure!(
                 request.ticket == ONLY_TICKET,
@@ -210,7 +224,10 @@ impl LockTable {
             let Some(request) = self.requests.get(sequence) else {
                 return Err(format!("request {sequence} is gone"));
             };
-            ensure!(request.names.as_slice().contains(name), "request {sequence} does not include this lock");
+            ensure!(
+                request.names.as_slice().contains(name),
+                "request {sequence} does not include this lock"
+            );
             ensure!(request.is_queued() != is_holder, "request {sequence} is in the wrong place");
             ensure!(last < Some(sequence), "request {sequence} was served before an earlier one");
             last = Some(sequence);
@@ -281,7 +298,8 @@ impl LockTable {
 
     /// Checks that fencing tokens are unique, and that none exceeds the last one issued.
     fn check_tokens(&self) -> Result<(), String> {
-        let mut tokens: Vec<_> = self.requests.iter().filter_map(|(_, request)| request.token()).collect();
+        let mut tokens: Vec<_> =
+            self.requests.iter().filter_map(|(_, request)| request.token()).collect();
         if let Some(token) = tokens.iter().find(|token| **token > self.header.token_last) {
             return Err(format!("fencing token {token} was never issued"));
         }
@@ -310,8 +328,11 @@ impl LockTable {
             .iter()
             .filter(|(_, session)| matches!(session.kind, SessionKind::Unary { .. }))
             .count();
-        let done =
-            self.sessions.iter().filter(|(_, session)| matches!(session.kind, SessionKind::Done)).count();
+        let done = self
+            .sessions
+            .iter()
+            .filter(|(_, session)| matches!(session.kind, SessionKind::Done))
+            .count();
         let sizes = [
             ("tickets", self.live.count(), self.requests.len()),
             ("leases", self.deadlines.sessions.len(), self.sessions.len()),
@@ -322,7 +343,11 @@ impl LockTable {
             ("secrets", self.secrets.len(), self.sessions.len() - unary - done),
             ("finished request ids", self.finished_ids.len(), self.finished_ids.by_time.len()),
             ("holders", self.locks.values().map(Lock::holder_count).sum(), held_names),
-            ("queued names", self.locks.values().map(|lock| lock.queue().len()).sum(), names - held_names),
+            (
+                "queued names",
+                self.locks.values().map(|lock| lock.queue().len()).sum(),
+                names - held_names,
+            ),
         ];
         let bytes = self.sessions.iter().map(|(_, session)| session.memory_bytes()).sum::<u64>()
             + self.requests.iter().map(|(_, request)| request.memory_bytes()).sum::<u64>();
@@ -341,7 +366,11 @@ impl LockTable {
             "done marks use {done_bytes} bytes, counted {}",
             self.done_bytes
         );
-        ensure!(self.records_bytes == bytes, "records take {bytes} bytes, counted {}", self.records_bytes);
+        ensure!(
+            self.records_bytes == bytes,
+            "records take {bytes} bytes, counted {}",
+            self.records_bytes
+        );
         for (what, counted, is) in sizes {
             ensure!(counted == is, "{what}: the index has {counted}, but there are {is}");
         }

@@ -18,7 +18,8 @@ impl LockTable {
     /// Marks a request's lock done for `keep`. The caller must then finish the request's original ticket or unary session.
     pub(crate) fn mark_done(&mut self, sequence: Sequence, keep: Ttl) -> Result<(), Rejection> {
         if !(KEEP_MS_MIN..=KEEP_MS_MAX).contains(&keep.get()) {
-            let problem = format!("must be between {KEEP_MS_MIN} and {KEEP_MS_MAX} ms, got {keep} ms");
+            let problem =
+                format!("must be between {KEEP_MS_MIN} and {KEEP_MS_MAX} ms, got {keep} ms");
             return Err(Rejection::invalid("keep_ms", problem));
         }
         let request = self.request(sequence);
@@ -58,8 +59,9 @@ impl LockTable {
 
     /// How much of their nearest limit the done marks use, in percent. Can be called in the middle of a batch.
     pub fn done_marks_percent(&self) -> u64 {
-        let percent =
-            |(used, max, _): (u64, u64, _)| used.saturating_mul(100).checked_div(max).unwrap_or(100);
+        let percent = |(used, max, _): (u64, u64, _)| {
+            used.saturating_mul(100).checked_div(max).unwrap_or(100)
+        };
         self.done_usage().map(percent).max().unwrap_or_default()
     }
 
@@ -79,9 +81,15 @@ impl LockTable {
     /// The exception does not apply to a run that was already queued when the completed run acquired the lock. The work was done
     /// after that run asked for it, so there is no need to do it again. Without this rule, a job that takes longer than its
     /// period would build an ever-growing queue.
-    pub(crate) fn notify_next_waiter(&mut self, mut new_done_mark: NewDoneMark, out: &mut Vec<Output>) {
+    pub(crate) fn notify_next_waiter(
+        &mut self,
+        mut new_done_mark: NewDoneMark,
+        out: &mut Vec<Output>,
+    ) {
         let Some(lock) = self.locks.get(&new_done_mark.name) else { return };
-        let Some(waiter) = lock.queue().partition(|waiter| Some(waiter) <= new_done_mark.last_due).1 else {
+        let Some(waiter) =
+            lock.queue().partition(|waiter| Some(waiter) <= new_done_mark.last_due).1
+        else {
             if let Some(mark) = new_done_mark.last_due.and(lock.first_holder()) {
                 if let Some(next) = lock.queue().first().map(|next| self.request(next)) {
                     let (owner, run) = (self.owner(next), next.run.as_deref().copied());
@@ -112,8 +120,9 @@ impl LockTable {
 
     /// Whether the owner in `key` marked the lock done while holding this fencing token.
     pub(crate) fn is_done_by(&self, key: &UnaryKey, token: Token) -> bool {
-        let done =
-            self.holder_under(&key.name, token).map(|holder| self.session(self.request(holder).session));
+        let done = self
+            .holder_under(&key.name, token)
+            .map(|holder| self.session(self.request(holder).session));
         done.is_some_and(|done| matches!(done.kind, SessionKind::Done) && done.owner == key.owner)
     }
 

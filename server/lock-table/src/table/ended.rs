@@ -75,7 +75,13 @@ impl LockTable {
         }
     }
 
-    pub(crate) fn note_end(&mut self, sequence: Sequence, request: &Request, owner: &Owner, how: HoldEnd) {
+    pub(crate) fn note_end(
+        &mut self,
+        sequence: Sequence,
+        request: &Request,
+        owner: &Owner,
+        how: HoldEnd,
+    ) {
         let Some(token) = request.token() else { return };
         let ended = &mut self.ended;
         let waited_ms = if ended.all { ended.waited_ms.remove(&sequence) } else { None };

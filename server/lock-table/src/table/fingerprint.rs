@@ -165,8 +165,9 @@ impl Fingerprint {
     }
 
     fn contention(&mut self, contention: &Contention) {
-        let Contention { kind, name, owner, token, remaining_ms, holder_count, queue_length, .. } =
-            contention;
+        let Contention {
+            kind, name, owner, token, remaining_ms, holder_count, queue_length, ..
+        } = contention;
         let kind = match kind {
             ContentionKind::Held => 1,
             ContentionKind::QueuedBehind => 2,
@@ -228,7 +229,9 @@ impl LockTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Batch, CallId, Command, Limits, LockMode, Metadata, Name, Owner, Settings, Token, Ttl};
+    use crate::{
+        Batch, CallId, Command, Limits, LockMode, Metadata, Name, Owner, Settings, Token, Ttl,
+    };
 
     fn lock(name: &str, owner: &str) -> Command {
         Command::UnaryLock {
@@ -247,7 +250,11 @@ mod tests {
     fn table() -> LockTable {
         let settings = Settings { limits: Limits::standard(), voters: 3 };
         let mut table = LockTable::new();
-        run(&mut table, vec![Command::Configure { settings, token_start: Token::new(9) }], usize::MAX);
+        run(
+            &mut table,
+            vec![Command::Configure { settings, token_start: Token::new(9) }],
+            usize::MAX,
+        );
         table
     }
 

@@ -19,7 +19,8 @@ use crate::lock::Lock;
 use crate::outcome::{Contention, ContentionKind, EndCause, Event, Output};
 use crate::session::{PrincipalId, Request, RequestState, SessionKind};
 use crate::types::{
-    ClusterTime, LockMode, Metadata, Name, Owner, Rejection, ScheduledRun, Sequence, SessionId, Ticket, Token,
+    ClusterTime, LockMode, Metadata, Name, Owner, Rejection, ScheduledRun, Sequence, SessionId,
+    Ticket, Token,
 };
 
 /// A denied request is told which holder's lease expires last. Only this many of the newest holders are compared. Otherwise each
@@ -122,7 +123,11 @@ impl LockTable {
     }
 
     /// Describes an obstacle for the client. `run` is set if the blocked request is a run of a periodic job.
-    pub(crate) fn contention(&self, obstacle: &Obstacle<'_>, run: Option<&ScheduledRun>) -> Contention {
+    pub(crate) fn contention(
+        &self,
+        obstacle: &Obstacle<'_>,
+        run: Option<&ScheduledRun>,
+    ) -> Contention {
         let Obstacle { kind, name, lock } = obstacle;
         let by = match kind {
             ContentionKind::Held | ContentionKind::Done => {
@@ -130,7 +135,10 @@ impl LockTable {
             }
             ContentionKind::QueuedBehind => lock.queue().first().expect("an earlier waiter exists"),
         };
-        Contention { last_run_ms: self.last_run_ms(name, run), ..self.contention_by(*kind, name, lock, by) }
+        Contention {
+            last_run_ms: self.last_run_ms(name, run),
+            ..self.contention_by(*kind, name, lock, by)
+        }
     }
 
     /// Describes the holder of a lock for the client; `None` if there is no holder.
@@ -150,7 +158,13 @@ impl LockTable {
         })
     }
 
-    fn contention_by(&self, kind: ContentionKind, name: &Name, lock: &Lock, by: Sequence) -> Contention {
+    fn contention_by(
+        &self,
+        kind: ContentionKind,
+        name: &Name,
+        lock: &Lock,
+        by: Sequence,
+    ) -> Contention {
         let request = self.request(by);
         Contention {
             kind,
@@ -206,7 +220,8 @@ impl LockTable {
             LockMode::Exclusive | LockMode::Shared => Ok(()),
             LockMode::Permits { permits, capacity } if (1..=capacity).contains(&permits) => Ok(()),
             LockMode::Permits { permits, capacity } => {
-                let problem = format!("must be between 1 and the capacity ({capacity}), got {permits}");
+                let problem =
+                    format!("must be between 1 and the capacity ({capacity}), got {permits}");
                 Err(Rejection::invalid("permits", problem))
             }
         }
@@ -355,9 +370,11 @@ impl LockTable {
         self.note_wait(sequence, waited_ms);
         for name in names.as_slice() {
             self.note_change(name);
-            let lock = self.locks.get_mut(name).expect("a waiter is in the queue of every lock it names");
+            let lock =
+                self.locks.get_mut(name).expect("a waiter is in the queue of every lock it names");
             let waiting = lock.queue().len();
-            lock.grow(|_| unreachable!("a lock with a waiter is already expanded")).grant(sequence, mode);
+            lock.grow(|_| unreachable!("a lock with a waiter is already expanded"))
+                .grant(sequence, mode);
             self.waited_for.changed(name, waiting, waiting - 1);
             self.work.candidates.extend(lock.queue().first());
             lock.shrink();
@@ -369,7 +386,14 @@ impl LockTable {
             Some(_) => unconfirmed_ms,
             None => self.remaining_ms(session),
         };
-        out.push(Output::Event(Event::Granted { session, ticket, token, remaining_ms, renewal, waited_ms }));
+        out.push(Output::Event(Event::Granted {
+            session,
+            ticket,
+            token,
+            remaining_ms,
+            renewal,
+            waited_ms,
+        }));
     }
 }
 

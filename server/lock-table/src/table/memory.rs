@@ -84,7 +84,10 @@ impl LockTable {
     pub fn memory_bytes(&self) -> u64 {
         let tickets = self.finished.len() as u64 * FINISHED_TICKET_BYTES;
         let revocations = self.revocations.len() as u64 * REVOCATION_BYTES;
-        self.records_bytes + tickets + self.finished_ids.len() as u64 * FINISHED_ID_BYTES + revocations
+        self.records_bytes
+            + tickets
+            + self.finished_ids.len() as u64 * FINISHED_ID_BYTES
+            + revocations
     }
 
     /// Returns the rejection for a table-wide limit that has been reached, if any. Such a limit prevents acquiring even free

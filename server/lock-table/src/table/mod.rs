@@ -39,8 +39,8 @@ use crate::lock::Lock;
 use crate::outcome::{Outcome, Output};
 use crate::session::{ArgumentsHash, Finished, Names, Request, RequestState, Session};
 use crate::types::{
-    ClusterTime, LeaseVersion, Name, Rejection, RevocationCause, Secret, Sequence, SessionId, Ticket, Token,
-    Wait,
+    ClusterTime, LeaseVersion, Name, Rejection, RevocationCause, Secret, Sequence, SessionId,
+    Ticket, Token, Wait,
 };
 use ended::Ended;
 pub use ended::{EndedHold, HoldEnd};
@@ -201,7 +201,8 @@ impl LockTable {
         self.wall_ms = batch.wall_ms;
         // If some renewals did not fit into the batch, stop cluster time and expire nothing. Otherwise a session could expire
         // even though the leader had received its renewal in time.
-        let (dt_ms, due_left) = if batch.renewals_complete { (batch.dt_ms, DUE_PER_BATCH) } else { (0, 0) };
+        let (dt_ms, due_left) =
+            if batch.renewals_complete { (batch.dt_ms, DUE_PER_BATCH) } else { (0, 0) };
         self.header.now = self.header.now.after(dt_ms);
         self.running = Some(Running {
             renewals: batch.renewals.into_iter(),
@@ -330,7 +331,8 @@ impl LockTable {
                 let since = self.header.now;
                 let wait_end = if let Wait::Ms(ms) = wait { Some(since.after(ms)) } else { None };
                 let state = RequestState::queued(since, wait_end);
-                let request = Request { session, ticket, names, mode, metadata, arguments, state, run };
+                let request =
+                    Request { session, ticket, names, mode, metadata, arguments, state, run };
                 self.acquire(request, wait, acked)
             }
             Command::Cancel { session, ticket, acked } => self.cancel(session, ticket, acked),
@@ -340,7 +342,17 @@ impl LockTable {
             Command::Annotate { session, ticket, token, metadata, acked } => {
                 self.annotate(session, ticket, token, metadata, acked)
             }
-            Command::UnaryLock { owner, name, request_id, ttl, wait_ms, mode, metadata, call, schedule } => {
+            Command::UnaryLock {
+                owner,
+                name,
+                request_id,
+                ttl,
+                wait_ms,
+                mode,
+                metadata,
+                call,
+                schedule,
+            } => {
                 let run = self.scheduled_run(schedule, std::slice::from_ref(&name), mode);
                 let asked = UnaryArguments { mode, metadata, ttl, wait_ms, call, run };
                 self.unary_lock(UnaryKey { name, owner, request_id }, asked)
@@ -351,12 +363,19 @@ impl LockTable {
             Command::UnaryUnlock { owner, name, request_id, token, keep } => {
                 self.unary_unlock(UnaryKey { name, owner, request_id }, token, keep)
             }
-            Command::UnaryRenew { owner, name, token, ttl, at_least, version } => {
-                self.unary_renew(&UnaryKey { name, owner, request_id: None }, token, ttl, at_least, version)
-            }
-            Command::UnaryAnnotate { owner, name, token, metadata, number } => {
-                self.unary_annotate(&UnaryKey { name, owner, request_id: None }, token, metadata, number)
-            }
+            Command::UnaryRenew { owner, name, token, ttl, at_least, version } => self.unary_renew(
+                &UnaryKey { name, owner, request_id: None },
+                token,
+                ttl,
+                at_least,
+                version,
+            ),
+            Command::UnaryAnnotate { owner, name, token, metadata, number } => self.unary_annotate(
+                &UnaryKey { name, owner, request_id: None },
+                token,
+                metadata,
+                number,
+            ),
             Command::RaiseTokenFloor { floor } => self.raise_token_floor(floor),
             Command::Revoke { name, token, at_once, by, reason } => {
                 self.revoke(&name, token, at_once, RevocationCause { by, reason }, out)

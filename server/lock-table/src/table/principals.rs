@@ -106,8 +106,9 @@ impl PrincipalIndex {
         let id = match self.ids.get(name) {
             Some(id) => *id,
             None => {
-                let id =
-                    PrincipalId::new(self.counts.insert((TeamCounts::default(), self.names.contains(name))));
+                let id = PrincipalId::new(
+                    self.counts.insert((TeamCounts::default(), self.names.contains(name))),
+                );
                 self.ids.insert(name.into(), id);
                 id
             }
@@ -191,7 +192,11 @@ impl LockTable {
 
     /// The usage of one principal.
     pub fn team(&self, name: &str) -> TeamCounts {
-        self.principals.ids.get(name).map(|id| self.principals.counts[id.at()].0).unwrap_or_default()
+        self.principals
+            .ids
+            .get(name)
+            .map(|id| self.principals.counts[id.at()].0)
+            .unwrap_or_default()
     }
 
     /// The combined usage of all principals except the given ones.
@@ -202,14 +207,17 @@ impl LockTable {
             waiters: self.waiters,
             bytes: self.records_bytes,
         };
-        principals.fold(all, |left, principal| left.combine(self.team(principal), u64::saturating_sub))
+        principals
+            .fold(all, |left, principal| left.combine(self.team(principal), u64::saturating_sub))
     }
 
     /// Like [`all_but`](Self::all_but). Takes constant time if `names` was last passed to
     /// [`name_principals`](Self::name_principals).
     pub fn all_but_named(&self, names: &Arc<BTreeSet<String>>) -> TeamCounts {
         match Arc::ptr_eq(names, &self.principals.names) {
-            true => self.all_but(std::iter::empty()).combine(self.principals.named, u64::saturating_sub),
+            true => {
+                self.all_but(std::iter::empty()).combine(self.principals.named, u64::saturating_sub)
+            }
             false => self.all_but(names.iter().map(String::as_str)),
         }
     }
@@ -268,13 +276,17 @@ impl LockTable {
     /// [`requested`](Self::requested).
     pub fn stored(&self, command: &Command) -> Option<(Growth, Metadata)> {
         let metadata = match command {
-            Command::Open { secret, .. } if self.secrets.contains_key(secret) => Metadata::default(),
+            Command::Open { secret, .. } if self.secrets.contains_key(secret) => {
+                Metadata::default()
+            }
             Command::Annotate { session, ticket, .. } => {
                 self.request(self.live.get(*session, *ticket)?).metadata.clone()
             }
-            Command::UnaryAnnotate { token, .. } => {
-                self.unary_request(self.unary_holder(&unary_key(command)?, *token)?).1.metadata.clone()
-            }
+            Command::UnaryAnnotate { token, .. } => self
+                .unary_request(self.unary_holder(&unary_key(command)?, *token)?)
+                .1
+                .metadata
+                .clone(),
             Command::UnaryLock { .. } => {
                 self.unary_request(self.unary.get(&unary_key(command)?)?).1.metadata.clone()
             }
@@ -285,11 +297,20 @@ impl LockTable {
 
     /// If the command is a run of a periodic job and its lock is marked done, returns the mark's lock name, owner and size. The
     /// run replaces that mark if the job is due.
-    pub fn mark_to_succeed<'a>(&'a self, command: &'a Command) -> Option<(&'a Name, &'a Owner, Growth)> {
-        let name = AcquireArguments::of(command).filter(|acquire| acquire.is_periodic)?.names.first()?;
-        let mark = self.request(self.locks.get(name).filter(|lock| self.is_done(lock))?.first_holder()?);
+    pub fn mark_to_succeed<'a>(
+        &'a self,
+        command: &'a Command,
+    ) -> Option<(&'a Name, &'a Owner, Growth)> {
+        let name =
+            AcquireArguments::of(command).filter(|acquire| acquire.is_periodic)?.names.first()?;
+        let mark =
+            self.request(self.locks.get(name).filter(|lock| self.is_done(lock))?.first_holder()?);
         let session = self.sessions.get(mark.session)?;
-        Some((name, &session.owner, Growth { locks: 1, bytes: session.memory_bytes() + mark.memory_bytes() }))
+        Some((
+            name,
+            &session.owner,
+            Growth { locks: 1, bytes: session.memory_bytes() + mark.memory_bytes() },
+        ))
     }
 
     /// Whether a command can add a *receipt*: a record that the table keeps for a while to recognize duplicates, even if no lock
@@ -313,9 +334,10 @@ impl LockTable {
         let holds = |key: &UnaryKey, token| !matches!(self.unary_held(key, token), Ok(None));
         match (command, unary_key(command)) {
             (Command::Open { secret, .. }, _) => self.secrets.contains_key(secret),
-            (Command::Acquire { session, ticket, .. }, _) => {
-                self.live.get(*session, *ticket).is_some_and(|sequence| !self.request(sequence).is_queued())
-            }
+            (Command::Acquire { session, ticket, .. }, _) => self
+                .live
+                .get(*session, *ticket)
+                .is_some_and(|sequence| !self.request(sequence).is_queued()),
             (Command::UnaryLock { mode, .. }, Some(key)) => {
                 self.unary.held.get(&key).is_some_and(|session| {
                     let (sequence, request) = self.unary_request(*session);
@@ -338,7 +360,8 @@ impl LockTable {
             return false;
         };
         let obstacle = self.obstacle(acquire.names, acquire.mode, None);
-        !self.unary.held.contains_key(&key) && obstacle.is_some_and(|it| it.kind != ContentionKind::Done)
+        !self.unary.held.contains_key(&key)
+            && obstacle.is_some_and(|it| it.kind != ContentionKind::Done)
     }
 
     /// Returns what blocks a new request, if it would be neither granted nor queued. Must be called between batches.
@@ -369,7 +392,8 @@ impl LockTable {
             counts.bytes += session.memory_bytes();
         }
         for (_, request) in self.requests.iter() {
-            let counts = counted.entry(principal_name(&self.session(request.session).owner)).or_default();
+            let counts =
+                counted.entry(principal_name(&self.session(request.session).owner)).or_default();
             counts.locks += request.names.as_slice().len() as u64;
             counts.waiters += u64::from(request.is_queued());
             counts.bytes += request.memory_bytes();
@@ -440,7 +464,8 @@ fn record_size(command: &Command, metadata: &Metadata) -> Option<Growth> {
             Some(Growth { locks: 0, bytes: metadata.memory_bytes() })
         }
         Command::UnaryLock { owner, name, request_id, .. } => {
-            let id = request_id.as_ref().map(|id| id.as_bytes().len()).filter(|len| *len > INLINE_BYTES);
+            let id =
+                request_id.as_ref().map(|id| id.as_bytes().len()).filter(|len| *len > INLINE_BYTES);
             let id_bytes = id.map_or(0, |len| len as u64 + TEXT_OVERHEAD_BYTES);
             Some(Growth { locks: 1, bytes: unary_bytes(owner, name, metadata) + id_bytes })
         }
@@ -509,7 +534,9 @@ mod tests {
     #[test]
     fn the_running_total_follows_the_table_and_the_names() {
         let mut table = table([lock("a/1", "k", 0), lock("b/1", "k", 60_000), lock("c/1", "l", 0)]);
-        for (names, dt_ms) in [(["a", "d"], 0), (["b", "d"], 0), (["a", "d"], 10_000), (["c", "d"], 60_000)] {
+        for (names, dt_ms) in
+            [(["a", "d"], 0), (["b", "d"], 0), (["a", "d"], 10_000), (["c", "d"], 60_000)]
+        {
             let names = Arc::new(names.map(str::to_owned).into());
             table.name_principals(&names);
             let commands = vec![lock("d/1", &format!("m{dt_ms}"), 0), lock("none", "k", 1_000)];
@@ -517,7 +544,10 @@ mod tests {
                 table.begin(batch).expect("a supported version");
                 while !table.step(100, &mut Vec::new()) {}
             }
-            assert_eq!(table.all_but_named(&names), table.all_but(names.iter().map(String::as_str)));
+            assert_eq!(
+                table.all_but_named(&names),
+                table.all_but(names.iter().map(String::as_str))
+            );
             assert_ne!(table.all_but_named(&names), table.all_but(std::iter::empty()));
         }
     }
@@ -532,7 +562,9 @@ mod tests {
         let (mut all, mut next): (Vec<String>, Option<WaitedForPlace>) = (Vec::new(), None);
         loop {
             let (found, more) = table.waited_for("", next, 2, 1);
-            all.extend(found.iter().map(|(cursor, lock)| format!("{} {}", cursor.name, lock.queue_length)));
+            all.extend(
+                found.iter().map(|(cursor, lock)| format!("{} {}", cursor.name, lock.queue_length)),
+            );
             next = more;
             if next.is_none() {
                 break;

@@ -93,7 +93,11 @@ pub(crate) fn read_request(body: &[u8]) -> Result<(Sequence, Request), DecodeErr
     Ok((sequence, Request { session, ticket, names, mode, metadata, arguments, state, run }))
 }
 
-pub(crate) fn write_finished(out: &mut Vec<u8>, (session, ticket): (SessionId, Ticket), finished: &Finished) {
+pub(crate) fn write_finished(
+    out: &mut Vec<u8>,
+    (session, ticket): (SessionId, Ticket),
+    finished: &Finished,
+) {
     message(out, chunk::FINISHED, |out| {
         session.put(out, 1);
         ticket.put(out, 2);
@@ -146,7 +150,10 @@ const CAUSES: [ReleaseCause; 6] = [
 
 impl Field for ReleaseCause {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
-        let at = CAUSES.iter().position(|cause| cause == self).expect("a forgotten ticket has no record");
+        let at = CAUSES
+            .iter()
+            .position(|cause| cause == self)
+            .expect("a forgotten ticket has no record");
         (at as u64 + 1).write(out, tag);
     }
 

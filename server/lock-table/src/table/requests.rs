@@ -49,7 +49,12 @@ impl LockTable {
     }
 
     /// Adds a request and updates the indexes. Its sequence number must be higher than all others.
-    pub(crate) fn insert_request(&mut self, sequence: Sequence, mut request: Request, entered: Entered) {
+    pub(crate) fn insert_request(
+        &mut self,
+        sequence: Sequence,
+        mut request: Request,
+        entered: Entered,
+    ) {
         let (mode, state) = (request.mode, request.state);
         if entered == Entered::NotYet {
             for name in request.names.as_mut_slice() {
@@ -81,7 +86,8 @@ impl LockTable {
         ended: Option<&EndingSession>,
     ) -> Box<Request> {
         let request = self.requests.remove(sequence).expect("the caller found it");
-        let revoked = if self.revocations.len() > 0 { self.revocations.remove(sequence) } else { None };
+        let revoked =
+            if self.revocations.len() > 0 { self.revocations.remove(sequence) } else { None };
         let how = revoked.map_or(how, |revoked| HoldEnd::Revoked(revoked.revocation));
         self.records_bytes -= request.memory_bytes();
         self.live.remove(request.session, request.ticket);
@@ -153,7 +159,13 @@ impl LockTable {
 
     /// Adds a request to one of its locks. Replaces `name` by a clone of the lock's own name, so that all
     /// requests share one copy in memory.
-    fn enter_lock(&mut self, name: &mut Name, sequence: Sequence, mode: LockMode, state: RequestState) {
+    fn enter_lock(
+        &mut self,
+        name: &mut Name,
+        sequence: Sequence,
+        mode: LockMode,
+        state: RequestState,
+    ) {
         let requests = &self.requests;
         match (self.locks.entry(name.clone()), state) {
             (Entry::Vacant(entry), RequestState::Held { .. }) => {
@@ -276,7 +288,10 @@ impl Live {
     }
 
     /// All of a session's tickets, in ascending order.
-    pub(crate) fn of(&self, session: SessionId) -> impl Iterator<Item = (Ticket, Sequence)> + use<'_> {
+    pub(crate) fn of(
+        &self,
+        session: SessionId,
+    ) -> impl Iterator<Item = (Ticket, Sequence)> + use<'_> {
         self.from(session, Ticket::default())
     }
 
@@ -304,7 +319,8 @@ impl SessionTickets {
     fn insert(&mut self, ticket: Ticket, sequence: Sequence) {
         match self {
             Self::One(first, of_first) => {
-                let mut row = TicketRow { entries: VecDeque::from([(*first, *of_first)]), holes: 0 };
+                let mut row =
+                    TicketRow { entries: VecDeque::from([(*first, *of_first)]), holes: 0 };
                 row.insert(ticket, sequence);
                 *self = Self::Many(Box::new(row));
             }

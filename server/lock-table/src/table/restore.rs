@@ -82,7 +82,11 @@ impl Restore {
             chunk::FINISHED => {
                 let (key, finished) = records::read_finished(value.bytes()?)?;
                 if self.table.sessions.get(key.0).is_none() {
-                    return Err(inconsistent("finished ticket", key.1.get(), "belongs to no session"));
+                    return Err(inconsistent(
+                        "finished ticket",
+                        key.1.get(),
+                        "belongs to no session",
+                    ));
                 }
                 self.table.insert_finished(key, finished);
             }
@@ -114,7 +118,9 @@ impl Restore {
         let TableHeader { record_counts, revocation_count, .. } = &mut table.header;
         let announced = (std::mem::take(record_counts), std::mem::take(revocation_count));
         if announced != table.record_counts() {
-            return Err(DecodeError::Inconsistent("the record counts do not match the header".to_owned()));
+            return Err(DecodeError::Inconsistent(
+                "the record counts do not match the header".to_owned(),
+            ));
         }
         table.check_records().map_err(DecodeError::Inconsistent)?;
         Ok(table)
@@ -142,10 +148,13 @@ impl Restore {
             return Err("is out of order");
         }
         let session = table.sessions.get(request.session).ok_or("belongs to no session")?;
-        let (is_unary, highest) = (matches!(session.kind, SessionKind::Unary { .. }), session.highest);
+        let (is_unary, highest) =
+            (matches!(session.kind, SessionKind::Unary { .. }), session.highest);
         // A session's tickets usually appear in ascending order. One that is the highest so far cannot be a duplicate, so skip
         // the lookup.
-        if !highest.is_below(request.ticket) && table.live.get(request.session, request.ticket).is_some() {
+        if !highest.is_below(request.ticket)
+            && table.live.get(request.session, request.ticket).is_some()
+        {
             return Err("has a duplicate ticket");
         }
         if let LockMode::Permits { permits, capacity } = request.mode
@@ -159,7 +168,8 @@ impl Restore {
             false => Entered::NotYet,
         };
         if entered == Entered::NotYet {
-            let mut locks = request.names.as_slice().iter().filter_map(|name| table.locks.get(name));
+            let mut locks =
+                request.names.as_slice().iter().filter_map(|name| table.locks.get(name));
             if is_held && locks.any(|lock| !table.is_compatible(lock, request.mode)) {
                 return Err("conflicts with another holder");
             }
@@ -198,7 +208,13 @@ mod tests {
         let by = || Owner::new("ops").expect("a valid owner");
         let revoke = |text, token| {
             let reason = crate::RevokeReason::new("stuck").ok();
-            Command::Revoke { name: name(text), token: Token::new(token), at_once: false, by: by(), reason }
+            Command::Revoke {
+                name: name(text),
+                token: Token::new(token),
+                at_once: false,
+                by: by(),
+                reason,
+            }
         };
         let finish = Command::UnaryUnlock {
             owner: Owner::new("eve").expect("a valid owner"),
@@ -327,7 +343,8 @@ mod tests {
     #[test]
     fn a_finished_ticket_without_a_session_is_rejected() {
         let table = table();
-        let (key, finished) = table.finished.iter().next().expect("an unacknowledged finished ticket");
+        let (key, finished) =
+            table.finished.iter().next().expect("an unacknowledged finished ticket");
         let mut early = Vec::new();
         let header = TableHeader { record_counts: [0, 0, 1, 0], ..table.header.clone() };
         header.put(&mut early, chunk::HEADER);
@@ -338,10 +355,14 @@ mod tests {
 
     #[test]
     fn an_arguments_hash_of_zero_is_rejected() {
-        let rejection = |finished: &[u8]| records::read_finished(finished).expect_err("rejected").to_string();
+        let rejection =
+            |finished: &[u8]| records::read_finished(finished).expect_err("rejected").to_string();
         let mut finished = Vec::new();
         1_u64.put(&mut finished, 3);
-        assert!(records::read_finished(&finished).is_ok(), "valid for a ticket canceled before its acquire");
+        assert!(
+            records::read_finished(&finished).is_ok(),
+            "valid for a ticket canceled before its acquire"
+        );
         // Append field 4 (`arguments`) with an explicit value of 0.
         finished.extend([0x21, 0, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(rejection(&finished), "invalid value for arguments");

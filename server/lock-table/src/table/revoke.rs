@@ -118,7 +118,9 @@ impl LockTable {
             index.insert(holder, sequence);
         }
         self.principals.revoked = index;
-        has_room.then_some(()).ok_or(Rejection::LimitReached { what: "revoked locks of one holder", max })
+        has_room
+            .then_some(())
+            .ok_or(Rejection::LimitReached { what: "revoked locks of one holder", max })
     }
 
     /// The principal in a request's owner name (`principal/…`), or the whole owner name if it has no such prefix.
@@ -174,16 +176,24 @@ impl LockTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Batch, CallId, Command, Limits, LockMode, Metadata, Owner, Restore, Settings, Ttl};
+    use crate::{
+        Batch, CallId, Command, Limits, LockMode, Metadata, Owner, Restore, Settings, Ttl,
+    };
 
     /// Applies the commands, and returns how many were rejected.
-    fn rejected(table: &mut LockTable, rules: u32, commands: impl IntoIterator<Item = Command>) -> usize {
+    fn rejected(
+        table: &mut LockTable,
+        rules: u32,
+        commands: impl IntoIterator<Item = Command>,
+    ) -> usize {
         let mut out = Vec::new();
         table
             .begin(Batch { rules, commands: commands.into_iter().collect(), ..Batch::new(0) })
             .expect("a supported version");
         while !table.step(usize::MAX, &mut out) {}
-        out.iter().filter(|it| matches!(it, Output::Outcome { outcome: Outcome::Rejected(_), .. })).count()
+        out.iter()
+            .filter(|it| matches!(it, Output::Outcome { outcome: Outcome::Rejected(_), .. }))
+            .count()
     }
 
     fn name(token: u64) -> Name {
@@ -236,10 +246,14 @@ mod tests {
             restore.push(&chunk).expect("just written");
         }
         for mut table in [restore.finish().expect("complete"), live, upgraded] {
-            let mut is_rejected = |token, at_once| rejected(&mut table, 3, [revoke(token, at_once)]) == 1;
+            let mut is_rejected =
+                |token, at_once| rejected(&mut table, 3, [revoke(token, at_once)]) == 1;
             assert!(is_rejected(REVOCATIONS_MAX + 1, false));
             assert!(!is_rejected(REVOCATIONS_MAX + 3, false), "another holder");
-            assert!(!is_rejected(1, true) && !is_rejected(REVOCATIONS_MAX + 1, false), "one has ended");
+            assert!(
+                !is_rejected(1, true) && !is_rejected(REVOCATIONS_MAX + 1, false),
+                "one has ended"
+            );
             assert!(is_rejected(REVOCATIONS_MAX + 2, false));
         }
     }

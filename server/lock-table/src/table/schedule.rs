@@ -50,7 +50,11 @@ impl LockTable {
     }
 
     /// Returns the lock's done mark if `run` is due and may therefore replace it.
-    pub(crate) fn mark_to_replace(&self, name: &Name, run: Option<&ScheduledRun>) -> Option<Sequence> {
+    pub(crate) fn mark_to_replace(
+        &self,
+        name: &Name,
+        run: Option<&ScheduledRun>,
+    ) -> Option<Sequence> {
         let run = run?;
         let mark = self.done_mark(name)?;
         run.is_due_after(self.request(mark).run.as_deref()?).then_some(mark)
@@ -62,7 +66,12 @@ impl LockTable {
     }
 
     /// Records an [`EarlyRun`] if `owner`'s `run` is about to replace `mark` before the mark's own minimum gap has passed.
-    pub(crate) fn note_if_early(&mut self, mark: Sequence, owner: Option<Owner>, run: Option<ScheduledRun>) {
+    pub(crate) fn note_if_early(
+        &mut self,
+        mark: Sequence,
+        owner: Option<Owner>,
+        run: Option<ScheduledRun>,
+    ) {
         let marked = self.request(mark);
         if let (Some(owner), Some(run)) = (owner, run)
             && let (Some(&mark_run), Some(token)) = (marked.run.as_deref(), marked.token())
@@ -86,7 +95,9 @@ impl LockTable {
     /// The time from the start of the run that set this lock's done mark to the start of `run`; 0 if there is no mark or no
     /// `run`.
     pub(crate) fn last_run_ms(&self, name: &Name, run: Option<&ScheduledRun>) -> u64 {
-        let Some((run, mark)) = run.and_then(|run| Some((run, self.request(self.done_mark(name)?)))) else {
+        let Some((run, mark)) =
+            run.and_then(|run| Some((run, self.request(self.done_mark(name)?))))
+        else {
             return 0;
         };
         let started_ms = match &mark.run {

@@ -47,7 +47,11 @@ impl Deadlines {
 }
 
 impl LockTable {
-    pub(crate) fn configure(&mut self, settings: Settings, token_start: Token) -> Result<Outcome, Rejection> {
+    pub(crate) fn configure(
+        &mut self,
+        settings: Settings,
+        token_start: Token,
+    ) -> Result<Outcome, Rejection> {
         if self.header.settings.is_some() {
             return Ok(Outcome::AlreadyConfigured);
         }
@@ -88,7 +92,8 @@ impl LockTable {
             Some(session) => *session,
             None => {
                 self.check_owner(&owner)?;
-                let kind = SessionKind::Stream(StreamSession { secret, number, acked: Ticket::default() });
+                let kind =
+                    SessionKind::Stream(StreamSession { secret, number, acked: Ticket::default() });
                 self.create_session(kind, owner, ttl, self.header.now.after(ttl.get()))?
             }
         };
@@ -111,8 +116,11 @@ impl LockTable {
         let new_ttl = ttl.filter(|ttl| found.is_some_and(|session| session.ttl != *ttl));
         let event = match found.map(|session| &session.kind) {
             None => Event::RenewalUnknown { session },
-            Some(SessionKind::Stream(_)) => match new_ttl.map_or(Ok(()), |ttl| self.check_ttl(ttl)) {
-                Ok(()) => Event::Renewed { session, number: self.renew_stream(session, number, ttl) },
+            Some(SessionKind::Stream(_)) => match new_ttl.map_or(Ok(()), |ttl| self.check_ttl(ttl))
+            {
+                Ok(()) => {
+                    Event::Renewed { session, number: self.renew_stream(session, number, ttl) }
+                }
                 Err(rejection) => Event::RenewalRejected { session, rejection },
             },
             // While a unary call waits, the server that executes it renews its lease. After the grant, only the caller can.
@@ -130,10 +138,17 @@ impl LockTable {
         match due {
             Due::Session(session) => {
                 let is_done = matches!(self.session(session).kind, SessionKind::Done);
-                self.end_session(session, if is_done { EndCause::Reopened } else { EndCause::Expired });
+                self.end_session(
+                    session,
+                    if is_done { EndCause::Reopened } else { EndCause::Expired },
+                );
             }
-            Due::Request(sequence) if self.request(sequence).is_queued() => self.end_wait(sequence, out),
-            Due::Request(sequence) if self.is_revocation_due(sequence) => self.end_revoked(sequence, out),
+            Due::Request(sequence) if self.request(sequence).is_queued() => {
+                self.end_wait(sequence, out)
+            }
+            Due::Request(sequence) if self.is_revocation_due(sequence) => {
+                self.end_revoked(sequence, out)
+            }
             Due::Request(sequence) => self.end_unconfirmed(sequence, out),
         }
     }
@@ -193,8 +208,10 @@ impl LockTable {
                 self.unary.remove(&UnaryKey { name, owner: session.owner, request_id });
             }
             SessionKind::Done => {
-                let request =
-                    self.live.get(id, ONLY_TICKET).expect("requests are removed after their session");
+                let request = self
+                    .live
+                    .get(id, ONLY_TICKET)
+                    .expect("requests are removed after their session");
                 self.done_bytes -= self.request(request).memory_bytes();
                 self.done -= 1;
             }
@@ -218,7 +235,12 @@ impl LockTable {
     /// Renews a stream session, and returns its highest renewal number. Clients number their renewals, which can arrive out of
     /// order. A renewal that arrives after a newer one still renews the lease. But it neither changes the TTL nor shortens the
     /// lease, because the client relies on the newer renewal.
-    fn renew_stream(&mut self, id: SessionId, number: RenewalNumber, ttl: Option<Ttl>) -> RenewalNumber {
+    fn renew_stream(
+        &mut self,
+        id: SessionId,
+        number: RenewalNumber,
+        ttl: Option<Ttl>,
+    ) -> RenewalNumber {
         let now = self.header.now;
         let session = self.session_mut(id);
         let SessionKind::Stream(stream) = &mut session.kind else {

@@ -68,7 +68,9 @@ impl LockTable {
                 Ok(Outcome::Finished { session, ticket, how })
             }
             TicketState::Open(_) | TicketState::Finished(_) => Err(Rejection::RequestIdReused),
-            TicketState::Forgotten => Ok(Outcome::Finished { session, ticket, how: ReleaseCause::Forgotten }),
+            TicketState::Forgotten => {
+                Ok(Outcome::Finished { session, ticket, how: ReleaseCause::Forgotten })
+            }
             TicketState::New => self.acquire_new(info, request, wait),
         }
     }
@@ -265,7 +267,12 @@ impl LockTable {
     }
 
     /// Forcibly ends a hold of a stream session, and notifies the client.
-    pub(crate) fn take_back(&mut self, sequence: Sequence, how: ReleaseCause, out: &mut Vec<Output>) {
+    pub(crate) fn take_back(
+        &mut self,
+        sequence: Sequence,
+        how: ReleaseCause,
+        out: &mut Vec<Output>,
+    ) {
         let Request { session, ticket, .. } = *self.request(sequence);
         out.push(Output::Event(Event::TakenBack { session, ticket, how }));
         self.finish_request(sequence, how);
@@ -293,7 +300,13 @@ impl LockTable {
         match request.token() {
             Some(token) => {
                 let remaining_ms = self.remaining_ms(session);
-                Outcome::Granted { session, ticket, token, remaining_ms, version: LeaseVersion::NONE }
+                Outcome::Granted {
+                    session,
+                    ticket,
+                    token,
+                    remaining_ms,
+                    version: LeaseVersion::NONE,
+                }
             }
             None => Outcome::Queued { session, ticket, place: self.queue_position(sequence) },
         }
@@ -304,7 +317,13 @@ impl LockTable {
         let record = self.sessions.get(session)?;
         let SessionKind::Stream(stream) = &record.kind else { return None };
         let (deadline, lock_count) = (record.deadline, u64::from(record.lock_count));
-        Some(SessionInfo { session, deadline, lock_count, highest: record.highest, acked: stream.acked })
+        Some(SessionInfo {
+            session,
+            deadline,
+            lock_count,
+            highest: record.highest,
+            acked: stream.acked,
+        })
     }
 
     /// Advances the session's acknowledged ticket. The records of finished tickets below it are removed incrementally, but
@@ -323,7 +342,8 @@ impl LockTable {
 
     /// Whether an acquire with this ticket would be a new request. Always `false` if the session no longer exists.
     pub(crate) fn is_new(&self, session: SessionId, ticket: Ticket) -> bool {
-        self.session_info(session).is_some_and(|info| matches!(self.find(info, ticket), TicketState::New))
+        self.session_info(session)
+            .is_some_and(|info| matches!(self.find(info, ticket), TicketState::New))
     }
 
     fn find(&self, info: SessionInfo, ticket: Ticket) -> TicketState {

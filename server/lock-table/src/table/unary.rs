@@ -14,8 +14,8 @@ use crate::limits::check_len;
 use crate::outcome::{ContentionKind, EndCause, Outcome};
 use crate::session::{ArgumentsHash, Names, ONLY_TICKET, Request, RequestState, SessionKind};
 use crate::types::{
-    CallId, LeaseVersion, LockMode, Metadata, Name, Owner, Rejection, RequestId, ScheduledRun, Sequence,
-    SessionId, Token, Ttl,
+    CallId, LeaseVersion, LockMode, Metadata, Name, Owner, Rejection, RequestId, ScheduledRun,
+    Sequence, SessionId, Token, Ttl,
 };
 
 /// The lease of a waiting unary call, renewed by the server that executes the call. If that server fails, the call leaves the
@@ -71,7 +71,11 @@ pub(crate) struct UnaryArguments {
 }
 
 impl LockTable {
-    pub(crate) fn unary_lock(&mut self, key: UnaryKey, asked: UnaryArguments) -> Result<Outcome, Rejection> {
+    pub(crate) fn unary_lock(
+        &mut self,
+        key: UnaryKey,
+        asked: UnaryArguments,
+    ) -> Result<Outcome, Rejection> {
         let UnaryArguments { mode, ttl, wait_ms, call, .. } = asked;
         self.check_ttl(ttl)?;
         let wait_ms_max = self.limits().wait_ms_max;
@@ -86,7 +90,8 @@ impl LockTable {
         let (sequence, request) = self.unary_request(session);
         // A retry normally replaces the metadata. But after an `Annotate`, this call may be a delayed duplicate with outdated
         // metadata, so keep what is stored.
-        let metadata = if self.annotation(session) > 0 { request.metadata.clone() } else { asked.metadata };
+        let metadata =
+            if self.annotation(session) > 0 { request.metadata.clone() } else { asked.metadata };
         if request.mode != mode {
             return Err(Rejection::RequestIdReused);
         }
@@ -115,8 +120,9 @@ impl LockTable {
         // the request is still queued, a retry becomes that call: the earlier calls have lost their connections without receiving
         // a grant. Only a call with a request ID counts as a retry, because calls without one could come from different callers.
         // Any other second call clears the stored ID, so that neither caller can cancel a request that the other relies on.
-        let is_retry =
-            self.request(sequence).is_queued() && key.request_id.is_some() && self.rules() >= RULES_OF_WAITS;
+        let is_retry = self.request(sequence).is_queued()
+            && key.request_id.is_some()
+            && self.rules() >= RULES_OF_WAITS;
         // Detect a second call for the same request. A server that proposes its call again after a grant reuses the call ID, and
         // so does not count.
         let is_another = match &mut self.session_mut(session).kind {
@@ -139,7 +145,11 @@ impl LockTable {
         })
     }
 
-    fn unary_lock_new(&mut self, key: UnaryKey, asked: UnaryArguments) -> Result<Outcome, Rejection> {
+    fn unary_lock_new(
+        &mut self,
+        key: UnaryKey,
+        asked: UnaryArguments,
+    ) -> Result<Outcome, Rejection> {
         let UnaryArguments { mode, metadata, ttl, wait_ms, call, run } = asked;
         if let Some(id) = &key.request_id
             && self.finished_ids.contains(IdHash::of(&key.owner, &key.name, id))
@@ -164,7 +174,9 @@ impl LockTable {
         let (state, lease_ms) = match self.obstacle(names, mode, None) {
             None => (self.held_from_now(self.next_token()?), ttl.get()),
             Some(obstacle) if wait_ms == 0 || obstacle.kind == ContentionKind::Done => {
-                return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle, run.as_deref()) });
+                return Ok(Outcome::UnaryRefused {
+                    contention: self.contention(&obstacle, run.as_deref()),
+                });
             }
             Some(_) => {
                 self.check_queues(names)?;
@@ -174,12 +186,19 @@ impl LockTable {
         };
         self.check_room(0, names)?;
         let (name, request_id) = (key.name.clone(), key.request_id.clone());
-        let kind = SessionKind::Unary { name, request_id, call, version: LeaseVersion::NONE, annotation: 0 };
+        let kind = SessionKind::Unary {
+            name,
+            request_id,
+            call,
+            version: LeaseVersion::NONE,
+            annotation: 0,
+        };
         let names = Names::One(key.name.clone());
         let session = self.create_session(kind, key.owner.clone(), ttl, now.after(lease_ms))?;
         self.unary.insert(key, session, state);
         let arguments = ArgumentsHash::of_unary(&names, mode, &metadata);
-        let request = Request { session, ticket: ONLY_TICKET, names, mode, metadata, arguments, state, run };
+        let request =
+            Request { session, ticket: ONLY_TICKET, names, mode, metadata, arguments, state, run };
         self.add_request(sequence, request, Entered::NotYet);
         Ok(self.unary_outcome(sequence))
     }
@@ -213,12 +232,15 @@ impl LockTable {
     ) -> Result<Outcome, Rejection> {
         let Some((session, token)) = self.unary_held(&key, token)? else {
             // This may be a retry of an `Unlock` that marked the lock done, but whose response was lost.
-            if let Some(token) = token.filter(|token| keep.is_some() && self.is_done_by(&key, *token)) {
+            if let Some(token) =
+                token.filter(|token| keep.is_some() && self.is_done_by(&key, *token))
+            {
                 return Ok(Outcome::Unlocked { token });
             }
             // An `Unlock` can also cancel a wait. It must have a request ID, to identify which of the owner's calls to cancel. It
             // must not have a fencing token: a waiter has none yet, so a token refers to an earlier hold.
-            let names_a_wait = key.request_id.is_some() && token.is_none() && self.rules() >= RULES_OF_WAITS;
+            let names_a_wait =
+                key.request_id.is_some() && token.is_none() && self.rules() >= RULES_OF_WAITS;
             if let Some(session) = self.unary.queued.get(&key).copied().filter(|_| names_a_wait) {
                 self.end_session(session, EndCause::Closed);
             }
@@ -257,7 +279,8 @@ impl LockTable {
         if let Some(token) = token {
             return Ok(self.unary_holder(key, token).map(|session| (session, token)));
         }
-        let with_token = |session| self.unary_request(session).1.token().map(|token| (session, token));
+        let with_token =
+            |session| self.unary_request(session).1.token().map(|token| (session, token));
         if key.request_id.is_some() {
             return Ok(self.unary.held.get(key).copied().and_then(with_token));
         }
@@ -280,8 +303,8 @@ impl LockTable {
         let SessionKind::Unary { request_id, .. } = &session.kind else {
             return None;
         };
-        let is_meant =
-            session.owner == key.owner && (key.request_id.is_none() || key.request_id == *request_id);
+        let is_meant = session.owner == key.owner
+            && (key.request_id.is_none() || key.request_id == *request_id);
         is_meant.then_some(request.session)
     }
 
@@ -289,7 +312,8 @@ impl LockTable {
     pub(crate) fn holder_under(&self, name: &Name, token: Token) -> Option<Sequence> {
         // Holders are in the order of their tokens.
         let holder = self.locks.get(name)?;
-        let holder = holder.first_holder_not(|holder| self.request(holder).token() < Some(token))?;
+        let holder =
+            holder.first_holder_not(|holder| self.request(holder).token() < Some(token))?;
         (self.request(holder).token() == Some(token)).then_some(holder)
     }
 
@@ -330,7 +354,8 @@ impl LockTable {
 
     /// The only request of a unary session.
     pub(crate) fn unary_request(&self, session: SessionId) -> (Sequence, &Request) {
-        let sequence = self.live.get(session, ONLY_TICKET).expect("a unary session has its request");
+        let sequence =
+            self.live.get(session, ONLY_TICKET).expect("a unary session has its request");
         (sequence, self.request(sequence))
     }
 
@@ -339,6 +364,10 @@ impl LockTable {
         let SessionKind::Unary { name, request_id, .. } = &session.kind else {
             unreachable!("the caller has the id of a unary session")
         };
-        UnaryKey { name: name.clone(), owner: session.owner.clone(), request_id: request_id.clone() }
+        UnaryKey {
+            name: name.clone(),
+            owner: session.owner.clone(),
+            request_id: request_id.clone(),
+        }
     }
 }

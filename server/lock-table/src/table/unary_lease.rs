@@ -63,13 +63,15 @@ impl LockTable {
     pub fn unary_lease(&self, owner: &Owner, name: &Name) -> Option<(Ttl, u64)> {
         let first = UnaryKey { name: name.clone(), owner: owner.clone(), request_id: None };
         let (key, session) = self.unary.held.range(first..).next()?;
-        let lease = self.sessions.get(*session).filter(|_| key.name == *name && key.owner == *owner)?;
+        let lease =
+            self.sessions.get(*session).filter(|_| key.name == *name && key.owner == *owner)?;
         Some((lease.ttl, lease.deadline.since(self.header.now)))
     }
 
     /// The current lease version of the unary lock with this fencing token, or [`LeaseVersion::NONE`].
     pub fn lease_version(&self, name: &Name, token: Token) -> LeaseVersion {
-        let session = self.holder_under(name, token).map(|holder| self.session(self.request(holder).session));
+        let session =
+            self.holder_under(name, token).map(|holder| self.session(self.request(holder).session));
         match session.map(|session| &session.kind) {
             Some(SessionKind::Unary { version, .. }) => *version,
             _ => LeaseVersion::NONE,

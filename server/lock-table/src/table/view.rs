@@ -12,8 +12,8 @@ use crate::lock::Lock;
 use crate::outcome::RevokedHold;
 use crate::session::{Request, SessionKind};
 use crate::types::{
-    LockMode, Metadata, Name, Owner, RenewalNumber, RevocationCause, ScheduledRun, Secret, Sequence,
-    SessionId, Ticket, Token, Ttl,
+    LockMode, Metadata, Name, Owner, RenewalNumber, RevocationCause, ScheduledRun, Secret,
+    Sequence, SessionId, Ticket, Token, Ttl,
 };
 
 /// A lock's holders and waiters.
@@ -109,11 +109,13 @@ impl LockTable {
             return LockView::default();
         };
         let first = lock.first_holder_not(|holder| self.request(holder).token() <= Some(token));
-        let holders =
-            first.into_iter().flat_map(|first| lock.holders().skip_while(move |holder| *holder < first));
+        let holders = first
+            .into_iter()
+            .flat_map(|first| lock.holders().skip_while(move |holder| *holder < first));
         let holders = holders.take(max).filter_map(|holder| self.holder_view(holder));
         let remaining = lock.queue().len().saturating_sub(position as usize);
-        let queue = lock.queue().iter().enumerate().skip(position as usize).take(max.min(remaining));
+        let queue =
+            lock.queue().iter().enumerate().skip(position as usize).take(max.min(remaining));
         let waiters = queue.filter_map(|(ahead, waiter)| self.waiter_view(waiter, ahead));
         LockView {
             holders: holders.collect(),
@@ -175,7 +177,8 @@ impl LockTable {
         };
         let held = looked_at.into_iter().filter_map(|(name, lock)| {
             let line = self.summary(name, lock)?;
-            match lock.holders().rev().take(HOLDERS_COMPARED).find(|holder| matches_owner(*holder)) {
+            match lock.holders().rev().take(HOLDERS_COMPARED).find(|holder| matches_owner(*holder))
+            {
                 Some(matching) => Some(LockLine { holder: self.holder_view(matching), ..line }),
                 None => Some(line).filter(|line| line.holder_count as usize > HOLDERS_COMPARED),
             }
@@ -184,7 +187,11 @@ impl LockTable {
     }
 
     /// The lock names that begin with `prefix`, in order, starting after the name `after`.
-    pub fn names<'a>(&'a self, prefix: &'a str, after: Option<&str>) -> impl Iterator<Item = &'a Name> {
+    pub fn names<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = &'a Name> {
         self.with_prefix(prefix, after).map(|(name, _)| name)
     }
 
@@ -234,7 +241,11 @@ impl LockTable {
 
     /// How many requests wait for a lock. Can be called in the middle of a batch.
     pub fn queue_length(&self, name: &Name) -> usize {
-        if self.waiters == 0 { 0 } else { self.locks.get(name).map_or(0, |lock| lock.queue().len()) }
+        if self.waiters == 0 {
+            0
+        } else {
+            self.locks.get(name).map_or(0, |lock| lock.queue().len())
+        }
     }
 
     /// If this command releases a unary lock, the session of the first waiter. Can be called in the middle of a batch.
@@ -246,7 +257,11 @@ impl LockTable {
             return None;
         }
         let waiter = self.locks.get(name)?.queue().first()?;
-        let key = || UnaryKey { name: name.clone(), owner: owner.clone(), request_id: request_id.clone() };
+        let key = || UnaryKey {
+            name: name.clone(),
+            owner: owner.clone(),
+            request_id: request_id.clone(),
+        };
         let releases = match token {
             Some(token) => self.holder_under(name, *token).is_some(),
             None => self.unary.held.contains_key(&key()),
@@ -260,16 +275,25 @@ impl LockTable {
         let (mut held, mut revoked, mut queued) = (Vec::new(), Vec::new(), Vec::new());
         for (ticket, sequence) in self.live.of(session) {
             if self.revocations.get(sequence).is_some() {
-                revoked.push(self.revoked_hold(&self.request(sequence).names.as_slice()[0], sequence));
+                revoked
+                    .push(self.revoked_hold(&self.request(sequence).names.as_slice()[0], sequence));
             }
             match self.request(sequence).token() {
                 Some(token) => held.push((ticket, token)),
                 None => queued.push((ticket, self.queue_position(sequence))),
             }
         }
-        let finished = self.finished.range((session, stream.acked)..=(session, Ticket::new(u64::MAX)));
+        let finished =
+            self.finished.range((session, stream.acked)..=(session, Ticket::new(u64::MAX)));
         let finished = finished.map(|((_, ticket), _)| ticket).collect();
-        Some(SessionView { held, revoked, queued, finished, acked: stream.acked, number: stream.number })
+        Some(SessionView {
+            held,
+            revoked,
+            queued,
+            finished,
+            acked: stream.acked,
+            number: stream.number,
+        })
     }
 
     fn summary(&self, name: &Name, lock: &Lock) -> Option<LockLine> {
@@ -312,7 +336,9 @@ impl LockTable {
             return self.held_for_ms(request);
         }
         let left = self.remaining_ms(request.session);
-        self.revocations.get(sequence).map_or(left, |revoked| left.min(revoked.ends.since(self.now())))
+        self.revocations
+            .get(sequence)
+            .map_or(left, |revoked| left.min(revoked.ends.since(self.now())))
     }
 
     fn waiter_view(&self, sequence: Sequence, ahead: usize) -> Option<WaiterView> {

@@ -137,50 +137,68 @@ fn op() -> impl Strategy<Value = Op> {
     let (ticket, acked) = (0u64..9, prop_oneof![3 => Just(0u64), 1 => 0u64..6]);
     let id = prop::option::of(0u8..2);
     let token_back = || prop::option::of(0u64..5);
-    let open = (who.clone(), ttl(), 0u64..4).prop_map(|(who, ttl, number)| Op::Open { who, ttl, number });
+    let open =
+        (who.clone(), ttl(), 0u64..4).prop_map(|(who, ttl, number)| Op::Open { who, ttl, number });
     let close = pick.clone().prop_map(|pick| Op::Close { pick });
-    let acquire = (pick.clone(), ticket.clone(), names(), mode(), wait(), any::<bool>(), acked.clone())
-        .prop_map(|(pick, ticket, names, mode, wait, has_metadata, acked)| Op::Acquire {
-            pick,
-            ticket,
-            names,
-            mode,
-            wait,
-            has_metadata,
-            acked,
-        });
+    let acquire =
+        (pick.clone(), ticket.clone(), names(), mode(), wait(), any::<bool>(), acked.clone())
+            .prop_map(|(pick, ticket, names, mode, wait, has_metadata, acked)| Op::Acquire {
+                pick,
+                ticket,
+                names,
+                mode,
+                wait,
+                has_metadata,
+                acked,
+            });
     let retry = (0u64..40, acked.clone()).prop_map(|(pick, acked)| Op::Retry { pick, acked });
-    let cancel = (pick.clone(), ticket.clone(), acked.clone()).prop_map(|(pick, ticket, acked)| Op::Cancel {
-        pick,
-        ticket,
-        acked,
-    });
+    let cancel = (pick.clone(), ticket.clone(), acked.clone())
+        .prop_map(|(pick, ticket, acked)| Op::Cancel { pick, ticket, acked });
     // `keep` marks a released lock as done for this many milliseconds. Some values are below the minimum, and are rejected.
     let keep = || prop::option::weighted(0.2, 900u64..6_000);
     let release =
-        (pick.clone(), ticket.clone(), prop::option::weighted(0.2, 0u64..4), acked, keep()).prop_map(
-            |(pick, ticket, token_back, acked, keep)| Op::Release { pick, ticket, token_back, acked, keep },
-        );
+        (pick.clone(), ticket.clone(), prop::option::weighted(0.2, 0u64..4), acked, keep())
+            .prop_map(|(pick, ticket, token_back, acked, keep)| Op::Release {
+                pick,
+                ticket,
+                token_back,
+                acked,
+                keep,
+            });
     let annotate = (pick, ticket).prop_map(|(pick, ticket)| Op::Annotate { pick, ticket });
     let revoke = (name.clone(), 0u64..6, prop::bool::weighted(0.3))
         .prop_map(|(name, token_back, at_once)| Op::Revoke { name, token_back, at_once });
     let wait_ms = prop_oneof![Just(0u64), 1u64..4000];
     let lock = (who.clone(), name.clone(), id.clone(), ttl(), wait_ms, mode(), 0u64..3).prop_map(
-        |(who, name, id, ttl, wait_ms, mode, call)| Op::Lock { who, name, id, ttl, wait_ms, mode, call },
+        |(who, name, id, ttl, wait_ms, mode, call)| Op::Lock {
+            who,
+            name,
+            id,
+            ttl,
+            wait_ms,
+            mode,
+            call,
+        },
     );
     let abandon = (who.clone(), name.clone(), id.clone(), 0u64..3)
         .prop_map(|(who, name, id, call)| Op::Abandon { who, name, id, call });
-    let unlock = (who.clone(), name.clone(), id, token_back(), keep())
-        .prop_map(|(who, name, id, token_back, keep)| Op::Unlock { who, name, id, token_back, keep });
+    let unlock = (who.clone(), name.clone(), id, token_back(), keep()).prop_map(
+        |(who, name, id, token_back, keep)| Op::Unlock { who, name, id, token_back, keep },
+    );
     let extend = (who, name, token_back(), prop::option::of(ttl()))
         .prop_map(|(who, name, token_back, ttl)| Op::Extend { who, name, token_back, ttl });
     let versioned = (0u64..6, ttl(), prop::bool::weighted(0.3), 0u64..2).prop_map(
-        |(pick, ttl, is_at_least, version_back)| Op::ExtendVersioned { pick, ttl, is_at_least, version_back },
+        |(pick, ttl, is_at_least, version_back)| Op::ExtendVersioned {
+            pick,
+            ttl,
+            is_at_least,
+            version_back,
+        },
     );
     let update = (0u64..6, 1u64..4).prop_map(|(pick, number)| Op::UnaryAnnotate { pick, number });
     let floor = (-2i64..3).prop_map(|above_last| Op::RaiseTokenFloor { above_last });
-    let narrow =
-        (5u64..12, 2u64..5).prop_map(|(sessions_max, locks_max)| Op::Narrow { sessions_max, locks_max });
+    let narrow = (5u64..12, 2u64..5)
+        .prop_map(|(sessions_max, locks_max)| Op::Narrow { sessions_max, locks_max });
     prop_oneof![
         4 => open,
         1 => close,
@@ -261,7 +279,8 @@ fn request_id(number: Option<u8>) -> Option<RequestId> {
 /// Builds a round's batch, resolving its sessions, tickets and fencing tokens against the model's current state.
 pub fn batch(round: &Round, model: &Model) -> Batch {
     let session = |pick: u64| model.some_session(pick);
-    let token = |back: Option<u64>| back.map(|back| Token::new(model.token_last().saturating_sub(back)));
+    let token =
+        |back: Option<u64>| back.map(|back| Token::new(model.token_last().saturating_sub(back)));
     let command = |op: &Op| match op.clone() {
         Op::Open { who, ttl, number } => Command::Open {
             secret: Secret::new([who; 16]),
@@ -293,7 +312,13 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
             let ticket = model.some_ticket(session, ticket);
             let current = model.token_of(session, ticket).unwrap_or_default();
             let token = token(token_back).unwrap_or(current);
-            Command::Release { session, ticket, token, acked: Ticket::new(acked), keep: keep.map(Ttl::new) }
+            Command::Release {
+                session,
+                ticket,
+                token,
+                acked: Ticket::new(acked),
+                keep: keep.map(Ttl::new),
+            }
         }
         Op::Annotate { pick, ticket } => {
             let session = session(pick);
@@ -303,9 +328,16 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
             Command::Annotate { session, ticket, token, metadata, acked: Ticket::default() }
         }
         Op::UnaryAnnotate { pick, number } => {
-            let (owner, name, _) = model.some_unary(pick).unwrap_or((owner(0), name(0), LeaseVersion::NONE));
+            let (owner, name, _) =
+                model.some_unary(pick).unwrap_or((owner(0), name(0), LeaseVersion::NONE));
             let metadata = Metadata::new([("step".to_owned(), number.to_string())].into());
-            Command::UnaryAnnotate { token: model.unary_token(&owner, &name), owner, name, metadata, number }
+            Command::UnaryAnnotate {
+                token: model.unary_token(&owner, &name),
+                owner,
+                name,
+                metadata,
+                number,
+            }
         }
         Op::Revoke { name: of, token_back, at_once } => Command::Revoke {
             name: name(of),
@@ -364,7 +396,10 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
             floor: Token::new(model.token_last().saturating_add_signed(above_last)),
         },
         Op::Narrow { sessions_max, locks_max } => Command::SetSettings {
-            settings: Settings { limits: Limits { sessions_max, locks_max, ..limits() }, voters: 3 },
+            settings: Settings {
+                limits: Limits { sessions_max, locks_max, ..limits() },
+                voters: 3,
+            },
         },
     };
     Batch {

@@ -15,7 +15,8 @@ impl<'a> LineArguments<'a> {
     }
 
     pub(super) fn number(&self, key: &str) -> Option<u64> {
-        self.text(key).map(|text| text.parse().unwrap_or_else(|_| panic!("{key}={text} is not a number")))
+        self.text(key)
+            .map(|text| text.parse().unwrap_or_else(|_| panic!("{key}={text} is not a number")))
     }
 
     pub(super) fn ms(&self, key: &str) -> Option<u64> {
@@ -36,11 +37,17 @@ impl<'a> LineArguments<'a> {
     pub(super) fn schedule(&self) -> Option<Box<JobSchedule>> {
         let period_ms = self.ms("every")?;
         let min_gap_ms = self.ms("gap").unwrap_or(period_ms * 5 / 6);
-        Some(Box::new(JobSchedule { period_ms, min_gap_ms, elapsed_ms: self.ms("elapsed").unwrap_or(0) }))
+        Some(Box::new(JobSchedule {
+            period_ms,
+            min_gap_ms,
+            elapsed_ms: self.ms("elapsed").unwrap_or(0),
+        }))
     }
 
     pub(super) fn metadata(&self) -> Metadata {
-        Metadata::new(self.text("meta").map(|text| ("note".to_owned(), expand(text))).into_iter().collect())
+        Metadata::new(
+            self.text("meta").map(|text| ("note".to_owned(), expand(text))).into_iter().collect(),
+        )
     }
 }
 

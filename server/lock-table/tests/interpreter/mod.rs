@@ -91,7 +91,8 @@ impl Interpreter {
     /// Runs the lines of a block, and returns the output lines.
     pub fn run_block(&mut self, lines: &[&str]) -> Vec<String> {
         let mut rendered = Vec::new();
-        let mut lines = lines.iter().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
+        let mut lines =
+            lines.iter().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
         while let Some(line) = lines.next() {
             let mut words: Vec<&str> = line.split_whitespace().collect();
             let verb = words.remove(0);
@@ -105,7 +106,8 @@ impl Interpreter {
                 continue;
             }
             rendered.extend(
-                self.line(verb, words).unwrap_or_else(|rejection| vec![format!("not built: {rejection}")]),
+                self.line(verb, words)
+                    .unwrap_or_else(|rejection| vec![format!("not built: {rejection}")]),
             );
         }
         rendered
@@ -132,13 +134,18 @@ impl Interpreter {
             let bytes = batch.encode();
             let decoded = Batch::decode(&bytes).expect("bytes just written");
             assert_eq!(&decoded, batch);
-            assert_eq!(&apply(&mut table, decoded, 1), outputs, "smaller steps changed the outputs");
+            assert_eq!(
+                &apply(&mut table, decoded, 1),
+                outputs,
+                "smaller steps changed the outputs"
+            );
         }
         assert!(table == self.table, "the replay produced a different table");
     }
 
     fn line(&mut self, verb: &str, mut words: Vec<&str>) -> Result<Vec<String>, Rejection> {
-        let has_subject = words.first().is_some_and(|word| verb == "settings" || !word.contains('='));
+        let has_subject =
+            words.first().is_some_and(|word| verb == "settings" || !word.contains('='));
         let subject = if has_subject { words.remove(0) } else { "" };
         let words = LineArguments(words);
         Ok(match verb {
@@ -154,8 +161,10 @@ impl Interpreter {
             }
             "resume" => {
                 let client = &self.sessions[subject];
-                let secret = if words.flag("stranger") { Secret::new([9; 16]) } else { client.secret };
-                let view = self.table.is_session(client.id, &secret).then(|| self.table.resume(client.id));
+                let secret =
+                    if words.flag("stranger") { Secret::new([9; 16]) } else { client.secret };
+                let view =
+                    self.table.is_session(client.id, &secret).then(|| self.table.resume(client.id));
                 vec![render::resumed(subject, view.flatten())]
             }
             "counts" => vec![render::counts(&self.table)],
@@ -197,7 +206,10 @@ impl Interpreter {
         for line in lines {
             let mut inner: Vec<&str> = line.split_whitespace().collect();
             let (verb, subject) = (inner.remove(0), inner.remove(0));
-            parts.push(self.part(verb, subject, &LineArguments(inner)).expect("a command that can be built"));
+            parts.push(
+                self.part(verb, subject, &LineArguments(inner))
+                    .expect("a command that can be built"),
+            );
         }
         let dt_ms = words.ms("dt").unwrap_or(0);
         let batch = Batch { renewals_complete: !words.flag("incomplete"), ..Batch::new(dt_ms) };
@@ -208,10 +220,13 @@ impl Interpreter {
         let count = words.number("count").expect("a count");
         let labels: Vec<String> = (1..=count).map(|number| format!("{prefix}{number}")).collect();
         let ttl = Ttl::new(words.ms("ttl").expect("a lease"));
-        let opens = labels.iter().map(|label| self.open(label, label, ttl, 1)).collect::<Result<_, _>>()?;
+        let opens =
+            labels.iter().map(|label| self.open(label, label, ttl, 1)).collect::<Result<_, _>>()?;
         self.run_parts(Batch::new(0), opens);
-        let acquires =
-            labels.iter().map(|label| self.part("acquire", label, words)).collect::<Result<_, _>>()?;
+        let acquires = labels
+            .iter()
+            .map(|label| self.part("acquire", label, words))
+            .collect::<Result<_, _>>()?;
         Ok(self.run_parts(Batch::new(0), acquires))
     }
 
@@ -236,8 +251,9 @@ impl Interpreter {
         for output in &outputs {
             self.remember(output, labels);
         }
-        let rendered =
-            outputs.iter().map(|output| render::output(output, labels, &self.labels, &|id| self.ttl(id)));
+        let rendered = outputs
+            .iter()
+            .map(|output| render::output(output, labels, &self.labels, &|id| self.ttl(id)));
         render::shortened(rendered.collect())
     }
 

@@ -41,10 +41,15 @@ impl Interpreter {
                 let label = unary_label(&owner, &name, &request_id);
                 let session = self.labels.iter().find(|(_, known)| **known == label);
                 let session = *session.expect("a unary call that was queued or granted").0;
-                return Ok(Part::Renewal(Renewal { session, number: RenewalNumber::new(1), ttl: None }));
+                return Ok(Part::Renewal(Renewal {
+                    session,
+                    number: RenewalNumber::new(1),
+                    ttl: None,
+                }));
             }
             "acquire" => {
-                let names = words.text("name").unwrap_or("").split(',').filter(|name| !name.is_empty());
+                let names =
+                    words.text("name").unwrap_or("").split(',').filter(|name| !name.is_empty());
                 let names = names.map(|name| Name::new(&expand(name))).collect::<Result<_, _>>()?;
                 self.open_quietly(subject, ttl)?;
                 let client = self.sessions.get_mut(subject).expect("opened in the line above");
@@ -70,7 +75,8 @@ impl Interpreter {
                 self.ticket_command(verb, subject, words)
             }
             "revoke" => {
-                let newest = || self.table.get(subject, 1_000).holders.last().map(|holder| holder.token);
+                let newest =
+                    || self.table.get(subject, 1_000).holders.last().map(|holder| holder.token);
                 Command::Revoke {
                     name: Name::new(subject)?,
                     token: token.or_else(newest).unwrap_or_default(),
@@ -104,13 +110,15 @@ impl Interpreter {
             }
             "extend" => {
                 let (owner, name, _) = unary(self)?;
-                let (ttl, at_least) = (words.ms("ttl").map(Ttl::new), words.ms("at_least").map(Ttl::new));
+                let (ttl, at_least) =
+                    (words.ms("ttl").map(Ttl::new), words.ms("at_least").map(Ttl::new));
                 let version = LeaseVersion::new(words.number("version").unwrap_or(0));
                 Command::UnaryRenew { owner, name, token, ttl, at_least, version }
             }
             "update" => {
                 let (owner, name, _) = unary(self)?;
-                let (token, number) = (token.expect("a token"), words.number("number").expect("a number"));
+                let (token, number) =
+                    (token.expect("a token"), words.number("number").expect("a number"));
                 Command::UnaryAnnotate { owner, name, token, metadata: words.metadata(), number }
             }
             "floor" => Command::RaiseTokenFloor { floor: token.expect("a token") },
@@ -127,13 +135,14 @@ impl Interpreter {
         let label = match &command {
             Command::UnaryLock { owner, name, request_id, .. }
             | Command::UnaryAbandon { owner, name, request_id, .. }
-            | Command::UnaryUnlock { owner, name, request_id, .. } => unary_label(owner, name, request_id),
-            Command::UnaryRenew { owner, name, .. } | Command::UnaryAnnotate { owner, name, .. } => {
-                unary_label(owner, name, &None)
+            | Command::UnaryUnlock { owner, name, request_id, .. } => {
+                unary_label(owner, name, request_id)
             }
-            Command::Configure { .. } | Command::SetSettings { .. } | Command::RaiseTokenFloor { .. } => {
-                "cluster".to_owned()
-            }
+            Command::UnaryRenew { owner, name, .. }
+            | Command::UnaryAnnotate { owner, name, .. } => unary_label(owner, name, &None),
+            Command::Configure { .. }
+            | Command::SetSettings { .. }
+            | Command::RaiseTokenFloor { .. } => "cluster".to_owned(),
             Command::Acquire { ticket, .. } if ticket.get() != 1 => format!("{subject}/{ticket}"),
             _ => subject.to_owned(),
         };
@@ -154,7 +163,13 @@ impl Interpreter {
                 let keep = words.ms("keep").map(Ttl::new);
                 match verb {
                     "release" => Command::Release { session, ticket, token, acked, keep },
-                    _ => Command::Annotate { session, ticket, token, metadata: words.metadata(), acked },
+                    _ => Command::Annotate {
+                        session,
+                        ticket,
+                        token,
+                        metadata: words.metadata(),
+                        acked,
+                    },
                 }
             }
             _ => {

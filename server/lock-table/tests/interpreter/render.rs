@@ -14,7 +14,9 @@ pub fn output(
     sessions: &BTreeMap<SessionId, String>,
     ttl: &dyn Fn(SessionId) -> Option<u64>,
 ) -> String {
-    let name = |session: &SessionId| sessions.get(session).cloned().unwrap_or(format!("session {session}"));
+    let name = |session: &SessionId| {
+        sessions.get(session).cloned().unwrap_or(format!("session {session}"))
+    };
     let who = |session: &SessionId, ticket: &Ticket| match ticket.get() {
         1 => name(session),
         ticket => format!("{}/{ticket}", name(session)),
@@ -44,7 +46,9 @@ pub fn output(
                 Outcome::Granted { session, ticket, token, remaining_ms, version } => {
                     versioned(grant(session, ticket, token, remaining_ms), version)
                 }
-                Outcome::Queued { session, ticket, place: 1 } => format!("{}: queued", who(session, ticket)),
+                Outcome::Queued { session, ticket, place: 1 } => {
+                    format!("{}: queued", who(session, ticket))
+                }
                 Outcome::Queued { session, ticket, place } => {
                     format!("{}: queued position={place}", who(session, ticket))
                 }
@@ -96,10 +100,13 @@ pub fn output(
                 grant(session, ticket, token, remaining_ms) + pending
             }
             Event::WaitEnded { session, ticket, place, contention: why } => {
-                let why = why.as_ref().map_or(String::new(), |why| format!(", {}", contention(why)));
+                let why =
+                    why.as_ref().map_or(String::new(), |why| format!(", {}", contention(why)));
                 format!("{}: wait ended at position={place}{why}", who(session, ticket))
             }
-            Event::Revoked(hold) => format!("{}: {}", who(&hold.session, &hold.ticket), revoked(hold)),
+            Event::Revoked(hold) => {
+                format!("{}: {}", who(&hold.session, &hold.ticket), revoked(hold))
+            }
             Event::TakenBack { session, ticket, how: ReleaseCause::Revoked } => {
                 format!("{}: ended by revocation", who(session, ticket))
             }
@@ -154,7 +161,10 @@ pub fn lock(view: &LockView) -> Vec<String> {
 pub fn list(locks: &[LockLine]) -> Vec<String> {
     let line = |lock: &LockLine| {
         let holder = lock.holder.as_ref().map_or(format!("free{}", mode(lock.mode)), held);
-        format!("- {}: {holder}, {} holders, {} waiting", lock.name, lock.holder_count, lock.queue_length)
+        format!(
+            "- {}: {holder}, {} holders, {} waiting",
+            lock.name, lock.holder_count, lock.queue_length
+        )
     };
     if locks.is_empty() { vec!["no locks".to_owned()] } else { locks.iter().map(line).collect() }
 }
@@ -167,11 +177,16 @@ pub fn resumed(label: &str, view: Option<SessionView>) -> String {
         if items.is_empty() { "none".to_owned() } else { items.join(" ") }
     };
     let held = view.held.iter().map(|(ticket, token)| format!("{ticket}:token={token}")).collect();
-    let queued =
-        view.queued.iter().map(|(ticket, position)| format!("{ticket}:position={position}")).collect();
+    let queued = view
+        .queued
+        .iter()
+        .map(|(ticket, position)| format!("{ticket}:position={position}"))
+        .collect();
     let finished = view.finished.iter().map(ToString::to_string).collect();
-    let revoked =
-        view.revoked.iter().map(|hold| format!(" ({} revoked{})", hold.ticket, by(&hold.revocation)));
+    let revoked = view
+        .revoked
+        .iter()
+        .map(|hold| format!(" ({} revoked{})", hold.ticket, by(&hold.revocation)));
     let revoked: String = revoked.collect();
     format!(
         "{label}: resumed, held {}{revoked}, queued {}, finished {}, acked={} number={}",
@@ -198,14 +213,25 @@ pub fn counts(table: &LockTable) -> String {
 fn held(holder: &HolderView) -> String {
     let left = seconds(holder.remaining_ms);
     let is_done = if holder.is_done { " done" } else { "" };
-    let revoked =
-        holder.revocation.as_ref().map_or(String::new(), |revoked| format!(" revoked{}", by(revoked)));
-    format!("{} token={} left={left}{}{is_done}{revoked}", holder.owner, holder.token, mode(holder.mode))
+    let revoked = holder
+        .revocation
+        .as_ref()
+        .map_or(String::new(), |revoked| format!(" revoked{}", by(revoked)));
+    format!(
+        "{} token={} left={left}{}{is_done}{revoked}",
+        holder.owner,
+        holder.token,
+        mode(holder.mode)
+    )
 }
 
 fn revoked(hold: &RevokedHold) -> String {
     let RevokedHold { name, owner, token, ends_in_ms, revocation, .. } = hold;
-    format!("{owner} must release {name} token={token} in {}{}", seconds(*ends_in_ms), by(revocation))
+    format!(
+        "{owner} must release {name} token={token} in {}{}",
+        seconds(*ends_in_ms),
+        by(revocation)
+    )
 }
 
 fn by(revocation: &RevocationCause) -> String {
@@ -227,7 +253,10 @@ fn contention(why: &Contention) -> String {
         0 => String::new(),
         ms => format!(" last_run={}", seconds(ms)),
     };
-    format!("{by}{token} left={left}{last_run}, {} holders, {} waiting", why.holder_count, why.queue_length)
+    format!(
+        "{by}{token} left={left}{last_run}, {} holders, {} waiting",
+        why.holder_count, why.queue_length
+    )
 }
 
 fn finished(how: ReleaseCause) -> &'static str {

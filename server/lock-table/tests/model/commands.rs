@@ -42,7 +42,16 @@ impl Model {
                 self.end_session(session, EndCause::Closed, after);
                 Ok(Outcome::Closed { session })
             }
-            Command::Acquire { session, ticket, names, mode, wait, metadata, acked, schedule: _ } => {
+            Command::Acquire {
+                session,
+                ticket,
+                names,
+                mode,
+                wait,
+                metadata,
+                acked,
+                schedule: _,
+            } => {
                 if names.is_empty() {
                     let problem = "must not be empty".to_owned();
                     return Err(Rejection::InvalidArgument { field: "names", problem });
@@ -61,7 +70,8 @@ impl Model {
                     Some(Err(how)) => how,
                     Some(Ok(at)) => {
                         let queued = self.requests[at].is_queued();
-                        let how = if queued { ReleaseCause::Cancelled } else { ReleaseCause::Released };
+                        let how =
+                            if queued { ReleaseCause::Cancelled } else { ReleaseCause::Released };
                         self.requests[at].status = Status::Over(how);
                         how
                     }
@@ -103,8 +113,9 @@ impl Model {
                 }
             }
             Command::Revoke { name, token, at_once, by, reason } => {
-                let holder =
-                    |request: &Request| request.token() == Some(token) && request.names().contains(&name);
+                let holder = |request: &Request| {
+                    request.token() == Some(token) && request.names().contains(&name)
+                };
                 let Some(at) = self.requests.iter().position(holder) else {
                     return Ok(Outcome::UnaryNotHolder { holder: self.holder(&name) });
                 };
@@ -142,7 +153,8 @@ impl Model {
             } => self.unary_lock((owner, name, request_id), ttl, wait_ms, (mode, metadata), call),
             Command::UnaryAbandon { owner, name, request_id, call } => {
                 let kind = Kind::Unary(name, request_id);
-                let its = |its: &&Session| its.kind == kind && its.owner == owner && its.call == call;
+                let its =
+                    |its: &&Session| its.kind == kind && its.owner == owner && its.call == call;
                 if call == CallId::NONE {
                     return Ok(Outcome::UnaryNotHolder { holder: None });
                 }
@@ -160,18 +172,21 @@ impl Model {
                         let holder = self.holder(&name);
                         if let (Some(_), Some(Contention { kind: ContentionKind::Done, .. })) =
                             (keep, &holder)
-                            && holder.as_ref().is_some_and(|done| done.owner == owner && done.token == token)
+                            && holder
+                                .as_ref()
+                                .is_some_and(|done| done.owner == owner && done.token == token)
                         {
                             return Ok(Outcome::Unlocked { token: token.expect("the same") });
                         }
                         let kind = Kind::Unary(name.clone(), request_id.clone());
-                        let waits = self.sessions.iter().find(|its| its.kind == kind && its.owner == owner);
+                        let waits =
+                            self.sessions.iter().find(|its| its.kind == kind && its.owner == owner);
                         let waits = waits.map(|its| its.id).filter(|id| {
                             let its = |request: &&Request| request.session == *id;
                             self.requests.iter().find(its).expect("its only request").is_queued()
                         });
-                        if let Some(session) =
-                            waits.filter(|_| request_id.is_some() && token.is_none() && self.rules >= 2)
+                        if let Some(session) = waits
+                            .filter(|_| request_id.is_some() && token.is_none() && self.rules >= 2)
                         {
                             self.end_session(session, EndCause::Closed, after);
                         }
@@ -181,7 +196,8 @@ impl Model {
                         Ok(Outcome::UnaryNotHolder { holder })
                     }
                     Some(at) => {
-                        let (session, token) = (self.requests[at].session, self.requests[at].token());
+                        let (session, token) =
+                            (self.requests[at].session, self.requests[at].token());
                         if let Some(keep) = keep {
                             self.mark_done(at, keep, after)?;
                         }
@@ -242,9 +258,12 @@ impl Model {
         keep: Ttl,
         after: &mut Vec<Output>,
     ) -> Result<(), Rejection> {
-        let invalid = |problem: String| Err(Rejection::InvalidArgument { field: "keep_ms", problem });
+        let invalid =
+            |problem: String| Err(Rejection::InvalidArgument { field: "keep_ms", problem });
         if !(KEEP_MS_MIN..=KEEP_MS_MAX).contains(&keep.get()) {
-            return invalid(format!("must be between {KEEP_MS_MIN} and {KEEP_MS_MAX} ms, got {keep} ms"));
+            return invalid(format!(
+                "must be between {KEEP_MS_MIN} and {KEEP_MS_MAX} ms, got {keep} ms"
+            ));
         }
         let request = &self.requests[at];
         if request.names().len() > 1 || request.mode() != LockMode::Exclusive {
@@ -254,10 +273,12 @@ impl Model {
         if self.sessions.iter().filter(|session| session.kind == Kind::Done).count() as u64 >= max {
             return Err(Rejection::LimitReached { what: "done marks", max });
         }
-        let (name, owner) = (request.names()[0].clone(), self.session(request.session).owner.clone());
+        let (name, owner) =
+            (request.names()[0].clone(), self.session(request.session).owner.clone());
         let session = self.new_session(Kind::Done, owner, keep)?;
         let before = &mut self.requests[at];
-        let done = Request { session, ticket: 1, confirm_by: None, revoked: None, ..before.clone() };
+        let done =
+            Request { session, ticket: 1, confirm_by: None, revoked: None, ..before.clone() };
         before.status = Status::Over(ReleaseCause::Released);
         self.requests.push(done);
         for waiter in self.queue(&name) {
@@ -383,7 +404,8 @@ impl Model {
         if queues && names.iter().any(|name| self.queue(name).len() as u64 >= max) {
             return Err(Rejection::QueueFull { max });
         }
-        let own = self.requests.iter().filter(|request| request.session == session && request.is_live());
+        let own =
+            self.requests.iter().filter(|request| request.session == session && request.is_live());
         let own: usize = own.map(|request| request.names().len()).sum();
         let max = limits.locks_per_session_max;
         if (own + names.len()) as u64 > max {
@@ -429,7 +451,13 @@ impl Model {
             None => Outcome::Queued { session, ticket, place: self.queue_position(at) },
             Some(token) => {
                 let remaining_ms = self.session(session).deadline - self.now;
-                Outcome::Granted { session, ticket, token, remaining_ms, version: LeaseVersion::NONE }
+                Outcome::Granted {
+                    session,
+                    ticket,
+                    token,
+                    remaining_ms,
+                    version: LeaseVersion::NONE,
+                }
             }
         }
     }

@@ -133,7 +133,8 @@ impl Model {
         self.finished_ids.retain(|(_, until)| *until > self.now);
         for (command, content) in batch.commands.iter().enumerate() {
             let mut after = Vec::new();
-            let outcome = self.execute(content, &mut out, &mut after).unwrap_or_else(Outcome::Rejected);
+            let outcome =
+                self.execute(content, &mut out, &mut after).unwrap_or_else(Outcome::Rejected);
             out.push(Output::Outcome { command, outcome });
             out.append(&mut after);
             self.grant_all(&mut out);
@@ -147,7 +148,8 @@ impl Model {
             let owner = self.session(request.session).owner.clone();
             // Unlike an outcome, a read ignores a confirmation deadline that the client has met.
             let heard = self.session(request.session).heard;
-            let confirm_by = request.confirm_by.filter(|confirm_by| heard + WAIT_LEASE_MS < *confirm_by);
+            let confirm_by =
+                request.confirm_by.filter(|confirm_by| heard + WAIT_LEASE_MS < *confirm_by);
             let left = self.held_for(&Request { confirm_by, ..request.clone() });
             (owner, request.token().expect("a held request"), left)
         });
@@ -157,8 +159,13 @@ impl Model {
     }
 
     fn held_for(&self, request: &Request) -> u64 {
-        let deadline = self.session(request.session).deadline.min(request.confirm_by.unwrap_or(u64::MAX));
-        request.revoked.as_ref().map_or(deadline, |revoked| deadline.min(revoked.0)).saturating_sub(self.now)
+        let deadline =
+            self.session(request.session).deadline.min(request.confirm_by.unwrap_or(u64::MAX));
+        request
+            .revoked
+            .as_ref()
+            .map_or(deadline, |revoked| deadline.min(revoked.0))
+            .saturating_sub(self.now)
     }
 
     /// The number of locks, held requests, sessions, waiters and done marks.
@@ -187,7 +194,8 @@ impl Model {
 
     fn queue(&self, name: &Name) -> Vec<usize> {
         let all = 0..self.requests.len();
-        all.filter(|at| self.requests[*at].is_queued() && self.requests[*at].names().contains(name)).collect()
+        all.filter(|at| self.requests[*at].is_queued() && self.requests[*at].names().contains(name))
+            .collect()
     }
 
     fn session(&self, id: SessionId) -> &Session {
@@ -199,7 +207,9 @@ impl Model {
     }
 
     fn stream(&self, id: SessionId) -> Option<&Session> {
-        self.sessions.iter().find(|session| session.id == id && matches!(session.kind, Kind::Stream(_)))
+        self.sessions
+            .iter()
+            .find(|session| session.id == id && matches!(session.kind, Kind::Stream(_)))
     }
 
     fn is_alive(&self, id: SessionId) -> bool {
@@ -207,7 +217,9 @@ impl Model {
     }
 
     fn find(&self, session: SessionId, ticket: u64) -> Option<usize> {
-        self.requests.iter().position(|request| request.session == session && request.ticket == ticket)
+        self.requests
+            .iter()
+            .position(|request| request.session == session && request.ticket == ticket)
     }
 
     fn fits(&self, name: &Name, mode: LockMode) -> bool {
@@ -301,9 +313,12 @@ impl Model {
         while let Some(at) = grantable(self) {
             self.token += 1;
             let token = Token::new(self.token);
-            let Status::Queued { since, .. } = self.requests[at].status else { unreachable!("it waits") };
+            let Status::Queued { since, .. } = self.requests[at].status else {
+                unreachable!("it waits")
+            };
             self.requests[at].status = Status::Held(token);
-            let (session, ticket) = (self.requests[at].session, Ticket::new(self.requests[at].ticket));
+            let (session, ticket) =
+                (self.requests[at].session, Ticket::new(self.requests[at].ticket));
             let now = self.now;
             let its = self.session_mut(session);
             if let Kind::Unary(..) = its.kind {
@@ -312,8 +327,8 @@ impl Model {
             let (left, number) = (its.deadline - now, its.number);
             let unconfirmed_ms =
                 if now - its.heard > WAIT_LEASE_MS { ABSENT_LEASE_MS } else { WAIT_LEASE_MS };
-            let renewal =
-                Some(number).filter(|_| matches!(its.kind, Kind::Stream(_)) && left > unconfirmed_ms);
+            let renewal = Some(number)
+                .filter(|_| matches!(its.kind, Kind::Stream(_)) && left > unconfirmed_ms);
             self.requests[at].confirm_by = renewal.map(|_| now + unconfirmed_ms);
             let remaining_ms = if renewal.is_some() { unconfirmed_ms } else { left };
             let waited_ms = now - since;
@@ -335,7 +350,10 @@ impl Model {
             return Some(Event::RenewalUnknown { session });
         };
         if let Kind::Unary(..) | Kind::Done = found.kind {
-            let waits = self.requests.iter().any(|request| request.session == session && request.is_queued());
+            let waits = self
+                .requests
+                .iter()
+                .any(|request| request.session == session && request.is_queued());
             return waits.then(|| {
                 self.session_mut(session).deadline = now + WAIT_LEASE_MS;
                 Event::Renewed { session, number }
@@ -360,14 +378,15 @@ impl Model {
     /// Ends the next expired lease, wait or hold. They are ordered by deadline, then leases before requests, then by ID.
     fn end_next(&mut self, out: &mut Vec<Output>) -> bool {
         let lease = self.sessions.iter().map(|session| (session.deadline, 0, session.id.get()));
-        let wait = self.requests.iter().enumerate().filter_map(|(at, request)| match request.status {
-            Status::Queued { end: Some(end), .. } => Some((end, 1, at as u64)),
-            Status::Held(_) if self.stream(request.session).is_some() => {
-                let ends = request.revoked.as_ref().map(|revoked| revoked.0);
-                Some((request.confirm_by.into_iter().chain(ends).min()?, 1, at as u64))
-            }
-            _ => None,
-        });
+        let wait =
+            self.requests.iter().enumerate().filter_map(|(at, request)| match request.status {
+                Status::Queued { end: Some(end), .. } => Some((end, 1, at as u64)),
+                Status::Held(_) if self.stream(request.session).is_some() => {
+                    let ends = request.revoked.as_ref().map(|revoked| revoked.0);
+                    Some((request.confirm_by.into_iter().chain(ends).min()?, 1, at as u64))
+                }
+                _ => None,
+            });
         let Some((time, what, id)) = lease.chain(wait).min() else {
             return false;
         };

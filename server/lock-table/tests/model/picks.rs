@@ -27,7 +27,8 @@ impl Model {
     /// unknown session.
     pub fn retry(&self, number: u64, acked: Ticket) -> Command {
         let streams = self.requests.iter().rev().filter(|request| {
-            let is_stream = request.arguments.as_ref().is_some_and(|arguments| arguments.3.is_some());
+            let is_stream =
+                request.arguments.as_ref().is_some_and(|arguments| arguments.3.is_some());
             is_stream && (number.is_multiple_of(4) || self.is_alive(request.session))
         });
         let streams: Vec<_> = streams.collect();
@@ -37,7 +38,16 @@ impl Model {
         let (names, mode, metadata, wait) = request.arguments.clone().expect("filtered above");
         let wait = wait.expect("filtered above");
         let (session, ticket) = (request.session, Ticket::new(request.ticket));
-        Command::Acquire { session, ticket, names: names.into(), mode, wait, metadata, acked, schedule: None }
+        Command::Acquire {
+            session,
+            ticket,
+            names: names.into(),
+            mode,
+            wait,
+            metadata,
+            acked,
+            schedule: None,
+        }
     }
 
     /// Picks a unary session, and returns its owner, lock name and lease version.

@@ -33,7 +33,9 @@ impl Model {
             }
             let queued = self.requests[at].is_queued();
             if queued && wait_ms == 0 {
-                return Ok(Outcome::UnaryRefused { contention: contention.expect("the lock has a waiter") });
+                return Ok(Outcome::UnaryRefused {
+                    contention: contention.expect("the lock has a waiter"),
+                });
             }
             if self.session(session).annotation == 0 {
                 self.requests[at].metadata = arguments.2.clone();
@@ -44,7 +46,8 @@ impl Model {
             let is_another = its.call != call;
             its.call = if is_another && !is_last_callers { CallId::NONE } else { call };
             its.ttl = its.ttl.max(ttl.get());
-            its.deadline = if queued { now + WAIT_LEASE_MS } else { its.deadline.max(now + ttl.get()) };
+            its.deadline =
+                if queued { now + WAIT_LEASE_MS } else { its.deadline.max(now + ttl.get()) };
             if let Status::Queued { end: Some(end), .. } = &mut self.requests[at].status {
                 *end = (*end).max(now + wait_ms);
             }
@@ -56,7 +59,10 @@ impl Model {
             });
         }
         if let Kind::Unary(name, Some(id)) = &kind
-            && self.finished_ids.iter().any(|(key, _)| *key == (owner.clone(), name.clone(), id.clone()))
+            && self
+                .finished_ids
+                .iter()
+                .any(|(key, _)| *key == (owner.clone(), name.clone(), id.clone()))
         {
             return Err(Rejection::RequestIdFinished);
         }
@@ -100,7 +106,8 @@ impl Model {
         version: LeaseVersion,
     ) -> CommandResult {
         let (now, rules) = (self.now, self.rules);
-        let (at_least, version) = if rules >= 3 { (at_least, version) } else { (None, LeaseVersion::NONE) };
+        let (at_least, version) =
+            if rules >= 3 { (at_least, version) } else { (None, LeaseVersion::NONE) };
         ttl.or(at_least).map_or(Ok(()), |ttl| self.check_ttl(ttl))?;
         let Some(at) = self.unary_held(&owner, &name, &None, token)? else {
             return Ok(Outcome::UnaryNotHolder { holder: self.holder(&name) });
@@ -113,7 +120,9 @@ impl Model {
         let its = self.session_mut(session);
         (its.ttl, its.deadline) = match (ttl.map(Ttl::get), at_least.map(Ttl::get)) {
             (None, None) => (its.ttl, now + its.ttl),
-            (Some(ttl), _) if [LeaseVersion::NONE, its.version].contains(&version) => (ttl, now + ttl),
+            (Some(ttl), _) if [LeaseVersion::NONE, its.version].contains(&version) => {
+                (ttl, now + ttl)
+            }
             (Some(ttl), _) | (None, Some(ttl)) => (its.ttl.max(ttl), its.deadline.max(now + ttl)),
         };
         if rules >= 3 {
@@ -130,7 +139,8 @@ impl Model {
         number: u64,
     ) -> CommandResult {
         if self.rules < 3 {
-            let problem = "updates require state machine version 3 (`rules` in `raftlock status`)".to_owned();
+            let problem =
+                "updates require state machine version 3 (`rules` in `raftlock status`)".to_owned();
             return Err(Rejection::InvalidArgument { field: "metadata", problem });
         }
         let Some(at) = self.unary_held(&owner, &name, &None, Some(token))? else {
@@ -161,13 +171,17 @@ impl Model {
     ) -> Result<Option<usize>, Rejection> {
         let held = (0..self.requests.len()).filter(|at| {
             let request = &self.requests[*at];
-            if request.token().is_none() || token.is_some_and(|token| request.token() != Some(token)) {
+            if request.token().is_none()
+                || token.is_some_and(|token| request.token() != Some(token))
+            {
                 return false;
             }
             let session = self.session(request.session);
             match &session.kind {
                 Kind::Unary(its, id) => {
-                    its == name && session.owner == *owner && (request_id.is_none() || request_id == id)
+                    its == name
+                        && session.owner == *owner
+                        && (request_id.is_none() || request_id == id)
                 }
                 Kind::Stream(_) | Kind::Done => false,
             }

@@ -22,17 +22,22 @@ use super::fast_path;
 /// The size of the header that precedes each gRPC message: a compression flag and the length.
 pub const FRAME_HEAD: usize = 5;
 
-static METHODS: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(DESCRIPTOR).expect("the descriptor is checked in with the code"));
+static METHODS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(DESCRIPTOR).expect("the descriptor is checked in with the code")
+});
 
 /// Converts a message to JSON, using the field names from the `.proto` files. `kind` is the name of the message type.
 pub fn fields(kind: &str, message: &impl Message) -> Value {
-    let kind = METHODS.get_message_by_name(&format!("raftlock.v1.{kind}")).expect("a known message type");
+    let kind =
+        METHODS.get_message_by_name(&format!("raftlock.v1.{kind}")).expect("a known message type");
     let mut fields = DynamicMessage::new(kind);
-    fields.transcode_from(message).expect("the code and the descriptor are made from the same files");
-    let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
-    let json =
-        fields.serialize_with_options(serde_json::value::Serializer, &options.skip_default_fields(false));
+    fields
+        .transcode_from(message)
+        .expect("the code and the descriptor are made from the same files");
+    let options =
+        SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
+    let json = fields
+        .serialize_with_options(serde_json::value::Serializer, &options.skip_default_fields(false));
     json.expect("every field can be serialized as JSON")
 }
 
@@ -83,12 +88,17 @@ impl ContentKind {
             METHODS.get_service_by_name(service)?.methods().find(|method| method.name() == name)
         });
         let text = match (found, self) {
-            (None, _) => format!("unknown method {path}: expected a path such as /raftlock.v1.RaftLock/Lock"),
+            (None, _) => {
+                format!("unknown method {path}: expected a path such as /raftlock.v1.RaftLock/Lock")
+            }
             (Some(it), _) if it.is_client_streaming() => {
                 format!("{} is a streaming method: use gRPC", it.name())
             }
             (Some(it), ContentKind::Bare(Codec::Protobuf)) if it.is_server_streaming() => {
-                format!("{} is a streaming method: send application/connect+proto, or use gRPC", it.name())
+                format!(
+                    "{} is a streaming method: send application/connect+proto, or use gRPC",
+                    it.name()
+                )
             }
             (Some(it), ContentKind::Enveloped(codec)) if !it.is_server_streaming() => {
                 format!("{} is a unary method: send {}", it.name(), ContentKind::Bare(codec).name())
@@ -141,8 +151,8 @@ impl Codec {
             return json;
         }
         let mut json = Vec::new();
-        let message =
-            DynamicMessage::decode(method.output(), message).expect("this server encoded the message");
+        let message = DynamicMessage::decode(method.output(), message)
+            .expect("this server encoded the message");
         let mut serializer = serde_json::Serializer::new(&mut json);
         // Include fields that have their default value, because scripts expect `success` even when it is false. `Batch` is the
         // exception: only libraries call it, and the defaults would triple the size of its responses.
@@ -158,9 +168,11 @@ impl Codec {
 /// each field separately.
 fn invalid_field(message: &MessageDescriptor, fields: &Map<String, Value>) -> Option<String> {
     fields.iter().find_map(|(name, value)| {
-        let field = message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name))?;
+        let field =
+            message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name))?;
         let error = DynamicMessage::deserialize(message.clone(), json!({ name: value })).err()?;
-        if let (Kind::Message(inner), Some(fields), false) = (field.kind(), value.as_object(), field.is_map())
+        if let (Kind::Message(inner), Some(fields), false) =
+            (field.kind(), value.as_object(), field.is_map())
             && let Some(why) = invalid_field(&inner, fields)
         {
             return Some(format!("{name}.{why}"));
@@ -207,7 +219,11 @@ mod tests {
             ("RaftLock/Lock", r#"{"client_id":7}"#, "field client_id: invalid type"),
             ("RaftLock/Lock", r#"{"metadata":{"a":1}}"#, "field metadata: invalid type"),
             ("RaftLock/Lock", r#"{"mode":"shared"}"#, "mode must be one of MODE_EXCLUSIVE"),
-            ("Admin/ChangeMembers", r#"{"replace":{"old":"a","new":[]}}"#, "field replace.new: invalid type"),
+            (
+                "Admin/ChangeMembers",
+                r#"{"replace":{"old":"a","new":[]}}"#,
+                "field replace.new: invalid type",
+            ),
             ("RaftLock/Lock", r#"{"resource":"k"}"#, "unrecognized field name 'resource'"),
             ("RaftLock/Lock", r#"{"ttlMs":30s}"#, "column 12"),
         ] {

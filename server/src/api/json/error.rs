@@ -69,7 +69,8 @@ pub fn time_over() -> Status {
 
 pub fn as_json(status: &Status) -> Value {
     let reason = status.get_details_error_info().map(|info| {
-        let debug = json!({ "reason": info.reason, "domain": info.domain, "metadata": info.metadata });
+        let debug =
+            json!({ "reason": info.reason, "domain": info.domain, "metadata": info.metadata });
         detail("google.rpc.ErrorInfo", &pb::ErrorInfo::from(info), debug)
     });
     let retry = status.get_details_retry_info().map(|info| {
@@ -87,7 +88,8 @@ pub fn as_json(status: &Status) -> Value {
 
 /// Converts a status to the error of one operation in a `Batch`, which also uses Connect's names for the codes.
 pub fn as_batch_error(status: &Status) -> BatchError {
-    let retry = status.get_details_retry_info().and_then(|info| info.retry_delay).unwrap_or_default();
+    let retry =
+        status.get_details_retry_info().and_then(|info| info.retry_delay).unwrap_or_default();
     BatchError {
         code: connect_code(status.code()).0.to_owned(),
         message: status.message().to_owned(),
@@ -120,7 +122,9 @@ impl From<Status> for CallError {
 fn connect_code(code: Code) -> (&'static str, StatusCode) {
     match code {
         Code::Ok | Code::Unknown => ("unknown", StatusCode::INTERNAL_SERVER_ERROR),
-        Code::Cancelled => ("canceled", StatusCode::from_u16(499).expect("a status has three digits")),
+        Code::Cancelled => {
+            ("canceled", StatusCode::from_u16(499).expect("a status has three digits"))
+        }
         Code::InvalidArgument => ("invalid_argument", StatusCode::BAD_REQUEST),
         Code::DeadlineExceeded => ("deadline_exceeded", StatusCode::GATEWAY_TIMEOUT),
         Code::NotFound => ("not_found", StatusCode::NOT_FOUND),

@@ -110,8 +110,10 @@ pub fn decode(method: &str, json: &[u8]) -> Option<Vec<u8>> {
 
 fn decode_batch(json: &[u8]) -> Option<Vec<u8>> {
     let batch: BatchJson<'_> = serde_json::from_slice(json).ok()?;
-    let operations =
-        batch.operations.into_iter().map(|json| Some(BatchOperation { operation: Some(operation(json)?) }));
+    let operations = batch
+        .operations
+        .into_iter()
+        .map(|json| Some(BatchOperation { operation: Some(operation(json)?) }));
     Some(BatchRequest { operations: operations.collect::<Option<_>>()? }.encode_to_vec())
 }
 
@@ -142,7 +144,12 @@ fn operation(json: OperationJson<'_>) -> Option<Operation> {
         }
         OperationJson::Renew(RenewJson { resource_id, client_id, fencing_token }) => {
             let fencing_token = fencing_token.0;
-            Operation::Renew(v1::RenewRequest { resource_id, client_id, fencing_token, ..Default::default() })
+            Operation::Renew(v1::RenewRequest {
+                resource_id,
+                client_id,
+                fencing_token,
+                ..Default::default()
+            })
         }
     })
 }
@@ -203,17 +210,21 @@ fn success(outcome: Outcome) -> Option<(&'static str, String, [u64; 3])> {
     match outcome {
         Outcome::Lock(mut lock) => {
             let remaining_ms = take(&mut lock.remaining_ms).try_into().ok()?;
-            let numbers = [take(&mut lock.fencing_token), remaining_ms, take(&mut lock.lease_version)];
+            let numbers =
+                [take(&mut lock.fencing_token), remaining_ms, take(&mut lock.lease_version)];
             let message = take(&mut lock.message);
-            (take(&mut lock.success) && lock == Default::default()).then_some(("lock", message, numbers))
+            (take(&mut lock.success) && lock == Default::default())
+                .then_some(("lock", message, numbers))
         }
         Outcome::Unlock(v1::UnlockResponse { success, message }) => {
             success.then_some(("unlock", message, [0; 3]))
         }
         Outcome::Renew(mut renew) => {
-            let numbers = [0, take(&mut renew.remaining_ms).try_into().ok()?, take(&mut renew.lease_version)];
+            let numbers =
+                [0, take(&mut renew.remaining_ms).try_into().ok()?, take(&mut renew.lease_version)];
             let message = take(&mut renew.message);
-            (take(&mut renew.success) && renew == Default::default()).then_some(("renew", message, numbers))
+            (take(&mut renew.success) && renew == Default::default())
+                .then_some(("renew", message, numbers))
         }
         Outcome::Error(_) => None,
     }
@@ -242,7 +253,10 @@ mod tests {
         });
         let usual = json!({ "operations": [{ "lock": lock }, { "lock": {} }, { "unlock": hold }, { "renew": hold }] });
         let fast = decode_batch(usual.to_string().as_bytes()).expect("the fast path applies");
-        assert_eq!(BatchRequest::decode(&*fast), BatchRequest::decode(&*reflected("BatchRequest", &usual)));
+        assert_eq!(
+            BatchRequest::decode(&*fast),
+            BatchRequest::decode(&*reflected("BatchRequest", &usual))
+        );
         for unusual in [
             json!({ "lock": { "schedule": { "periodMs": 1 } } }),
             json!({ "lock": { "ttlMs": -1 } }),
@@ -265,7 +279,8 @@ mod tests {
         let hold = json!({ "resourceId": "a", "clientId": "ann", "fencingToken": "7" });
         let lock = json!({ "resourceId": "a", "clientId": "ann", "ttlMs": 1_000 });
         let granted = json!({ "success": true, "message": "a", "fencingToken": "7", "remainingMs": "8", "leaseVersion": "9" });
-        let renewed = json!({ "success": true, "message": "b", "remainingMs": "8", "leaseVersion": "9" });
+        let renewed =
+            json!({ "success": true, "message": "b", "remainingMs": "8", "leaseVersion": "9" });
         let released = json!({ "success": true, "message": "c" });
         for (method, request, response) in
             [("Lock", &lock, granted), ("Renew", &hold, renewed), ("Unlock", &hold, released)]
@@ -274,7 +289,9 @@ mod tests {
             assert_eq!(decode(method, request.to_string().as_bytes()), Some(expected));
             assert_eq!(decode(method, b"[]"), None);
             let pool = DescriptorPool::decode(raftlock_proto::DESCRIPTOR).expect("a descriptor");
-            let kind = pool.get_message_by_name(&format!("raftlock.v1.{method}Response")).expect("a message");
+            let kind = pool
+                .get_message_by_name(&format!("raftlock.v1.{method}Response"))
+                .expect("a message");
             let response = DynamicMessage::deserialize(kind, response).expect("valid JSON");
             let mut expected = serde_json::Serializer::new(Vec::new());
             let options = SerializeOptions::new().skip_default_fields(false);
@@ -290,7 +307,8 @@ mod tests {
             { "index": 1, "unlock": { "success": true, "message": "c" } },
             { "index": 2, "renew": { "success": true, "message": "d", "remainingMs": "8" } },
         ] });
-        let fast = encode_batch(&reflected("BatchResponse", &usual)).expect("the fast path applies");
+        let fast =
+            encode_batch(&reflected("BatchResponse", &usual)).expect("the fast path applies");
         assert_eq!(serde_json::from_slice::<Value>(&fast).expect("JSON"), usual);
         for unusual in [
             json!({ "lock": { "queued": true } }),

@@ -88,7 +88,9 @@ async fn translate_call(
     let body = body.map_err(CallError::of_body)?.to_bytes();
     let message = match kind {
         ContentKind::Bare(_) => uncompressed(head.headers.remove(CONTENT_ENCODING), body)?,
-        ContentKind::Enveloped(_) => only_message(head.headers.remove("connect-content-encoding"), body)?,
+        ContentKind::Enveloped(_) => {
+            only_message(head.headers.remove("connect-content-encoding"), body)?
+        }
     };
     let message = kind.codec().decode(&method, message)?;
 
@@ -114,14 +116,17 @@ async fn translate_call(
         {
             return Err(status);
         }
-        let message = kind.codec().encode(&method, body.to_bytes().get(FRAME_HEAD..).unwrap_or_default());
+        let message =
+            kind.codec().encode(&method, body.to_bytes().get(FRAME_HEAD..).unwrap_or_default());
         let mut response = Response::new(Body::new(Full::from(message)));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind.name()));
         Ok(response)
     };
     let response = timeout(time, called).await.unwrap_or_else(|_| Err(error::time_over()));
     let mut response = response.unwrap_or_else(|status| failure(kind, status.into()));
-    response.headers_mut().extend(cluster.map(|cluster| (HeaderName::from_static(CLUSTER_ID_KEY), cluster)));
+    response
+        .headers_mut()
+        .extend(cluster.map(|cluster| (HeaderName::from_static(CLUSTER_ID_KEY), cluster)));
     Ok(response)
 }
 
@@ -149,7 +154,8 @@ fn only_message(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
 
 /// Decompresses a request body. Some Connect clients compress every request.
 fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, CallError> {
-    let encoding = encoding.as_ref().map_or("identity", |encoding| encoding.to_str().unwrap_or("?"));
+    let encoding =
+        encoding.as_ref().map_or("identity", |encoding| encoding.to_str().unwrap_or("?"));
     match encoding.to_ascii_lowercase().as_str() {
         "identity" => Ok(body),
         "gzip" if body.is_empty() => Ok(body),
@@ -158,11 +164,14 @@ fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
             // Read one byte past the limit to detect an oversized body.
             let limit = SESSION_REQUEST_BYTES_MAX as u64 + 1;
             let read = GzDecoder::new(&*body).take(limit).read_to_end(&mut whole);
-            read.map_err(|error| CallError::invalid(format!("the request body is not valid gzip: {error}")))?;
+            read.map_err(|error| {
+                CallError::invalid(format!("the request body is not valid gzip: {error}"))
+            })?;
             if whole.len() as u64 == limit { Err(CallError::large()) } else { Ok(whole.into()) }
         }
         _ => {
-            let text = format!("content-encoding {encoding:?} is not supported: use gzip or identity");
+            let text =
+                format!("content-encoding {encoding:?} is not supported: use gzip or identity");
             Err(CallError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::Unimplemented, text))
         }
     }
@@ -177,15 +186,22 @@ fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
 fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
     let forbidden = |text| Err(CallError::new(StatusCode::FORBIDDEN, Code::PermissionDenied, text));
     if head.headers.contains_key(ORIGIN) {
-        return forbidden("browser requests are not allowed: the request has an `origin` header".to_owned());
+        return forbidden(
+            "browser requests are not allowed: the request has an `origin` header".to_owned(),
+        );
     }
     if head.extensions.get::<RemoteEnd>().is_some_and(|remote| remote.certificate.get().is_some()) {
         return Ok(());
     }
     let header = || head.headers.get(HOST).and_then(|host| host.to_str().ok());
-    let authority =
-        head.uri.authority().map(|authority| authority.as_str()).or_else(header).unwrap_or_default();
-    let host = authority.parse::<http::uri::Authority>().map(|authority| authority.host().to_owned());
+    let authority = head
+        .uri
+        .authority()
+        .map(|authority| authority.as_str())
+        .or_else(header)
+        .unwrap_or_default();
+    let host =
+        authority.parse::<http::uri::Authority>().map(|authority| authority.host().to_owned());
     let host = host.unwrap_or_default();
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     // A name without a dot belongs to this machine or its local network.

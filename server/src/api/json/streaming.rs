@@ -24,15 +24,22 @@ use super::error;
 const END_STREAM: u8 = 2;
 
 /// Translates a gRPC response stream. Reads `grpc` only as fast as the client reads the response, and for at most `limit`.
-pub fn of(kind: ContentKind, method: MethodDescriptor, grpc: Body, limit: Duration) -> Response<Body> {
+pub fn of(
+    kind: ContentKind,
+    method: MethodDescriptor,
+    grpc: Body,
+    limit: Duration,
+) -> Response<Body> {
     let began = Instant::now();
     let messages = stream::unfold(Some((method, grpc, BytesMut::new())), move |open| async move {
         let (method, mut grpc, mut unread) = open?;
-        let next = timeout(limit.saturating_sub(began.elapsed()), next_message(&mut grpc, &mut unread));
+        let next =
+            timeout(limit.saturating_sub(began.elapsed()), next_message(&mut grpc, &mut unread));
         let (bytes, open) = match next.await.unwrap_or_else(|_| Err(error::time_over())) {
-            Ok(Some(message)) => {
-                (delimited(kind, 0, kind.codec().encode(&method, &message)), Some((method, grpc, unread)))
-            }
+            Ok(Some(message)) => (
+                delimited(kind, 0, kind.codec().encode(&method, &message)),
+                Some((method, grpc, unread)),
+            ),
             Ok(None) if matches!(kind, ContentKind::Bare(_)) => return None,
             Ok(None) => (framed(END_STREAM, b"{}"), None),
             Err(status) => (last_message(kind, &status), None),

@@ -54,7 +54,13 @@ impl CallCounts {
     pub(crate) fn begin(self: &Arc<Self>, method: &str) -> RunningCall {
         let method = METHODS.iter().position(|known| *known == method).unwrap_or(METHODS.len() - 1);
         let subject = tracing::enabled!(tracing::Level::DEBUG).then(CallSubject::default);
-        RunningCall { counts: self.clone(), method, subject, began: Instant::now(), code: Code::Cancelled }
+        RunningCall {
+            counts: self.clone(),
+            method,
+            subject,
+            began: Instant::now(),
+            code: Code::Cancelled,
+        }
     }
 
     /// The latency histogram of each method.
@@ -66,7 +72,8 @@ impl CallCounts {
     pub fn codes(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
         METHODS.into_iter().zip(&self.0).flat_map(|(method, counts)| {
             let codes = CODES.into_iter().zip(&counts.codes);
-            let codes = codes.map(move |(code, count)| (method, code, count.load(Ordering::Relaxed)));
+            let codes =
+                codes.map(move |(code, count)| (method, code, count.load(Ordering::Relaxed)));
             codes.filter(|(_, code, count)| *count > 0 || *code == "OK")
         })
     }
@@ -112,7 +119,8 @@ impl CallSubject {
     pub fn set(subject: Option<&CallSubject>, name: &str, owner: &str) {
         let Some(CallSubject(subject)) = subject else { return };
         let truncated = |text: &str, max| text[..text.floor_char_boundary(max)].to_owned();
-        subject.get_or_init(|| [truncated(name, NAME_BYTES_MAX), truncated(owner, OWNER_BYTES_MAX)]);
+        subject
+            .get_or_init(|| [truncated(name, NAME_BYTES_MAX), truncated(owner, OWNER_BYTES_MAX)]);
     }
 }
 

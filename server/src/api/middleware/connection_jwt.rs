@@ -31,8 +31,10 @@ impl ConnectionJwt {
     /// Adds this tracker to the extensions of a request that may carry a JWT. A JWT always contains dots, and a static auth token
     /// never does. Skipping requests without a dot saves an allocation.
     pub fn attach(&self, request: &mut Request<Body>) {
-        let has_jwt =
-            request.headers().get(AUTHORIZATION).is_some_and(|header| header.as_bytes().contains(&b'.'));
+        let has_jwt = request
+            .headers()
+            .get(AUTHORIZATION)
+            .is_some_and(|header| header.as_bytes().contains(&b'.'));
         if has_jwt && !request.headers().contains_key(SHARED_CONNECTION_KEY) {
             request.extensions_mut().insert(self.clone());
         }

@@ -45,19 +45,24 @@ impl Step for Identify {
                     response.map(move |response| response.unwrap_or_else(|_| too_late())).boxed(),
                 );
             }
-            Some(acl) => match Requester::identify(acl, remote(&request), authorization(&request)) {
-                Err(AccessDenied::UnknownKey { issuer, .. }) => {
-                    let (acl, edge, inner) = (acl.clone(), self.edge.clone(), inner.clone());
-                    let response =
-                        async move { Ok(after_reload(&acl, &edge, &issuer, inner, request).await) };
-                    return Either::Left(response.boxed());
+            Some(acl) => {
+                match Requester::identify(acl, remote(&request), authorization(&request)) {
+                    Err(AccessDenied::UnknownKey { issuer, .. }) => {
+                        let (acl, edge, inner) = (acl.clone(), self.edge.clone(), inner.clone());
+                        let response = async move {
+                            Ok(after_reload(&acl, &edge, &issuer, inner, request).await)
+                        };
+                        return Either::Left(response.boxed());
+                    }
+                    requester => requester,
                 }
-                requester => requester,
-            },
+            }
         };
         match identified(request, requester) {
             Ok(request) => Either::Right(inner.call(request)),
-            Err(denial) => Either::Left(ready(Ok(status::access_denied(&denial).into_http())).boxed()),
+            Err(denial) => {
+                Either::Left(ready(Ok(status::access_denied(&denial).into_http())).boxed())
+            }
         }
     }
 }

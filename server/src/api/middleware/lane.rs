@@ -48,7 +48,10 @@ pub struct PacerLane {
 impl PacerLane {
     pub fn of_path(path: &str) -> PacerLane {
         let name = path.strip_prefix("/raftlock.v1.RaftLock/");
-        PacerLane { method: METHODS.into_iter().find(|method| Some(*method) == name), ..PacerLane::default() }
+        PacerLane {
+            method: METHODS.into_iter().find(|method| Some(*method) == name),
+            ..PacerLane::default()
+        }
     }
 
     pub fn is(self, method: &str) -> bool {
@@ -123,10 +126,12 @@ mod tests {
 
     #[test]
     fn the_operations_of_a_batch_are_recognized_without_decoding_it() {
-        let lock = Operation::Lock(LockRequest { resource_id: "k".repeat(200), ..Default::default() });
+        let lock =
+            Operation::Lock(LockRequest { resource_id: "k".repeat(200), ..Default::default() });
+        let mixed = [lock, Operation::Renew(Default::default())]
+            .map(|it| BatchOperation { operation: Some(it) });
         let mixed =
-            [lock, Operation::Renew(Default::default())].map(|it| BatchOperation { operation: Some(it) });
-        let mixed = [&[0; 5][..], &BatchRequest { operations: mixed.into() }.encode_to_vec()].concat();
+            [&[0; 5][..], &BatchRequest { operations: mixed.into() }.encode_to_vec()].concat();
         for (body, expected) in [
             (&mixed[..], [true, false, true]),
             (br#"{"operations":[{"renew":{"resourceId":"lock"}}]}"#, [false, false, true]),
@@ -147,6 +152,9 @@ mod tests {
         });
         let (lane, body) = PacerLane::default().of_batch(Body::new(StreamBody::new(parts))).await;
         assert_eq!(lane.operations, [false, false, true]);
-        assert_eq!(body.collect().await.expect("no error").to_bytes(), r#"{"operations":[{"renew":{}}]}"#);
+        assert_eq!(
+            body.collect().await.expect("no error").to_bytes(),
+            r#"{"operations":[{"renew":{}}]}"#
+        );
     }
 }

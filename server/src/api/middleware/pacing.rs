@@ -87,7 +87,9 @@ impl Pacer {
                 state.lanes.retain(|_, queue| !queue.waiting.is_empty());
                 let next = state.lanes.keys().find(|lane| Some(**lane) > previous);
                 previous = next.or(state.lanes.keys().next()).copied();
-                let Some(queue) = previous.and_then(|lane| state.lanes.get_mut(&lane)) else { return };
+                let Some(queue) = previous.and_then(|lane| state.lanes.get_mut(&lane)) else {
+                    return;
+                };
                 std::iter::from_fn(|| queue.waiting.pop_first())
                     .take(GROUP_MAX)
                     .map(|(_, waker)| waker)
@@ -123,7 +125,8 @@ impl Step for Pacer {
         let call = self.call(lane);
         if lane.is("Session") {
             let call = call.clone();
-            request = request.map(|body| Body::new(body.inspect_frame(move |frame| call.note_frame(frame))));
+            request = request
+                .map(|body| Body::new(body.inspect_frame(move |frame| call.note_frame(frame))));
         }
         Either::Left(call.respond(inner.call(request)).boxed())
     }
@@ -145,7 +148,9 @@ impl PacedCall {
     fn lane(&self) -> PacerLane {
         match self.frame_bytes.load(Ordering::Relaxed) {
             0 => self.lane,
-            bytes => self.lane.with_size(bytes).with_new_stream(self.is_new.load(Ordering::Relaxed)),
+            bytes => {
+                self.lane.with_size(bytes).with_new_stream(self.is_new.load(Ordering::Relaxed))
+            }
         }
     }
 
@@ -153,7 +158,8 @@ impl PacedCall {
         let Some(bytes) = frame.data_ref().map(Bytes::len) else { return };
         let mean = self.frame_bytes.load(Ordering::Relaxed);
         self.is_new.store(mean == 0, Ordering::Relaxed);
-        self.frame_bytes.store(if mean == 0 { bytes } else { (3 * mean + bytes) / 4 }, Ordering::Relaxed);
+        self.frame_bytes
+            .store(if mean == 0 { bytes } else { (3 * mean + bytes) / 4 }, Ordering::Relaxed);
     }
 
     fn task(self: &Arc<Self>) -> PacedTask {
@@ -180,7 +186,11 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> 
 
 /// How long ago the current call arrived.
 pub fn age() -> Duration {
-    CURRENT.try_with(|call| call.arrived).ok().flatten().map_or(Duration::ZERO, |arrived| arrived.elapsed())
+    CURRENT
+        .try_with(|call| call.arrived)
+        .ok()
+        .flatten()
+        .map_or(Duration::ZERO, |arrived| arrived.elapsed())
 }
 
 /// Makes a loop yield periodically even if its input is always ready, because the pacer cannot interrupt a poll.
@@ -238,8 +248,8 @@ impl PacedTask {
     ) -> Poll<T> {
         let backlog = std::task::ready!(self.poll_turn(context.waker()));
         let began = Instant::now();
-        let polled =
-            CURRENT.sync_scope(self.call.clone(), || RequestBacklog::scope(backlog, || poll(context)));
+        let polled = CURRENT
+            .sync_scope(self.call.clone(), || RequestBacklog::scope(backlog, || poll(context)));
         lock(&self.call.pacer.0).spent += began.elapsed();
         polled
     }
@@ -325,7 +335,12 @@ mod tests {
     }
 
     /// A task of `call` with one poll, which is charged `cost` and records `name`.
-    fn request(call: Arc<PacedCall>, cost: Duration, name: &'static str, events: &Events) -> JoinHandle<()> {
+    fn request(
+        call: Arc<PacedCall>,
+        cost: Duration,
+        name: &'static str,
+        events: &Events,
+    ) -> JoinHandle<()> {
         let (pacer, events) = (call.pacer.clone(), events.clone());
         let poll = async move {
             lock(&pacer.0).spent += cost;
@@ -362,7 +377,11 @@ mod tests {
         join_all(tasks).await;
         assert_eq!(lock(&events).len(), 1_003);
         assert_eq!(position(&events, "heartbeat"), 1);
-        assert!(["renewal", "older"].iter().all(|name| position(&events, name) < 10), "{:?}", lock(&events));
+        assert!(
+            ["renewal", "older"].iter().all(|name| position(&events, name) < 10),
+            "{:?}",
+            lock(&events)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -370,10 +389,12 @@ mod tests {
         let (pacer, events) = (Pacer::default(), Events::default());
         let stream = |small_messages| {
             let stream = call(&pacer, "Session");
-            (0..small_messages).for_each(|_| stream.note_frame(&Frame::data(Bytes::from_static(&[0; 40]))));
+            (0..small_messages)
+                .for_each(|_| stream.note_frame(&Frame::data(Bytes::from_static(&[0; 40]))));
             stream
         };
-        let mut tasks: Vec<_> = (0..1_000).map(|_| request(stream(1), SLICE, "flood", &events)).collect();
+        let mut tasks: Vec<_> =
+            (0..1_000).map(|_| request(stream(1), SLICE, "flood", &events)).collect();
         tasks.push(request(stream(2), Duration::ZERO, "renewal", &events));
         tasks.push(request(stream(0), Duration::ZERO, "resume", &events));
         join_all(tasks).await;
@@ -386,7 +407,8 @@ mod tests {
     async fn renewals_do_not_starve_an_acquire_and_canceled_requests_leave_the_queue() {
         let (pacer, events) = (Pacer::default(), Events::default());
         lock(&pacer.0).spent = SLICE;
-        let renewal = |_| request(call(&pacer, "Renew"), Duration::from_micros(3), "renewal", &events);
+        let renewal =
+            |_| request(call(&pacer, "Renew"), Duration::from_micros(3), "renewal", &events);
         let mut tasks: Vec<_> = (0..1_000).map(renewal).collect();
         tasks.push(request(call(&pacer, "Lock"), SLICE, "acquire", &events));
         tasks.push(request(call(&pacer, "Lock"), SLICE, "canceled", &events));
@@ -405,7 +427,9 @@ mod tests {
         let acquire = |_| {
             let (events, drained) = (events.clone(), events.clone());
             let poll = async move {
-                assert!(RequestBacklog::on_drain(|| Box::new(move || lock(&drained).push("drained"))));
+                assert!(RequestBacklog::on_drain(|| Box::new(
+                    move || lock(&drained).push("drained")
+                )));
                 lock(&events).push("acquire");
             };
             CURRENT.sync_scope(call(&pacer, "Lock"), || spawn(poll))

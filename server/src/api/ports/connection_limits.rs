@@ -99,7 +99,11 @@ impl Gate {
     }
 
     /// Returns the connection if there is room for it. Otherwise drops it, which closes it.
-    pub fn admit(self: &Arc<Self>, stream: Connection, remote: RemoteEnd) -> Option<LimitedConnection> {
+    pub fn admit(
+        self: &Arc<Self>,
+        stream: Connection,
+        remote: RemoteEnd,
+    ) -> Option<LimitedConnection> {
         let address = remote.address;
         let mut open = lock(&self.open);
         let open = &mut *open;
@@ -204,7 +208,10 @@ struct PrefaceDeadline {
 
 impl PrefaceDeadline {
     fn new() -> PrefaceDeadline {
-        PrefaceDeadline { missing: PREFACE_BYTES, closes: Box::pin(tokio::time::sleep(PREFACE_LIMIT)) }
+        PrefaceDeadline {
+            missing: PREFACE_BYTES,
+            closes: Box::pin(tokio::time::sleep(PREFACE_LIMIT)),
+        }
     }
 }
 
@@ -215,10 +222,15 @@ impl LimitedConnection {
 
     /// Fails if the preface is overdue. Otherwise arranges for the task to be woken at the deadline.
     fn check_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let is_overdue =
-            self.preface.as_mut().is_some_and(|preface| preface.closes.as_mut().poll(cx).is_ready());
+        let is_overdue = self
+            .preface
+            .as_mut()
+            .is_some_and(|preface| preface.closes.as_mut().poll(cx).is_ready());
         if is_overdue {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the HTTP/2 preface"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out waiting for the HTTP/2 preface",
+            ));
         }
         Ok(())
     }
@@ -234,7 +246,8 @@ impl LimitedConnection {
     fn note_response(&mut self, bytes: &[u8]) {
         self.read_ahead = 0;
         if self.protocol == HttpVersion::Unknown {
-            self.protocol = if bytes.starts_with(b"HTTP/1") { HttpVersion::One } else { HttpVersion::Two };
+            self.protocol =
+                if bytes.starts_with(b"HTTP/1") { HttpVersion::One } else { HttpVersion::Two };
         }
     }
 }
@@ -259,7 +272,11 @@ impl AsyncRead for LimitedConnection {
 
 impl AsyncWrite for LimitedConnection {
     /// The preface deadline also applies to writes. A write waits for the TLS handshake, which a silent client never completes.
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.check_deadline(cx)?;
         self.note_response(buf);
         Pin::new(&mut self.stream).poll_write(cx, buf)

@@ -35,9 +35,17 @@ pub async fn serve(
 ) {
     let (server, threads, runtime) = (Arc::new(server), Arc::new(threads), Handle::current());
     let mut open = JoinSet::new();
-    while let Some(connection) = stop.run_until_cancelled(serve::accept(&mut *port, &gate, &runtime)).await {
+    while let Some(connection) =
+        stop.run_until_cancelled(serve::accept(&mut *port, &gate, &runtime)).await
+    {
         while open.try_join_next().is_some() {}
-        open.spawn(serve_peer(server.clone(), service.clone(), connection, threads.clone(), stop.clone()));
+        open.spawn(serve_peer(
+            server.clone(),
+            service.clone(),
+            connection,
+            threads.clone(),
+            stop.clone(),
+        ));
     }
     drop(port);
     while open.join_next().await.is_some() {}
@@ -61,7 +69,8 @@ async fn serve_peer(
         }
         request
     });
-    let mut served = serve::serve_connection(server, connection, service, stop.cancelled_owned()).boxed();
+    let mut served =
+        serve::serve_connection(server, connection, service, stop.cancelled_owned()).boxed();
     tokio::select! {
         biased;
         () = forwards.notified() => {}

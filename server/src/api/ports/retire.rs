@@ -61,10 +61,17 @@ pub async fn serve(
             let thread = threads.least_loaded();
             let connection = serve::accept(&mut *port, &gate, &thread.runtime).await;
             while connections.try_join_next().is_some() {}
-            let (server, service, runtime) = (server.clone(), service.clone(), thread.runtime.clone());
+            let (server, service, runtime) =
+                (server.clone(), service.clone(), thread.runtime.clone());
             // Every poll of a cancellation token locks a mutex inside it. A child token per connection avoids contention.
-            let served =
-                serve_client(server, service, connection, thread, is_retiring.clone(), stop.child_token());
+            let served = serve_client(
+                server,
+                service,
+                connection,
+                thread,
+                is_retiring.clone(),
+                stop.child_token(),
+            );
             connections.spawn_on(served, &runtime);
         }
     };
@@ -119,7 +126,11 @@ async fn serve_client(
 }
 
 /// Resolves when a connection with this usage should be retired.
-async fn due(mut usage: watch::Receiver<Usage>, mut retiring: watch::Receiver<bool>, jwt: ConnectionJwt) {
+async fn due(
+    mut usage: watch::Receiver<Usage>,
+    mut retiring: watch::Receiver<bool>,
+    jwt: ConnectionJwt,
+) {
     let _ = usage.wait_for(|usage| *usage != Usage::Unused).await;
     sleep(USE_MIN).await;
     let unready = async {

@@ -95,7 +95,9 @@ pub async fn serve_connection(
         let response = service.clone().oneshot(request);
         let Some(limit) = limit else { return Either::Right(response) };
         let expired = |_| Ok(Status::cancelled(TimeoutExpired(()).to_string()).into_http());
-        Either::Left(timeout(limit, response).map(move |response| response.unwrap_or_else(expired)).boxed())
+        Either::Left(
+            timeout(limit, response).map(move |response| response.unwrap_or_else(expired)).boxed(),
+        )
     });
     let mut served = std::pin::pin!(server.serve_connection(TokioIo::new(connection), service));
     // This polls `shutdown` only when it has been woken, and not with every request.
@@ -124,17 +126,23 @@ pub async fn run_http<A>(
     let pages = tower::service_fn(move |request: Request<Body>| {
         handler(request.into_parts().0).map(|response| Ok::<_, Infallible>(response.map(Body::new)))
     });
-    let (server, runtime, mut open) = (Arc::new(builder(HTTP_STREAMS)), Handle::current(), JoinSet::new());
+    let (server, runtime, mut open) =
+        (Arc::new(builder(HTTP_STREAMS)), Handle::current(), JoinSet::new());
     loop {
         let connection = accept(&mut *port, &gate, &runtime).await;
         while open.try_join_next().is_some() {}
-        let served = serve_connection(server.clone(), connection, pages.clone(), sleep(HTTP_CONNECTION_AGE));
+        let served =
+            serve_connection(server.clone(), connection, pages.clone(), sleep(HTTP_CONNECTION_AGE));
         open.spawn(timeout(HTTP_CONNECTION_AGE + PING_TIMEOUT, served));
     }
 }
 
 /// Returns the next connection that `gate` admits. Its socket is registered with `runtime`, which should serve it. Cancel safe.
-pub async fn accept(port: &mut dyn Listen, gate: &Arc<Gate>, runtime: &Handle) -> LimitedConnection {
+pub async fn accept(
+    port: &mut dyn Listen,
+    gate: &Arc<Gate>,
+    runtime: &Handle,
+) -> LimitedConnection {
     loop {
         let mut accepted = port.accept().map_ok(|(stream, remote)| gate.admit(stream, remote));
         let accepted = std::future::poll_fn(|context| {
@@ -172,7 +180,8 @@ impl Step for Corrected {
         let is_large = request.version() == Version::HTTP_2 && bytes > HEADER_BYTES_MAX as usize;
         if request.headers().len() > HEADERS_MAX || is_large {
             return Either::Left(
-                ready(Ok(status::too_many_headers(HEADERS_MAX, HEADER_BYTES_MAX).into_http())).boxed(),
+                ready(Ok(status::too_many_headers(HEADERS_MAX, HEADER_BYTES_MAX).into_http()))
+                    .boxed(),
             );
         }
         Either::Left(inner.call(request).map_ok(corrected).boxed())
@@ -201,14 +210,17 @@ const MALFORMED_PREFIXES: [&str; 3] = [
 
 fn corrected(mut response: Response<Body>) -> Response<Body> {
     let headers = response.headers_mut();
-    let text = |name: &str| headers.get(name).and_then(|text| text.to_str().ok()).unwrap_or_default();
+    let text =
+        |name: &str| headers.get(name).and_then(|text| text.to_str().ok()).unwrap_or_default();
     let (code, message) = (text("grpc-status"), text("grpc-message"));
     let better = match code {
         "11" => status::too_large(),
         "8" if message.starts_with("Error%20decompressing") => status::too_large(),
-        "13" if MALFORMED_PREFIXES.iter().any(|start| message.starts_with(start)) => status::invalid(
-            "the request is not a valid protobuf message for this method, or contains a string that is not UTF-8",
-        ),
+        "13" if MALFORMED_PREFIXES.iter().any(|start| message.starts_with(start)) => {
+            status::invalid(
+                "the request is not a valid protobuf message for this method, or contains a string that is not UTF-8",
+            )
+        }
         _ => return response,
     };
     // This fails only for text that is invalid in a header, which percent-encoding rules out.

@@ -46,25 +46,27 @@ impl Edge {
         let (number, queue) = self.register_stream()?;
         let (gate, cancels) =
             raft.as_ref().and_then(|raft| WaitGate::open(&requester, raft.machine())).unzip();
-        let responses = stream::unfold(Some((queue.clone(), requester.clone(), gate)), |state| async move {
-            let (queue, requester, mut gate) = state?;
-            let next = match &mut gate {
-                Some(gate) => Box::pin(gate.next(&queue)).await,
-                None => queue.next().await,
-            };
-            match next {
-                Ok(mut message) => {
-                    requester.redact_events(&mut message);
-                    Some((Ok(message), Some((queue, requester, gate))))
+        let responses =
+            stream::unfold(Some((queue.clone(), requester.clone(), gate)), |state| async move {
+                let (queue, requester, mut gate) = state?;
+                let next = match &mut gate {
+                    Some(gate) => Box::pin(gate.next(&queue)).await,
+                    None => queue.next().await,
+                };
+                match next {
+                    Ok(mut message) => {
+                        requester.redact_events(&mut message);
+                        Some((Ok(message), Some((queue, requester, gate))))
+                    }
+                    Err(Ending::Done) => None,
+                    Err(Ending::SlowConsumer) => Some((Err(status::slow_consumer()), None)),
+                    Err(Ending::Failed(status)) => Some((Err(status), None)),
                 }
-                Err(Ending::Done) => None,
-                Err(Ending::SlowConsumer) => Some((Err(status::slow_consumer()), None)),
-                Err(Ending::Failed(status)) => Some((Err(status), None)),
-            }
-        });
+            });
         pacing::spawn(async move {
-            let ending =
-                self.take_requests(incoming, cancels, &requester, raft.as_ref(), &queue, forwards).await;
+            let ending = self
+                .take_requests(incoming, cancels, &requester, raft.as_ref(), &queue, forwards)
+                .await;
             queue.end(ending);
             self.unregister_stream(number);
         });
@@ -142,7 +144,8 @@ impl Edge {
         };
         // Continue even if catching up fails. A stale table cannot cause harm: a retry that is wrongly admitted is not executed a
         // second time, and a retry that is wrongly denied does not revoke a grant that was already sent.
-        let _ = tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
+        let _ =
+            tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
         Ok(raft.machine().read(|table| access.admit_all(message, slot, Some(table))).await)
     }
 }
@@ -151,8 +154,12 @@ impl Edge {
 fn ending_of(status: &Status) -> Ending {
     match status.code() {
         // tonic reports an oversized message as `OutOfRange`, or as `ResourceExhausted` if the message was compressed.
-        tonic::Code::OutOfRange | tonic::Code::ResourceExhausted => Ending::Failed(status::too_large()),
-        tonic::Code::Internal => Ending::Failed(status::invalid("the message is not a valid SessionRequest")),
+        tonic::Code::OutOfRange | tonic::Code::ResourceExhausted => {
+            Ending::Failed(status::too_large())
+        }
+        tonic::Code::Internal => {
+            Ending::Failed(status::invalid("the message is not a valid SessionRequest"))
+        }
         _ => Ending::Done,
     }
 }

@@ -61,9 +61,17 @@ impl WaitGate {
     ) -> Option<(Box<WaitGate>, mpsc::Receiver<SessionRequest>)> {
         let acl = requester.acl_changes()?;
         let (cancels, receiver) = mpsc::channel(1);
-        let (requester, machine, waits) = (requester.clone(), machine.clone(), QueuedTickets::default());
+        let (requester, machine, waits) =
+            (requester.clone(), machine.clone(), QueuedTickets::default());
         Some((
-            Box::new(WaitGate { requester, acl, machine, cancels, waits, next_round: Instant::now() }),
+            Box::new(WaitGate {
+                requester,
+                acl,
+                machine,
+                cancels,
+                waits,
+                next_round: Instant::now(),
+            }),
             receiver,
         ))
     }
@@ -112,7 +120,10 @@ impl WaitGate {
         // Waiting for room in `cancels` could deadlock. On a follower, that channel drains only while the leader reads the
         // stream's requests. The leader may in turn be waiting for this task to consume its events.
         if !denied.is_empty()
-            && self.cancels.try_send(SessionRequest { ops: denied.iter().map(cancel).collect() }).is_ok()
+            && self
+                .cancels
+                .try_send(SessionRequest { ops: denied.iter().map(cancel).collect() })
+                .is_ok()
         {
             self.waits.note_cancelled(&denied);
         }
@@ -127,7 +138,9 @@ impl WaitGate {
         for part in tickets.chunks(ROUND_MAX) {
             let read = |table: &LockTable| {
                 let unchecked = part.iter().filter(|key| self.waits.is_unchecked(**key));
-                unchecked.filter_map(|&key| Some((key, acquire_of(table, key)?))).collect::<Vec<_>>()
+                unchecked
+                    .filter_map(|&key| Some((key, acquire_of(table, key)?)))
+                    .collect::<Vec<_>>()
             };
             let found = self.machine.read(read).await;
             for ((session, ticket), acquire) in found {
@@ -210,9 +223,15 @@ impl QueuedTickets {
     /// The unchecked tickets that this message would grant.
     fn unchecked_grants(&self, message: &SessionResponse) -> Vec<TicketKey> {
         let mut granted = Vec::new();
-        for event in message.events.iter().filter(|_| !self.due.is_empty()).flat_map(|event| &event.event) {
+        for event in
+            message.events.iter().filter(|_| !self.due.is_empty()).flat_map(|event| &event.event)
+        {
             match event {
-                Event::Outcome(v1::TicketOutcome { session, ticket, outcome: Some(Outcome::Granted(_)) }) => {
+                Event::Outcome(v1::TicketOutcome {
+                    session,
+                    ticket,
+                    outcome: Some(Outcome::Granted(_)),
+                }) => {
                     granted.push((*session, *ticket));
                 }
                 Event::Resumed(part) => {
@@ -229,7 +248,11 @@ impl QueuedTickets {
     fn filter(&mut self, message: &mut SessionResponse) {
         message.events.retain_mut(|event| {
             match &mut event.event {
-                Some(Event::Outcome(v1::TicketOutcome { session, ticket, outcome: Some(outcome) })) => {
+                Some(Event::Outcome(v1::TicketOutcome {
+                    session,
+                    ticket,
+                    outcome: Some(outcome),
+                })) => {
                     return self.passes((*session, *ticket), outcome);
                 }
                 Some(Event::Resumed(part)) => self.filter_resumed(part),
@@ -257,7 +280,9 @@ impl QueuedTickets {
 
     fn passes(&mut self, key: TicketKey, outcome: &Outcome) -> bool {
         match outcome {
-            Outcome::Granted(_) | Outcome::Queued(_) | Outcome::Revoked(_) if self.is_denied(key) => {
+            Outcome::Granted(_) | Outcome::Queued(_) | Outcome::Revoked(_)
+                if self.is_denied(key) =>
+            {
                 self.due.insert(key);
                 return false;
             }
@@ -306,7 +331,11 @@ mod tests {
     const KEY: TicketKey = (SESSION, 1);
 
     fn outcome(outcome: Outcome) -> Event {
-        Event::Outcome(v1::TicketOutcome { session: SESSION, ticket: KEY.1, outcome: Some(outcome) })
+        Event::Outcome(v1::TicketOutcome {
+            session: SESSION,
+            ticket: KEY.1,
+            outcome: Some(outcome),
+        })
     }
 
     fn queued() -> Event {
@@ -333,7 +362,8 @@ mod tests {
 
     /// Returns the events that pass the filter and reach the client.
     fn sent(waits: &mut QueuedTickets, events: &[Event]) -> Vec<Event> {
-        let events = events.iter().map(|event| v1::SessionEvent { event: Some(event.clone()) }).collect();
+        let events =
+            events.iter().map(|event| v1::SessionEvent { event: Some(event.clone()) }).collect();
         let mut message = SessionResponse { events };
         waits.filter(&mut message);
         message.events.into_iter().filter_map(|event| event.event).collect()
@@ -350,7 +380,8 @@ mod tests {
 
     #[test]
     fn a_grant_that_overtakes_the_cancel_is_withheld() {
-        let (mut waits, finished) = (cancelled(), outcome(Outcome::Finished(v1::Finished::default())));
+        let (mut waits, finished) =
+            (cancelled(), outcome(Outcome::Finished(v1::Finished::default())));
         assert_eq!(sent(&mut waits, &[granted(), finished.clone()]), [finished]);
         assert!(waits.all.is_empty() && waits.due.is_empty());
     }
@@ -358,14 +389,20 @@ mod tests {
     #[test]
     fn a_resume_also_withholds_the_grant_and_retries_the_cancel() {
         let (mut waits, moved) = (cancelled(), Event::Moved(v1::Moved {}));
-        assert_eq!(sent(&mut waits, &[moved.clone(), resumed(&[1, 2], &[])]), [moved, resumed(&[2], &[1])]);
+        assert_eq!(
+            sent(&mut waits, &[moved.clone(), resumed(&[1, 2], &[])]),
+            [moved, resumed(&[2], &[1])]
+        );
         assert_eq!(waits.due, BTreeSet::from([KEY]));
     }
 
     #[test]
     fn a_cancel_that_the_leader_rejected_is_retried() {
         let mut waits = cancelled();
-        let busy = v1::OpError { retry_after_ms: 100, ..convert::error(reason::QUEUE_BUSY, String::new()) };
+        let busy = v1::OpError {
+            retry_after_ms: 100,
+            ..convert::error(reason::QUEUE_BUSY, String::new())
+        };
         sent(&mut waits, &[outcome(Outcome::Error(busy))]);
         assert_eq!(waits.due, BTreeSet::from([KEY]));
     }
@@ -383,7 +420,10 @@ mod tests {
     #[test]
     fn a_session_that_moved_to_another_stream_is_forgotten() {
         let mut waits = cancelled();
-        sent(&mut waits, &[convert::lost(0, SessionId::new(SESSION), v1::session_lost::Reason::Superseded)]);
+        sent(
+            &mut waits,
+            &[convert::lost(0, SessionId::new(SESSION), v1::session_lost::Reason::Superseded)],
+        );
         assert!(waits.all.is_empty());
     }
 }

@@ -80,15 +80,16 @@ impl BatchCall {
     ) -> Result<BoxStream<'static, Result<BatchResponse, Status>>, Status> {
         let count = request.operations.len();
         if !(1..=BATCH_OPERATIONS_MAX).contains(&count) {
-            let problem =
-                format!("operations: must contain 1 to {BATCH_OPERATIONS_MAX} operations, got {count}");
+            let problem = format!(
+                "operations: must contain 1 to {BATCH_OPERATIONS_MAX} operations, got {count}"
+            );
             return Err(status::invalid(problem));
         }
         let shed = self.to_shed(&request);
         if shed.len() == count && !shed.contains(&false) {
-            self.counts
-                .iter()
-                .for_each(|counts| (0..count).for_each(|_| counts.begin("Lock").code = Code::Unavailable));
+            self.counts.iter().for_each(|counts| {
+                (0..count).for_each(|_| counts.begin("Lock").code = Code::Unavailable)
+            });
             return Err(status::busy());
         }
         // A single operation is forwarded as the equivalent unary call.
@@ -97,8 +98,10 @@ impl BatchCall {
             let (call, relay) = (call.clone(), relay.clone());
             let is_shed = shed.get(index as usize) == Some(&true);
             async move {
-                let outcome = call.execute(operation.operation, index == 0, is_shed, relay.as_deref()).await;
-                let outcome = outcome.unwrap_or_else(|status| Outcome::Error(json::as_batch_error(&status)));
+                let outcome =
+                    call.execute(operation.operation, index == 0, is_shed, relay.as_deref()).await;
+                let outcome =
+                    outcome.unwrap_or_else(|status| Outcome::Error(json::as_batch_error(&status)));
                 BatchResult { index, outcome: Some(outcome) }
             }
         });
@@ -113,15 +116,19 @@ impl BatchCall {
     /// Returns which operations to reject, or an empty list if the call has not waited for [`AGE_MAX`]. Only acquires of free locks
     /// are rejected, because any other acquire may be the retry of a holder or a waiter.
     fn to_shed(&self, request: &BatchRequest) -> Vec<bool> {
-        let Some(raft) = self.calls.raft.get().filter(|_| pacing::age() > AGE_MAX) else { return Vec::new() };
-        let is_new = |table: MidBatchView<'_>, operation: &BatchOperation| match &operation.operation {
-            Some(Operation::Lock(LockRequest { resource_id: name, .. })) => {
-                table.names(name, None).next().is_none_or(|first| first.as_str() != name)
-            }
-            _ => false,
+        let Some(raft) = self.calls.raft.get().filter(|_| pacing::age() > AGE_MAX) else {
+            return Vec::new();
         };
-        raft.machine()
-            .read_unsynchronized(|table| request.operations.iter().map(|it| is_new(table, it)).collect())
+        let is_new =
+            |table: MidBatchView<'_>, operation: &BatchOperation| match &operation.operation {
+                Some(Operation::Lock(LockRequest { resource_id: name, .. })) => {
+                    table.names(name, None).next().is_none_or(|first| first.as_str() != name)
+                }
+                _ => false,
+            };
+        raft.machine().read_unsynchronized(|table| {
+            request.operations.iter().map(|it| is_new(table, it)).collect()
+        })
     }
 
     async fn execute(
@@ -131,14 +138,18 @@ impl BatchCall {
         is_shed: bool,
         batch: Option<&BatchRelay>,
     ) -> Result<Outcome, Status> {
-        let operation =
-            operation.ok_or_else(|| status::invalid("operations: each must have lock, unlock or renew"))?;
+        let operation = operation
+            .ok_or_else(|| status::invalid("operations: each must have lock, unlock or renew"))?;
         let (method, room, name, owner) = match &operation {
-            Operation::Lock(lock) => ("Lock", &self.room.acquires, &lock.resource_id, &lock.client_id),
+            Operation::Lock(lock) => {
+                ("Lock", &self.room.acquires, &lock.resource_id, &lock.client_id)
+            }
             Operation::Unlock(unlock) => {
                 ("Unlock", &self.room.others, &unlock.resource_id, &unlock.client_id)
             }
-            Operation::Renew(renew) => ("Renew", &self.room.others, &renew.resource_id, &renew.client_id),
+            Operation::Renew(renew) => {
+                ("Renew", &self.room.others, &renew.resource_id, &renew.client_id)
+            }
         };
         let counted = self.counts.as_ref().map(|counts| counts.begin(method));
         CallSubject::set(counted.as_ref().and_then(|call| call.subject.as_ref()), name, owner);
@@ -179,8 +190,10 @@ fn in_background(
     let task = AbortOnDropHandle::new(pacing::spawn(async move {
         let room = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
         while let Some(response) = responses.next().await {
-            let bytes = response.results.iter().map(metadata_bytes).sum::<usize>().min(UNREAD_BYTES_MAX);
-            let reserved = timeout(UNREAD_LIMIT, room.clone().acquire_many_owned(bytes as u32)).await;
+            let bytes =
+                response.results.iter().map(metadata_bytes).sum::<usize>().min(UNREAD_BYTES_MAX);
+            let reserved =
+                timeout(UNREAD_LIMIT, room.clone().acquire_many_owned(bytes as u32)).await;
             close(&mut is_open, &response);
             let is_stalled = reserved.is_err();
             let _ = sender.send((response, reserved.ok())).await;

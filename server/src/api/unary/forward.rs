@@ -75,7 +75,9 @@ pub async fn forward<Q: Batchable>(
         let operation = request.clone().into_operation();
         lock(&batch.pending).push(PendingOperation { link: link.clone(), kind, operation, result });
         match tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), receiver).await {
-            Ok(Ok(Some(outcome))) => return Q::response(outcome?).ok_or_else(status::outcome_unknown),
+            Ok(Ok(Some(outcome))) => {
+                return Q::response(outcome?).ok_or_else(status::outcome_unknown);
+            }
             Ok(Ok(None)) => {}
             Ok(Err(_)) | Err(_) => return Err(status::outcome_unknown()),
         }
@@ -133,10 +135,15 @@ impl ForwardedBatch {
         let parts = |pending: PendingOperation| {
             (BatchOperation { operation: Some(pending.operation) }, Some(pending.result))
         };
-        let (operations, mut senders): (Vec<_>, Vec<_>) = self.operations.into_iter().map(parts).unzip();
+        let (operations, mut senders): (Vec<_>, Vec<_>) =
+            self.operations.into_iter().map(parts).unzip();
         let call = async |leader, request| deliver_results(leader, request, &mut senders).await;
-        let sent =
-            self.cancel.run_until_cancelled(self.link.call(kind, BatchRequest { operations }, None, call));
+        let sent = self.cancel.run_until_cancelled(self.link.call(
+            kind,
+            BatchRequest { operations },
+            None,
+            call,
+        ));
         let rest = match sent.await.unwrap_or_else(|| Err(status::outcome_unknown())) {
             Ok(BatchSupport::Missing) => {
                 self.link.note_no_batches();

@@ -45,7 +45,8 @@ impl UnaryCalls {
         options: CallOptions<'_>,
     ) -> Result<v1::LockResponse, Status> {
         let name = request.resource_id.clone();
-        let machine = self.raft.get().filter(|_| request.wait_ms > 0).map(|raft| raft.machine().clone());
+        let machine =
+            self.raft.get().filter(|_| request.wait_ms > 0).map(|raft| raft.machine().clone());
         let mut call = WaitingCall { request, machine };
         let response = async {
             match self.admit(requester, &mut call).await? {
@@ -113,8 +114,9 @@ impl UnaryCalls {
         options: CallOptions<'_>,
         local: impl AsyncFnOnce(&LocalLeader, Q, Option<Duration>) -> Result<Q::Response, Status>,
     ) -> Result<Q::Response, Status> {
-        let remote =
-            async |link, request| forward(link, options.batch, CallKind::Write, request, options.limit).await;
+        let remote = async |link, request| {
+            forward(link, options.batch, CallKind::Write, request, options.limit).await
+        };
         route(&self.edge, options, request, local, remote).await
     }
 
@@ -123,8 +125,9 @@ impl UnaryCalls {
         request: v1::LockRequest,
         options: CallOptions<'_>,
     ) -> Result<v1::LockResponse, Status> {
-        let local =
-            async |leader: &LocalLeader, request, limit| leader.lock(&request, limit, Duration::ZERO).await;
+        let local = async |leader: &LocalLeader, request, limit| {
+            leader.lock(&request, limit, Duration::ZERO).await
+        };
         self.write(request, options, local).await
     }
 
@@ -145,7 +148,8 @@ impl UnaryCalls {
         }
         if response.success {
             let fencing_token = response.fencing_token;
-            let unlock = v1::UnlockRequest { resource_id, client_id, fencing_token, ..Default::default() };
+            let unlock =
+                v1::UnlockRequest { resource_id, client_id, fencing_token, ..Default::default() };
             // If this fails, the lock is freed when its lease expires.
             let _ = self.write(unlock, options, LocalLeader::unlock).await;
         }
@@ -190,7 +194,11 @@ pub(crate) async fn while_known<A>(
 }
 
 /// Removes other holders of the lock `name` from a response, unless the requester may see them.
-fn redacted<A: Redact>(requester: &Requester, name: &str, response: Result<A, Status>) -> Result<A, Status> {
+fn redacted<A: Redact>(
+    requester: &Requester,
+    name: &str,
+    response: Result<A, Status>,
+) -> Result<A, Status> {
     let mut response = response?;
     requester.redact(name, &mut response);
     Ok(response)

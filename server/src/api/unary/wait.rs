@@ -25,7 +25,9 @@ use crate::api::edge::{Edge, NoRouteReason, Route};
 use crate::api::relay::CallKind;
 use crate::api::unary::call_options::{CallOptions, Forwarding};
 use crate::api::unary::forward::{BatchRelay, forward};
-use crate::auth::{Access, AccessDenied, Guarded, LockScope, Operation, Principal, Requester, VerifiedJwt};
+use crate::auth::{
+    Access, AccessDenied, Guarded, LockScope, Operation, Principal, Requester, VerifiedJwt,
+};
 use crate::leader::{OUTCOME_WAIT, status};
 use crate::raft::Machine;
 use crate::responses::{convert, schedule};
@@ -81,7 +83,9 @@ impl Guarded for WaitingCall {
     }
 
     fn is_continuation(&self) -> bool {
-        self.is_long_poll_and(|table| self.command().is_some_and(|command| table.is_repeat(&command)))
+        self.is_long_poll_and(|table| {
+            self.command().is_some_and(|command| table.is_repeat(&command))
+        })
     }
 }
 
@@ -104,7 +108,8 @@ pub async fn lock(
     // Reject long polls before state machine version 2. The leader might not know `answer_ms`, and a client could not cancel its
     // wait between two polls.
     if options.forwarding == Forwarding::Allowed
-        && call.is_long_poll_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
+        && call
+            .is_long_poll_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
     {
         return Err(status::invalid(
             // Do not reword: released Go, JavaScript and Java clients look for `answerMs` in this message.
@@ -123,7 +128,8 @@ pub async fn lock(
         Some(Ok(slot)) => slot,
         None | Some(Err(_)) => {
             let began = Instant::now();
-            let tried = send(edge, &mut LockRequest { wait_ms: 0, ..request.clone() }, options).await?;
+            let tried =
+                send(edge, &mut LockRequest { wait_ms: 0, ..request.clone() }, options).await?;
             if tried.success || tried.done || tried.holder.is_empty() {
                 return Ok(tried);
             }
@@ -155,8 +161,11 @@ async fn send_while_permitted(
     request: &mut LockRequest,
     options: CallOptions<'_>,
 ) -> Result<(LockResponse, Option<AccessDenied>), Status> {
-    let scope =
-        LockRequest { resource_id: request.resource_id.clone(), mode: request.mode, ..Default::default() };
+    let scope = LockRequest {
+        resource_id: request.resource_id.clone(),
+        mode: request.mode,
+        ..Default::default()
+    };
     let waiting = async {
         match requester.jwt() {
             None => Ok((send(edge, request, options).await?, None)),

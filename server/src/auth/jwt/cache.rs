@@ -40,8 +40,10 @@ impl JwtCache {
 
     pub fn remove(&mut self, hash: &Sha256) {
         let Some((token, principal)) = self.tokens.remove(hash) else { return };
-        let own =
-            self.by_principal.get_mut(&principal).expect("`insert` lists each token under its principal");
+        let own = self
+            .by_principal
+            .get_mut(&principal)
+            .expect("`insert` lists each token under its principal");
         own.remove(&(token.expires_ms, *hash));
         if own.is_empty() {
             self.by_principal.remove(&principal);
@@ -51,7 +53,8 @@ impl JwtCache {
     /// Removes the tokens that have expired by this Unix time.
     pub fn remove_expired(&mut self, now_ms: i64) {
         let of_each = self.by_principal.values();
-        let expired = of_each.flat_map(|own| own.iter().take_while(|(expires_ms, _)| *expires_ms <= now_ms));
+        let expired =
+            of_each.flat_map(|own| own.iter().take_while(|(expires_ms, _)| *expires_ms <= now_ms));
         for (_, hash) in expired.copied().collect::<Vec<_>>() {
             self.remove(&hash);
         }

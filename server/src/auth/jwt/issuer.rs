@@ -91,8 +91,10 @@ impl Issuer {
     /// The keys that a token with this key ID may have been signed with.
     pub fn keys_for(&self, id: Option<&str>) -> Vec<Arc<IssuerKey>> {
         let state = lock(&self.state);
-        let matching =
-            state.keys.iter().filter(|(own, _)| id.is_none() || own.is_none() || own.as_deref() == id);
+        let matching = state
+            .keys
+            .iter()
+            .filter(|(own, _)| id.is_none() || own.is_none() || own.as_deref() == id);
         matching.map(|(_, key)| key.clone()).collect()
     }
 
@@ -178,13 +180,15 @@ impl IssuerState {
         let mut has_changed = false;
         for new in published {
             let mut known = old.iter().chain(&self.keys).map(|(_, key)| key);
-            let same =
-                known.find(|key| key.fingerprint == new.fingerprint && key.removed_for().is_none()).cloned();
+            let same = known
+                .find(|key| key.fingerprint == new.fingerprint && key.removed_for().is_none())
+                .cloned();
             has_changed |= same.is_none();
             self.keys.push((new.id.clone(), same.unwrap_or_else(|| IssuerKey::new(new))));
         }
         let is_only_malformed = |id: &String| {
-            malformed_ids.contains(id) && !self.keys.iter().any(|(listed, _)| listed.as_ref() == Some(id))
+            malformed_ids.contains(id)
+                && !self.keys.iter().any(|(listed, _)| listed.as_ref() == Some(id))
         };
         let trusted = old.iter().filter(|(_, key)| key.removed_for().is_none());
         let kept: Vec<_> =

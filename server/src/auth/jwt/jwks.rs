@@ -74,11 +74,14 @@ impl KeySet {
             let (line, column) = (error.line(), error.column());
             format!("line {line}, column {column}: {problem}; expected a JWKS document, {{\"keys\": [...]}}")
         })?;
-        let mut set = KeySet { keys: vec![], skipped: vec![], malformed: vec![], malformed_ids: vec![] };
+        let mut set =
+            KeySet { keys: vec![], skipped: vec![], malformed: vec![], malformed_ids: vec![] };
         for (number, jwk) in (1..).zip(json.keys) {
             match JwkJson::read(&jwk).and_then(JwkJson::into_key) {
                 Ok(key) => set.keys.push(key),
-                Err(UnusableKey::Unsupported(why)) => set.skipped.push(format!("key {number} {why}")),
+                Err(UnusableKey::Unsupported(why)) => {
+                    set.skipped.push(format!("key {number} {why}"))
+                }
                 Err(UnusableKey::Damaged(why)) => {
                     set.malformed.push(format!("key {number} is malformed: {why}"));
                     set.malformed_ids.extend(jwk["kid"].as_str().map(str::to_owned));
@@ -114,7 +117,9 @@ impl JwkJson {
     fn read(jwk: &Value) -> Result<JwkJson, UnusableKey> {
         let read = JwkJson::deserialize(jwk).ok().filter(|_| jwk.is_object());
         read.ok_or_else(|| {
-            UnusableKey::Damaged("not a JSON object whose members have the standard types".to_owned())
+            UnusableKey::Damaged(
+                "not a JSON object whose members have the standard types".to_owned(),
+            )
         })
     }
 
@@ -147,8 +152,10 @@ impl JwkJson {
 
     /// The one algorithm that this key may be used with.
     fn algorithm(&self) -> Result<Algorithm, UnusableKey> {
-        let verifies =
-            self.key_ops.as_ref().is_none_or(|all| all.is_empty() || all.iter().any(|one| one == "verify"));
+        let verifies = self
+            .key_ops
+            .as_ref()
+            .is_none_or(|all| all.is_empty() || all.iter().any(|one| one == "verify"));
         if !verifies || self.usage.as_ref().is_some_and(|usage| usage != "sig") {
             return Err(UnusableKey::Unsupported("is not a signing key"));
         }
@@ -183,7 +190,9 @@ fn integer(field: &str, text: &str) -> Result<Vec<u8>, UnusableKey> {
 fn coordinate(field: &str, text: &str, bytes: usize) -> Result<(), UnusableKey> {
     match decoded(field, text)?.len() {
         length if length == bytes => Ok(()),
-        length => Err(UnusableKey::Damaged(format!("`{field}` must have {bytes} bytes, got {length}"))),
+        length => {
+            Err(UnusableKey::Damaged(format!("`{field}` must have {bytes} bytes, got {length}")))
+        }
     }
 }
 
@@ -203,8 +212,7 @@ mod tests {
 
     #[test]
     fn null_members_and_empty_lists_count_as_absent() {
-        let key =
-            json!({ "kty": "RSA", "key_ops": [], "crv": null, "x": null, "n": bytes(256), "e": "AQAB" });
+        let key = json!({ "kty": "RSA", "key_ops": [], "crv": null, "x": null, "n": bytes(256), "e": "AQAB" });
         assert_eq!(parse(json!([key])).expect("valid").count(), 1);
     }
 
@@ -225,7 +233,10 @@ mod tests {
         ]))
         .expect("valid");
         let algorithms: Vec<_> = set.keys.iter().map(|key| key.algorithm).collect();
-        assert_eq!(algorithms, [Algorithm::RS256, Algorithm::PS384, Algorithm::ES384, Algorithm::EdDSA]);
+        assert_eq!(
+            algorithms,
+            [Algorithm::RS256, Algorithm::PS384, Algorithm::ES384, Algorithm::EdDSA]
+        );
         assert_eq!(set.skipped.len(), 7);
     }
 
@@ -253,8 +264,14 @@ mod tests {
             (KeySet::parse("{\"keys\": \"secret\"}"), "unexpected structure"),
             (parse(json!([])), "no usable signing key"),
             (parse(json!([{ "kty": "oct", "k": "secret" }])), "key 1 is a symmetric key"),
-            (parse(json!([{ "kty": "RSA", "n": "secret!", "e": "AQAB" }])), "key 1 is malformed: `n`"),
-            (parse(json!([{ "kty": "EC", "crv": "P-256", "x": bytes(31) }])), "`x` must have 32 bytes"),
+            (
+                parse(json!([{ "kty": "RSA", "n": "secret!", "e": "AQAB" }])),
+                "key 1 is malformed: `n`",
+            ),
+            (
+                parse(json!([{ "kty": "EC", "crv": "P-256", "x": bytes(31) }])),
+                "`x` must have 32 bytes",
+            ),
             (parse(json!(vec![&good; KEYS_MAX + 1])), "the limit is 64"),
         ] {
             let error = result.err().expect(cause);

@@ -83,7 +83,10 @@ impl JwtVerifier {
 
     /// The JWKS files that are unreadable, or have a malformed key.
     pub(crate) fn invalid_files(&self) -> impl Iterator<Item = &Path> {
-        self.issuers.iter().filter(|issuer| issuer.is_file_wrong()).map(|issuer| issuer.file.as_path())
+        self.issuers
+            .iter()
+            .filter(|issuer| issuer.is_file_wrong())
+            .map(|issuer| issuer.file.as_path())
     }
 
     /// How many times a token's signature was checked.
@@ -107,7 +110,8 @@ impl JwtVerifier {
             lock(&self.cache).remove(&hash);
         }
         if token.len() > TOKEN_BYTES_MAX {
-            let problem = format!("the auth token has {} bytes; the limit is {TOKEN_BYTES_MAX}", token.len());
+            let problem =
+                format!("the auth token has {} bytes; the limit is {TOKEN_BYTES_MAX}", token.len());
             return Err(AccessDenied::Unknown(problem));
         }
         let unverified = UnverifiedJwt::parse(token).map_err(AccessDenied::Unknown)?;
@@ -115,14 +119,17 @@ impl JwtVerifier {
         self.verifications.fetch_add(1, Ordering::Relaxed);
         // Report a bad signature as `UnknownKey`, so that the JWKS file is reread. The token may be signed with a new key, and
         // have either no key ID or the ID of an old key.
-        let (claims, key) = unverified.verify(keys).map_err(|problem| AccessDenied::UnknownKey {
-            issuer: unverified.issuer.clone(),
-            problem,
-            may_be_new: false,
-        })?;
-        let verified = self.check_claims(&unverified.issuer, &claims, key).map_err(AccessDenied::Unknown)?;
+        let (claims, key) =
+            unverified.verify(keys).map_err(|problem| AccessDenied::UnknownKey {
+                issuer: unverified.issuer.clone(),
+                problem,
+                may_be_new: false,
+            })?;
+        let verified =
+            self.check_claims(&unverified.issuer, &claims, key).map_err(AccessDenied::Unknown)?;
         let principal = file.by_jwt(verified.identities()).map_err(|problem| {
-            let (issuer, audience) = (quoted(&unverified.issuer), quoted(&claims.audiences().join(", ")));
+            let (issuer, audience) =
+                (quoted(&unverified.issuer), quoted(&claims.audiences().join(", ")));
             let subject = quoted(claims.sub.as_deref().unwrap_or_default());
             AccessDenied::Unknown(format!(
                 "{problem} (issuer {issuer}, audience {audience}, subject {subject})"
@@ -148,9 +155,14 @@ impl JwtVerifier {
         let keys = issuer.keys_for(token.key_id.as_deref());
         if keys.is_empty() {
             let id = quoted(token.key_id.as_deref().unwrap_or_default());
-            let problem = format!("the auth token's key {id} is not in the JWKS file of issuer {name}");
+            let problem =
+                format!("the auth token's key {id} is not in the JWKS file of issuer {name}");
             let may_be_new = token.key_id.as_ref().is_some_and(|id| issuer.may_be_new(id));
-            return Err(AccessDenied::UnknownKey { issuer: issuer.name.clone(), problem, may_be_new });
+            return Err(AccessDenied::UnknownKey {
+                issuer: issuer.name.clone(),
+                problem,
+                may_be_new,
+            });
         }
         Ok(keys)
     }
@@ -183,7 +195,12 @@ impl JwtVerifier {
                 "the auth token is not valid yet (nbf is {nbf}, the server's time is {now})"
             ));
         }
-        Ok(VerifiedJwt { identities, expires_ms: (exp * 1000.0) as i64, key, clock: self.clock.clone() })
+        Ok(VerifiedJwt {
+            identities,
+            expires_ms: (exp * 1000.0) as i64,
+            key,
+            clock: self.clock.clone(),
+        })
     }
 
     /// Rereads an issuer's file, because a token named an unknown key. Cancel safe.

@@ -81,7 +81,10 @@ impl<'a> UnverifiedJwt<'a> {
                 return Err("the auth token is unsigned".to_owned());
             }
             Err(_) => {
-                return Err(format!("the auth token uses the unsupported algorithm {}", quoted(&header.alg)));
+                return Err(format!(
+                    "the auth token uses the unsupported algorithm {}",
+                    quoted(&header.alg)
+                ));
             }
         };
         let issuer = claims.iss.ok_or("the auth token has no `iss` claim")?;
@@ -89,7 +92,10 @@ impl<'a> UnverifiedJwt<'a> {
     }
 
     /// Returns the claims, and the first of `keys` that has signed them.
-    pub fn verify(&self, keys: Vec<Arc<IssuerKey>>) -> Result<(SignedClaims, Arc<IssuerKey>), String> {
+    pub fn verify(
+        &self,
+        keys: Vec<Arc<IssuerKey>>,
+    ) -> Result<(SignedClaims, Arc<IssuerKey>), String> {
         let mut problem =
             format!("the auth token uses {:?}, which is not its key's algorithm", self.algorithm);
         for key in keys.into_iter().filter(|key| key.algorithm == self.algorithm) {

@@ -83,7 +83,8 @@ impl Bootstrap {
                 names.push(address);
             }
         }
-        let responses = join_all(names.iter().map(|name| hello_all(links, name, RESPONSE_LIMIT))).await;
+        let responses =
+            join_all(names.iter().map(|name| hello_all(links, name, RESPONSE_LIMIT))).await;
         for (at, (name, responses)) in names.iter().zip(responses).enumerate() {
             let is_seed = at < plan.seeds.len();
             if is_seed {
@@ -128,7 +129,9 @@ impl Bootstrap {
         let hello = match response {
             Ok(hello) if hello.cluster_name == self.cluster_name => hello,
             Ok(HelloReply { cluster_name: theirs, .. }) => {
-                return seen.silent.push(format!("{seed} belongs to a different cluster, {theirs:?}"));
+                return seen
+                    .silent
+                    .push(format!("{seed} belongs to a different cluster, {theirs:?}"));
             }
             Err(error) => return seen.silent.push(self.describe_failure(name, address, &error)),
         };
@@ -195,7 +198,12 @@ pub async fn hello(
 ) -> Result<HelloReply, PeerCallError> {
     let request = HelloRequest { proposal };
     links
-        .call(Lane::Control, address, limit, |mut peer| async move { peer.client.hello(request).await })
+        .call(
+            Lane::Control,
+            address,
+            limit,
+            |mut peer| async move { peer.client.hello(request).await },
+        )
         .await
 }
 
@@ -235,15 +243,22 @@ mod tests {
 
     #[test]
     fn the_servers_behind_a_seed_are_counted_by_id_and_by_unresponsive_address() {
-        let silent = || Err(PeerCallError::Timeout { address: String::new(), limit: RESPONSE_LIMIT });
-        let server = |id| Ok(HelloReply { me: Some(peer::Member { id, node: None }), ..Default::default() });
+        let silent =
+            || Err(PeerCallError::Timeout { address: String::new(), limit: RESPONSE_LIMIT });
+        let server =
+            |id| Ok(HelloReply { me: Some(peer::Member { id, node: None }), ..Default::default() });
         let count = |responses: Vec<(&str, Result<HelloReply, PeerCallError>)>| {
-            let responses = responses.into_iter().map(|(address, response)| (address.to_owned(), response));
+            let responses =
+                responses.into_iter().map(|(address, response)| (address.to_owned(), response));
             count_servers(&responses.collect::<Vec<_>>())
         };
         assert_eq!(count(vec![("n1:1", silent())]), 1);
         assert_eq!(
-            count(vec![("10.0.0.1:1", server(1)), ("10.0.0.2:1", server(2)), ("10.0.0.3:1", silent())]),
+            count(vec![
+                ("10.0.0.1:1", server(1)),
+                ("10.0.0.2:1", server(2)),
+                ("10.0.0.3:1", silent())
+            ]),
             3
         );
         assert_eq!(

@@ -94,16 +94,28 @@ impl Bootstrap {
         store: Store,
     ) -> Result<Arc<Bootstrap>, prost::DecodeError> {
         let abandoned = store.value(ABANDONED).unwrap_or_default();
-        let abandoned: Vec<Bytes> = abandoned.chunks_exact(16).map(Bytes::copy_from_slice).collect();
+        let abandoned: Vec<Bytes> =
+            abandoned.chunks_exact(16).map(Bytes::copy_from_slice).collect();
         let promise = Proposal::decode(store.value(PROMISE).unwrap_or_default())?;
         let is_active = !promise.cluster_id.is_empty() && !abandoned.contains(&promise.cluster_id);
         let promise = is_active.then_some(promise);
-        let disclosure = if store.value(CLUSTER).is_some() { Disclosure::Probing } else { Disclosure::Open };
+        let disclosure =
+            if store.value(CLUSTER).is_some() { Disclosure::Probing } else { Disclosure::Open };
         let log = store.log_state();
         let last_log = log.last.max(log.floor.map(|floor| floor.index)).unwrap_or_default();
-        let state = Mutex::new(PromiseState { promise, abandoned, disclosure, ..PromiseState::default() });
+        let state =
+            Mutex::new(PromiseState { promise, abandoned, disclosure, ..PromiseState::default() });
         let (writing, changed) = Default::default();
-        Ok(Arc::new(Bootstrap { cluster_name, me, nonce, last_log, store, state, writing, changed }))
+        Ok(Arc::new(Bootstrap {
+            cluster_name,
+            me,
+            nonce,
+            last_log,
+            store,
+            state,
+            writing,
+            changed,
+        }))
     }
 
     /// The cluster that this server is a member of.
@@ -167,7 +179,8 @@ impl Bootstrap {
         serves: bool,
     ) -> Result<HelloReply, StoreError> {
         if let Some(proposal) = proposal {
-            let given = self.promise_to_another().filter(|given| given.cluster_id == proposal.cluster_id);
+            let given =
+                self.promise_to_another().filter(|given| given.cluster_id == proposal.cluster_id);
             match given {
                 // The proposer announces that it has abandoned a proposal by resending it with `proposer` set to 0.
                 Some(given) if proposal.proposer == 0 => self.drop_promise(&given).await?,
@@ -198,7 +211,10 @@ impl Bootstrap {
         let _one_at_a_time = self.writing.lock().await;
         let is_free = {
             let state = lock(&self.state);
-            state.promise.is_none() && state.asked && state.waits_for.is_zero() && !state.knows_cluster
+            state.promise.is_none()
+                && state.asked
+                && state.waits_for.is_zero()
+                && !state.knows_cluster
         };
         if is_free && self.cluster().is_none() && self.is_well_formed(&proposal) {
             self.store.put_value(PROMISE, proposal.encode_to_vec().into()).await?;
@@ -245,7 +261,8 @@ impl Bootstrap {
     /// for a different one.
     pub(super) async fn belong_to(&self, cluster: ClusterId) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
-        let is_free = self.active_promise().is_none_or(|promise| promise.cluster_id == cluster.0[..]);
+        let is_free =
+            self.active_promise().is_none_or(|promise| promise.cluster_id == cluster.0[..]);
         if is_free && self.cluster().is_none() {
             self.store.put_value(CLUSTER, cluster.to_bytes()).await?;
         }
@@ -286,7 +303,9 @@ impl Bootstrap {
                 "{server} belongs to a cluster that is not serving. This server waits until {server} \
                  has stopped (--grant-after). If that cluster's quorum is permanently lost, {FOLLOW_RUNBOOK}"
             ),
-            None => format!("waiting at least {left:?} before bootstrapping a new cluster (--grant-after)"),
+            None => format!(
+                "waiting at least {left:?} before bootstrapping a new cluster (--grant-after)"
+            ),
         };
         let waits = !state.waits_for.is_zero() && self.cluster().is_none();
         waits.then_some(why)
@@ -313,10 +332,16 @@ impl Bootstrap {
     /// The initial members of `cluster`, if this server proposed it. Also returned after a restart, because the server may have
     /// crashed just before writing the first log entry.
     pub(super) fn initial_members(&self, cluster: ClusterId) -> Option<BTreeMap<u64, Member>> {
-        let is_mine =
-            |promise: &Proposal| promise.proposer == self.me.0 && promise.cluster_id == cluster.0[..];
+        let is_mine = |promise: &Proposal| {
+            promise.proposer == self.me.0 && promise.cluster_id == cluster.0[..]
+        };
         let members = self.active_promise().filter(is_mine)?.members;
-        Some(members.into_iter().map(|member| (member.id, member.node.unwrap_or_default())).collect())
+        Some(
+            members
+                .into_iter()
+                .map(|member| (member.id, member.node.unwrap_or_default()))
+                .collect(),
+        )
     }
 }
 
@@ -332,7 +357,8 @@ mod tests {
 
     /// Starts server 1 from the data in `dir`.
     fn start(dir: &tempfile::TempDir) -> Arc<Bootstrap> {
-        let server = Bootstrap::open("c".into(), member(1), 1, test_store(dir)).expect("a valid store");
+        let server =
+            Bootstrap::open("c".into(), member(1), 1, test_store(dir)).expect("a valid store");
         server.takes_part();
         server.asked_around(false);
         server
@@ -379,7 +405,10 @@ mod tests {
         assert!(!promises(&server, fewer).await, "different members make a different proposal");
         // The proposer abandons its proposal. The promise stays void after a crash.
         let abandoned = |proposal| Some(Proposal { proposer: 0, ..proposal });
-        assert!(ask(&server, abandoned(proposal(2, 2))).await.promise.is_some(), "a different proposal");
+        assert!(
+            ask(&server, abandoned(proposal(2, 2))).await.promise.is_some(),
+            "a different proposal"
+        );
         assert_eq!(ask(&server, abandoned(proposal(1, 2))).await.promise, None);
         let server = crash(server, &dir);
         assert!(promises(&server, proposal(2, 3)).await);
@@ -388,7 +417,8 @@ mod tests {
     #[tokio::test]
     async fn nothing_is_promised_before_asking_the_seeds_or_after_seeing_a_cluster() {
         let dir = temp_dir();
-        let server = Bootstrap::open("c".into(), member(1), 1, test_store(&dir)).expect("a valid store");
+        let server =
+            Bootstrap::open("c".into(), member(1), 1, test_store(&dir)).expect("a valid store");
         assert!(!promises(&server, proposal(1, 2)).await);
         server.asked_around(true);
         // The cluster stops responding, but may still be serving behind a partition.
@@ -424,7 +454,10 @@ mod tests {
         let server = crash(server, &dir);
         assert_eq!(server.cluster(), Some(ClusterId([1; 16])));
         let rejected = ask(&server, Some(proposal(2, 3))).await;
-        assert_eq!((rejected.promise, &rejected.cluster_id[..]), (Some(proposal(1, 2)), &[1; 16][..]));
+        assert_eq!(
+            (rejected.promise, &rejected.cluster_id[..]),
+            (Some(proposal(1, 2)), &[1; 16][..])
+        );
         assert!(promises(&server, proposal(1, 2)).await, "the proposer retries after a crash");
         server.drop_promise(&proposal(1, 2)).await.expect("no disk error");
         assert!(server.active_promise().is_some(), "a member's promise stays active forever");

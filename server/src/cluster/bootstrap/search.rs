@@ -42,15 +42,22 @@ impl Bootstrap {
         self.waits_for(plan.grant_after, None);
         loop {
             if let Some(cluster) = self.cluster() {
-                return Ok(BootstrapOutcome { cluster, initial_members: self.initial_members(cluster) });
+                return Ok(BootstrapOutcome {
+                    cluster,
+                    initial_members: self.initial_members(cluster),
+                });
             }
             let mut seen = self.ask(plan, links).await;
             // In disaster recovery, a server of the lost cluster may still be running. Do not join it, and restart `--grant-after`.
-            let lost = if plan.grant_after.is_zero() { None } else { seen.leave_out_lost_cluster() };
+            let lost =
+                if plan.grant_after.is_zero() { None } else { seen.leave_out_lost_cluster() };
             if lost.is_some() {
                 began = clock.monotonic();
             }
-            self.waits_for(plan.grant_after.saturating_sub(clock.monotonic().saturating_sub(began)), lost);
+            self.waits_for(
+                plan.grant_after.saturating_sub(clock.monotonic().saturating_sub(began)),
+                lost,
+            );
             self.asked_around(!seen.members.is_empty());
             self.learn(&seen).await?;
             if self.cluster().is_none() {
@@ -76,11 +83,13 @@ impl Bootstrap {
         if let Some(member) = seen.members.iter().find(is_ours) {
             return self.belong_to(member.cluster).await;
         }
-        let Some(promise) = seen.promise.as_ref().filter(|promise| promise.proposer != self.me().0) else {
+        let Some(promise) = seen.promise.as_ref().filter(|promise| promise.proposer != self.me().0)
+        else {
             return Ok(());
         };
-        let lists_a_proposed_member =
-            |member: &&MemberSeen| promise.members.iter().any(|proposed| member.ids.contains(&proposed.id));
+        let lists_a_proposed_member = |member: &&MemberSeen| {
+            promise.members.iter().any(|proposed| member.ids.contains(&proposed.id))
+        };
         let elsewhere = seen.members.iter().find(lists_a_proposed_member);
         if let Some(member) = elsewhere {
             tracing::info!(
@@ -116,12 +125,15 @@ impl Bootstrap {
         // The timeout starts here, so that it excludes the fsync above and, after a restart, the first DNS lookups.
         let deadline = *attempt.deadline.get_or_insert_with(|| Instant::now() + PROPOSAL_TIMEOUT);
         let round = match seen.members.first() {
-            Some(member) => Round::Hopeless(format!("{} already belongs to a cluster", member.name)),
+            Some(member) => {
+                Round::Hopeless(format!("{} already belongs to a cluster", member.name))
+            }
             None => self.ask_for_promises(&proposal, links).await,
         };
         let why = match round {
             Round::All => {
-                let cluster = ClusterId::from_slice(&proposal.cluster_id).expect("this server created it");
+                let cluster =
+                    ClusterId::from_slice(&proposal.cluster_id).expect("this server created it");
                 return self.belong_to(cluster).await;
             }
             Round::NotYet(why) if Instant::now() < deadline => {
@@ -147,8 +159,13 @@ impl Bootstrap {
         let mut pristine = seen.pristine.clone();
         pristine.insert((server.name.clone(), *me), server.clone());
         let smallest_is_me = pristine.keys().next().is_some_and(|(_, id)| id == me);
-        let is_cluster_known = !seen.members.is_empty() || !seen.knowing.is_empty() || self.knows_cluster();
-        if is_cluster_known || !smallest_is_me || pristine.len() < expect || !seen.is_majority(expect) {
+        let is_cluster_known =
+            !seen.members.is_empty() || !seen.knowing.is_empty() || self.knows_cluster();
+        if is_cluster_known
+            || !smallest_is_me
+            || pristine.len() < expect
+            || !seen.is_majority(expect)
+        {
             return None;
         }
         let members = pristine.into_iter().take(expect);
@@ -165,9 +182,9 @@ impl Bootstrap {
         let others = proposal.members.iter().filter(|member| member.id != self.me().0);
         let others: Vec<_> =
             others.map(|member| (member.id, member.node.clone().unwrap_or_default())).collect();
-        let replies = others
-            .iter()
-            .map(|(_, server)| hello(links, &server.peer_address, Some(proposal.clone()), RESPONSE_LIMIT));
+        let replies = others.iter().map(|(_, server)| {
+            hello(links, &server.peer_address, Some(proposal.clone()), RESPONSE_LIMIT)
+        });
         let replies = join_all(replies).await;
         let mut round = Round::All;
         for ((id, server), reply) in others.iter().zip(replies) {
@@ -180,13 +197,17 @@ impl Bootstrap {
                 }
                 Ok(reply) if reply.promise.as_ref() == Some(proposal) => {}
                 Ok(reply) if reply.knows_cluster || !reply.cluster_id.is_empty() => {
-                    return Round::Hopeless(format!("{name} already belongs to a cluster or knows of one"));
+                    return Round::Hopeless(format!(
+                        "{name} already belongs to a cluster or knows of one"
+                    ));
                 }
                 Ok(HelloReply { promise: Some(given), .. }) if yields_to(&given, proposal) => {
                     return Round::Hopeless(format!("{name} accepted another server's proposal"));
                 }
                 Ok(_) => round = Round::NotYet(format!("{name} did not agree in time")),
-                Err(error) => round = Round::NotYet(format!("{error}: check --peer-advertise on {name}")),
+                Err(error) => {
+                    round = Round::NotYet(format!("{error}: check --peer-advertise on {name}"))
+                }
             }
         }
         round
@@ -270,9 +291,12 @@ mod tests {
             let listener = TcpNet.listen(address).await.expect("a port");
             let peer_address = listener.address();
             let member = Member { name: name.into(), peer_address, ..Member::default() };
-            let bootstrap = Bootstrap::open("c".into(), (id, member), id, store).expect("an empty store");
-            let routes =
-                tonic::service::Routes::new(PeerServer::new(PeerService::new(bootstrap.clone(), None)));
+            let bootstrap =
+                Bootstrap::open("c".into(), (id, member), id, store).expect("an empty store");
+            let routes = tonic::service::Routes::new(PeerServer::new(PeerService::new(
+                bootstrap.clone(),
+                None,
+            )));
             let mut port = JoinSet::new();
             let listener = (listener, crate::api::ports::connection_limits::Gate::peers());
             let threads = crate::api::ports::port_threads::PortThreads::new(&[]);
@@ -317,7 +341,12 @@ mod tests {
         }
 
         /// Runs the search until `done` returns true.
-        async fn search(&self, seeds: &[&TestServer], expect: usize, done: impl Fn(&Bootstrap) -> bool) {
+        async fn search(
+            &self,
+            seeds: &[&TestServer],
+            expect: usize,
+            done: impl Fn(&Bootstrap) -> bool,
+        ) {
             let seeds = seeds.iter().map(|seed| seed.address()).collect();
             let plan = BootstrapPlan { seeds, expect: Some(expect), ..Default::default() };
             let links = links();
@@ -368,7 +397,10 @@ mod tests {
         let bootstrapped = async {
             let found = [&one, &other].map(|server| server.bootstrap.find(&plan, &links, &*clock));
             let found = soon("they bootstrap a cluster", join_all(found)).await;
-            found.into_iter().map(|outcome| outcome.expect("no disk error").cluster).collect::<Vec<_>>()
+            found
+                .into_iter()
+                .map(|outcome| outcome.expect("no disk error").cluster)
+                .collect::<Vec<_>>()
         };
         let gone = async {
             tokio::time::sleep(2 * LEASES).await;
@@ -467,7 +499,8 @@ mod tests {
     async fn a_server_joins_the_cluster_whose_membership_lists_it() {
         let one = TestServer::start("b", 2, "127.0.0.1:0").await.asked();
         let listed = BTreeSet::from([2, 5]);
-        let member = MemberSeen { name: "a".into(), cluster: cluster(9), ids: listed, serves: true };
+        let member =
+            MemberSeen { name: "a".into(), cluster: cluster(9), ids: listed, serves: true };
         let seen = Seen { members: vec![member], ..Seen::default() };
         one.bootstrap.learn(&seen).await.expect("no disk error");
         assert_eq!(one.bootstrap.cluster(), Some(cluster(9)));
@@ -498,7 +531,10 @@ mod tests {
             Box::pin(std::future::ready(Ok(self.0.clone())))
         }
 
-        fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, std::io::Result<Box<dyn Listen>>> {
+        fn listen<'a>(
+            &'a self,
+            address: &'a str,
+        ) -> BoxFuture<'a, std::io::Result<Box<dyn Listen>>> {
             TcpNet.listen(address)
         }
     }
@@ -514,13 +550,22 @@ mod tests {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let silent = silent.local_addr().map(|at| at.to_string()).expect("it is bound");
         let addresses = vec![silent, proposer.address(), one.address(), other.address()];
-        let plan = BootstrapPlan { seeds: vec!["all:1".to_owned()], expect: Some(3), ..Default::default() };
+        let plan = BootstrapPlan {
+            seeds: vec!["all:1".to_owned()],
+            expect: Some(3),
+            ..Default::default()
+        };
         let links = PeerLinks::new(Arc::new(OneName(addresses)), Duration::from_secs(1));
-        let found =
-            soon("it finds the others", proposer.bootstrap.find(&plan, &links, &*SystemClock::shared()))
-                .await;
+        let found = soon(
+            "it finds the others",
+            proposer.bootstrap.find(&plan, &links, &*SystemClock::shared()),
+        )
+        .await;
         let outcome = found.expect("no disk error");
-        assert_eq!(outcome.initial_members.map(|members| members.into_keys().collect()), Some(vec![1, 2, 3]));
+        assert_eq!(
+            outcome.initial_members.map(|members| members.into_keys().collect()),
+            Some(vec![1, 2, 3])
+        );
     }
 
     #[tokio::test]
@@ -532,7 +577,9 @@ mod tests {
             ..Default::default()
         };
         let pristine = |names: &[&str]| {
-            let at = |(at, name): (usize, &&str)| (((*name).to_owned(), at as u64 + 2), Member::default());
+            let at = |(at, name): (usize, &&str)| {
+                (((*name).to_owned(), at as u64 + 2), Member::default())
+            };
             Seen {
                 pristine: names.iter().enumerate().map(at).collect(),
                 among_seeds: true,

@@ -100,7 +100,12 @@ struct SoleMember {
 }
 
 impl SoleMember {
-    fn new(rank: Rank, other: Option<(String, String)>, grant_after: Duration, now: Instant) -> SoleMember {
+    fn new(
+        rank: Rank,
+        other: Option<(String, String)>,
+        grant_after: Duration,
+        now: Instant,
+    ) -> SoleMember {
         SoleMember {
             rank,
             probing_since: other.is_none().then_some(now),
@@ -148,7 +153,10 @@ impl SoleMember {
         // must not count toward `SILENCE_MAX`.
         let heard_until = round.end.min(round.start + RESPONSE_LIMIT);
         let is_patient = probed_since.is_none_or(|since| heard_until - since < SILENCE_MAX);
-        probed_since.is_some() && self.probing_since.is_some() && !others_probe && !(is_unclear && is_patient)
+        probed_since.is_some()
+            && self.probing_since.is_some()
+            && !others_probe
+            && !(is_unclear && is_patient)
     }
 
     /// How long the leases of the other cluster may still last. `None` if there is no known bound.
@@ -186,8 +194,12 @@ impl Bootstrap {
         self.note_other_cluster(noted.as_ref().map(described));
         // Resolve first, so that a slow initial DNS lookup does not count as an unresponsive seed.
         links.resolve_all(seeds).await;
-        let mut sole_member =
-            SoleMember::new((self.last_log, Reverse(self.nonce)), noted, grant_after, Instant::now());
+        let mut sole_member = SoleMember::new(
+            (self.last_log, Reverse(self.nonce)),
+            noted,
+            grant_after,
+            Instant::now(),
+        );
         // By removing the seed, the operator declares that the other cluster was gone before this start.
         if sole_member.other.as_ref().is_some_and(|(seed, _)| !seeds.contains(seed)) {
             sole_member.gone_since = Some(Instant::now());
@@ -202,8 +214,9 @@ impl Bootstrap {
                 sole_member.probing_since.map_or(Disclosure::Yielded, |_| Disclosure::Probing),
             );
             if let Some(other) = &sole_member.other
-                && warned
-                    .is_none_or(|(at, was_gone)| at.elapsed() >= LOG_EVERY || was_gone != takeover.is_some())
+                && warned.is_none_or(|(at, was_gone)| {
+                    at.elapsed() >= LOG_EVERY || was_gone != takeover.is_some()
+                })
             {
                 warned = Some((Instant::now(), takeover.is_some()));
                 let advice = takeover.unwrap_or_else(|| split_brain_advice(other));
@@ -212,7 +225,9 @@ impl Bootstrap {
             let (before, began) = (sole_member.other.clone(), Instant::now());
             let found = self.probe(seeds, links).await;
             let may_serve = sole_member.take(began..Instant::now(), found);
-            if let Some((seed, name)) = sole_member.other.as_ref().filter(|_| sole_member.other != before) {
+            if let Some((seed, name)) =
+                sole_member.other.as_ref().filter(|_| sole_member.other != before)
+            {
                 self.store.put_value(YIELDS_TO, format!("{seed}\n{name}").into()).await?;
             }
             if may_serve {
@@ -238,7 +253,12 @@ impl Bootstrap {
     }
 
     /// Probes the seeds periodically while this server is serving as a sole member. Never returns.
-    pub async fn look_for_other_clusters(&self, seeds: &[String], links: &PeerLinks, raft: &RaftHandle) {
+    pub async fn look_for_other_clusters(
+        &self,
+        seeds: &[String],
+        links: &PeerLinks,
+        raft: &RaftHandle,
+    ) {
         loop {
             tokio::time::sleep(PROBE_EVERY).await;
             let (mut other, members) = (None, raft.membership().members.len());
@@ -271,8 +291,9 @@ impl Bootstrap {
     async fn probe(&self, seeds: &[String], links: &PeerLinks) -> Vec<(String, ProbeResult)> {
         let rounds = seeds.iter().map(|seed| async move {
             let responses = hello_all(links, seed, RESPONSE_LIMIT).await.into_iter();
-            let found = responses
-                .map(|(_, response)| response.map_or(ProbeResult::Unclear, |hello| self.read(hello)));
+            let found = responses.map(|(_, response)| {
+                response.map_or(ProbeResult::Unclear, |hello| self.read(hello))
+            });
             found.map(|found| (seed.clone(), found)).collect::<Vec<_>>()
         });
         join_all(rounds).await.concat()
@@ -288,7 +309,11 @@ impl Bootstrap {
         let me = hello.me.unwrap_or_default();
         let name = me.node.unwrap_or_default().name;
         let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) else {
-            return if hello.knows_cluster { ProbeResult::Nobody } else { ProbeResult::Empty(name) };
+            return if hello.knows_cluster {
+                ProbeResult::Nobody
+            } else {
+                ProbeResult::Empty(name)
+            };
         };
         // A seed that runs an older release sends no nonce, and does not report whether it serves. Assume that it serves if it
         // belongs to another cluster, or is a clone with this server's id. Otherwise it is no competitor: it was removed from
@@ -338,7 +363,11 @@ mod tests {
 
     impl SoleMember {
         /// A round that takes no time.
-        fn round(&mut self, now: Instant, found: impl IntoIterator<Item = (String, ProbeResult)>) -> bool {
+        fn round(
+            &mut self,
+            now: Instant,
+            found: impl IntoIterator<Item = (String, ProbeResult)>,
+        ) -> bool {
             self.take(now..now, found)
         }
     }
@@ -436,9 +465,12 @@ mod tests {
         let store = test_store(&dir);
         let (ours, theirs) = (ClusterId([1; 16]), ClusterId([2; 16]));
         store.put_value("cluster_id", ours.to_bytes()).await.expect("no disk error");
-        let server = Bootstrap::open("c".into(), (7, Member::default()), 70, store).expect("a valid store");
-        let member =
-            |id: u64| peer::Member { id, node: Some(Member { name: "n1".into(), ..Member::default() }) };
+        let server =
+            Bootstrap::open("c".into(), (7, Member::default()), 70, store).expect("a valid store");
+        let member = |id: u64| peer::Member {
+            id,
+            node: Some(Member { name: "n1".into(), ..Member::default() }),
+        };
         let hello = |id, nonce, cluster: Option<ClusterId>| HelloReply {
             cluster_name: "c".into(),
             me: Some(member(id)),
@@ -453,7 +485,11 @@ mod tests {
             ProbeResult::Nobody,
             "itself"
         );
-        assert_eq!(read(HelloReply { serves: true, ..hello(7, 71, Some(ours)) }), serves(), "a copy");
+        assert_eq!(
+            read(HelloReply { serves: true, ..hello(7, 71, Some(ours)) }),
+            serves(),
+            "a copy"
+        );
         assert_eq!(read(HelloReply { serves: true, ..hello(8, 80, Some(theirs)) }), serves());
         let members = [8, 9, 10].map(member).into();
         let several = HelloReply { serves: true, members, ..hello(8, 80, Some(theirs)) };
@@ -473,13 +509,19 @@ mod tests {
             read(HelloReply { asks: Some(5), ..hello(8, 80, None) }),
             ProbeResult::Probing((5, Reverse(80)))
         );
-        let another = HelloReply { cluster_name: "d".into(), serves: true, ..hello(8, 80, Some(theirs)) };
+        let another =
+            HelloReply { cluster_name: "d".into(), serves: true, ..hello(8, 80, Some(theirs)) };
         assert_eq!(read(another), ProbeResult::Nobody);
         // A server of an older release sends no `nonce`, `serves` or `asks`, and lists members only if its cluster is running.
-        let older = |id, cluster| HelloReply { members: vec![member(id)], ..hello(id, 0, Some(cluster)) };
+        let older =
+            |id, cluster| HelloReply { members: vec![member(id)], ..hello(id, 0, Some(cluster)) };
         assert_eq!(read(older(8, theirs)), serves());
         assert_eq!(read(older(7, ours)), serves(), "a copy");
-        assert_eq!(read(older(8, ours)), ProbeResult::Unclear, "it was removed, and does not know it yet");
+        assert_eq!(
+            read(older(8, ours)),
+            ProbeResult::Unclear,
+            "it was removed, and does not know it yet"
+        );
         assert_eq!(read(hello(8, 0, Some(theirs))), ProbeResult::Unclear, "it is starting");
     }
 
@@ -513,8 +555,9 @@ mod tests {
         for seed in 0..2_000_u64 {
             let mut random = seed * 2 + 1;
             let mut below = |most: usize| {
-                random =
-                    random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                random = random
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1_442_695_040_888_963_407);
                 (random >> 33) as usize % most
             };
             let mut hosts: Vec<Host> =
@@ -549,7 +592,9 @@ mod tests {
                         Reported::Nothing => ProbeResult::Unclear,
                         Reported::Empty => ProbeResult::Empty(String::new()),
                         Reported::Yielded => ProbeResult::Nobody,
-                        Reported::Probing => ProbeResult::Probing((hosts[other].log, Reverse(other as u64))),
+                        Reported::Probing => {
+                            ProbeResult::Probing((hosts[other].log, Reverse(other as u64)))
+                        }
                         Reported::Serves => ProbeResult::Serves(String::new()),
                     };
                     hosts[me].round.insert(other, found);
@@ -578,7 +623,10 @@ mod tests {
                 let serving = hosts.iter().filter(|host| host.reported == Reported::Serves).count();
                 assert!(serving <= 1, "seed {seed}: {hosts:#?}");
             }
-            assert!(hosts.iter().any(|host| host.reported == Reported::Serves), "seed {seed}: {hosts:#?}");
+            assert!(
+                hosts.iter().any(|host| host.reported == Reported::Serves),
+                "seed {seed}: {hosts:#?}"
+            );
         }
     }
 }

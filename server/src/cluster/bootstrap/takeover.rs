@@ -56,7 +56,8 @@ impl Bootstrap {
 async fn raise_floor(raft: &RaftHandle, floor: Token) {
     loop {
         let serving = lead(raft).await;
-        let is_pending = raft.machine().read_unsynchronized(|table| token_floor::is_pending(table, floor));
+        let is_pending =
+            raft.machine().read_unsynchronized(|table| token_floor::is_pending(table, floor));
         if !is_pending || token_floor::commit(raft, serving, floor).await {
             return;
         }
@@ -72,12 +73,14 @@ async fn expire_own_leases(raft: &RaftHandle, waited: Duration) {
     let until = machine.read_unsynchronized(|table| table.now()).after(waited.as_millis() as u64);
     loop {
         let serving = lead(raft).await;
-        let (dt_ms, more_due, rules) =
-            machine.read_unsynchronized(|table| (until.since(table.now()), table.more_due(), table.rules()));
+        let (dt_ms, more_due, rules) = machine.read_unsynchronized(|table| {
+            (until.since(table.now()), table.more_due(), table.rules())
+        });
         if dt_ms == 0 && !more_due {
             return;
         }
-        if !token_floor::commit_directly(raft, serving, &Batch { rules, ..Batch::new(dt_ms) }).await {
+        if !token_floor::commit_directly(raft, serving, &Batch { rules, ..Batch::new(dt_ms) }).await
+        {
             tokio::time::sleep(TICK).await;
         }
     }

@@ -62,7 +62,9 @@ impl Bootstrap {
         }
 
         let waiting = waiting_for_servers(plan, seen);
-        if is_loopback(&plan.peer_port_address) && !seen.seed_addresses.iter().all(|seed| is_loopback(seed)) {
+        if is_loopback(&plan.peer_port_address)
+            && !seen.seed_addresses.iter().all(|seed| is_loopback(seed))
+        {
             return WaitReason::Blocked(format!(
                 "other hosts cannot reach this server, because its peer port listens on the loopback \
                  address {}. Unless a sidecar proxy forwards to that port, set --peer-listen to an \
@@ -119,7 +121,8 @@ fn waiting_for_servers(plan: &BootstrapPlan, seen: &Seen) -> String {
         ),
     };
 
-    let problems: Vec<&str> = seen.silent.iter().take(SEEDS_SHOWN_MAX).map(String::as_str).collect();
+    let problems: Vec<&str> =
+        seen.silent.iter().take(SEEDS_SHOWN_MAX).map(String::as_str).collect();
     match problems.is_empty() {
         true => waiting,
         false => format!("{waiting}. Seeds without a usable response: {}", problems.join("; ")),

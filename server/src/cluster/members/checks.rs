@@ -17,7 +17,11 @@ pub fn check_limit(name: &str, value: u64) -> Result<(), ChangeRejected> {
         "names_per_request_max",
     ];
     let mut first = Limits::standard();
-    let bound = first.by_name().into_iter().find(|(known, _)| *known == name).map_or(u64::MAX, |(_, at)| *at);
+    let bound = first
+        .by_name()
+        .into_iter()
+        .find(|(known, _)| *known == name)
+        .map_or(u64::MAX, |(_, at)| *at);
     let bound = match name {
         "ttl_ms_min" if value < bound => format!("at least {bound}"),
         _ if value > bound && NARROWER.contains(&name) => format!("at most {bound}"),
@@ -68,7 +72,9 @@ pub fn check_member(member: &Member) -> Result<(), ChangeRejected> {
         }
     }
     if member.name.is_empty() || member.peer_address.is_empty() {
-        return Err(ChangeRejected::Invalid("node-name and peer-advertise: must not be empty".to_owned()));
+        return Err(ChangeRejected::Invalid(
+            "node-name and peer-advertise: must not be empty".to_owned(),
+        ));
     }
     Ok(())
 }
@@ -127,7 +133,9 @@ pub fn find_pair(
     }
     let (old, new) = (find(membership, old)?, find(membership, new)?);
     match old.0 == new.0 {
-        true => Err(ChangeRejected::Invalid("the old and new members must be different".to_owned())),
+        true => {
+            Err(ChangeRejected::Invalid("the old and new members must be different".to_owned()))
+        }
         false => Ok((old, new)),
     }
 }
@@ -135,7 +143,12 @@ pub fn find_pair(
 fn matching(membership: &MembershipState, who: &str) -> Vec<u64> {
     match who.parse::<u64>() {
         Ok(id) if membership.members.contains_key(&id) => vec![id],
-        _ => membership.members.iter().filter(|(_, member)| member.name == who).map(|(id, _)| *id).collect(),
+        _ => membership
+            .members
+            .iter()
+            .filter(|(_, member)| member.name == who)
+            .map(|(id, _)| *id)
+            .collect(),
     }
 }
 
@@ -159,8 +172,13 @@ mod tests {
         let membership = membership(&[(11, "a"), (12, "b"), (13, "b")]);
         assert_eq!(find(&membership, "a"), Ok((11, "a".to_owned())));
         assert_eq!(find(&membership, "12"), Ok((12, "b".to_owned())));
-        assert!(matches!(find(&membership, "b"), Err(ChangeRejected::Invalid(_))), "two have that name");
-        let Err(ChangeRejected::NotFound(text)) = find(&membership, "z") else { panic!("there is no z") };
+        assert!(
+            matches!(find(&membership, "b"), Err(ChangeRejected::Invalid(_))),
+            "two have that name"
+        );
+        let Err(ChangeRejected::NotFound(text)) = find(&membership, "z") else {
+            panic!("there is no z")
+        };
         assert!(text.contains("a, b, b"), "{text}");
     }
 

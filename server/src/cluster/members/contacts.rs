@@ -75,7 +75,8 @@ impl Contacts {
         self.now += monotonic.saturating_sub(before).min(STEP_MAX);
         let mut known = std::mem::take(&mut self.members);
         let fresh = || Contact { at: self.now, ..Contact::default() };
-        self.members = members.into_iter().map(|id| (id, known.remove(&id).unwrap_or_else(fresh))).collect();
+        self.members =
+            members.into_iter().map(|id| (id, known.remove(&id).unwrap_or_else(fresh))).collect();
     }
 
     /// Records that a member has just responded.

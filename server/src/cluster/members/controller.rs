@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use super::Liveness;
 use super::checks::{
-    check_disks, check_limit, check_member, check_only_voter, describe_voters, find, find_pair, names,
+    check_disks, check_limit, check_member, check_only_voter, describe_voters, find, find_pair,
+    names,
 };
 use super::contacts::{Contacted, PING_EVERY};
 use super::obstacles::{ChangeObstacle, RecentVoters, check_replacement, voters_delay};
@@ -213,8 +214,12 @@ impl Controller {
                 "the cluster already has the maximum of {MEMBERS_MAX} members"
             )));
         }
-        let rules =
-            self.0.raft.machine().read_unsynchronized(|table| table.rules()).max(self.0.proposer.rules());
+        let rules = self
+            .0
+            .raft
+            .machine()
+            .read_unsynchronized(|table| table.rules())
+            .max(self.0.proposer.rules());
         if member.rules < rules {
             return Err(ChangeRejected::Not(format!(
                 "{} supports state machine versions up to {}, but the cluster uses {rules}: upgrade that server",
@@ -241,10 +246,13 @@ impl Controller {
         let done = async {
             loop {
                 let (controller, change) = (self.clone(), change.clone());
-                let made = self.in_turn(Box::pin(async move { controller.make_change(change, force).await }));
+                let made = self
+                    .in_turn(Box::pin(async move { controller.make_change(change, force).await }));
                 match made.await? {
                     ChangeProgress::Done(done) => return Ok(done),
-                    ChangeProgress::Blocked(obstacle) => obstacle.check_wait(began.elapsed(), limit)?,
+                    ChangeProgress::Blocked(obstacle) => {
+                        obstacle.check_wait(began.elapsed(), limit)?
+                    }
                 }
                 tokio::time::sleep(CHECK_EVERY).await;
             }
@@ -252,13 +260,21 @@ impl Controller {
         tokio::time::timeout(limit, done).await.unwrap_or(Err(ChangeRejected::Unknown))
     }
 
-    async fn make_change(&self, change: AdminChange, force: bool) -> Result<ChangeProgress, ChangeRejected> {
+    async fn make_change(
+        &self,
+        change: AdminChange,
+        force: bool,
+    ) -> Result<ChangeProgress, ChangeRejected> {
         use ChangeProgress::Done;
         match change {
             AdminChange::Remove(who) => self.remove(&who, force).await.map(Done),
-            AdminChange::Replace(ReplaceMember { old, new }) => self.replace(&old, &new, force).await,
+            AdminChange::Replace(ReplaceMember { old, new }) => {
+                self.replace(&old, &new, force).await
+            }
             AdminChange::Voters(count) => self.set_voters(count, force).await.map(Done),
-            AdminChange::Limit(SetLimit { name, value }) => self.set_limit(&name, value).await.map(Done),
+            AdminChange::Limit(SetLimit { name, value }) => {
+                self.set_limit(&name, value).await.map(Done)
+            }
             AdminChange::TransferLeader(to) => self.transfer(&to).await,
         }
     }
@@ -279,7 +295,9 @@ impl Controller {
         self.hand_over_before_removal(id, serving, &membership, &change, force).await?;
         self.apply_change(serving, &membership, change).await?;
         let voters = describe_voters(&self.0.raft.membership());
-        Ok(format!("{name} was removed from the cluster; its data directory cannot be reused. {voters}"))
+        Ok(format!(
+            "{name} was removed from the cluster; its data directory cannot be reused. {voters}"
+        ))
     }
 
     /// If this server is the one to be removed, transfers the leadership and returns `NotLeader`, so that the request is retried
@@ -300,8 +318,10 @@ impl Controller {
             // Only a voter can become leader, so promote another member first.
             check_only_voter(membership, removed, force)?;
             let view = self.view(membership);
-            let others =
-                view.members.iter().filter(|member| member.id != removed && member.dead_for.is_none());
+            let others = view
+                .members
+                .iter()
+                .filter(|member| member.id != removed && member.dead_for.is_none());
             // Prefer a member that is caught up. Any other member has to catch up as a voter, which delays the change.
             let successor = others.max_by_key(|member| member.caught_up).ok_or_else(|| {
                 ChangeRejected::Not("no other live member can take over as leader".to_owned())
@@ -316,15 +336,21 @@ impl Controller {
         Err(ChangeRejected::NotLeader)
     }
 
-    async fn replace(&self, old: &str, new: &str, force: bool) -> Result<ChangeProgress, ChangeRejected> {
+    async fn replace(
+        &self,
+        old: &str,
+        new: &str,
+        force: bool,
+    ) -> Result<ChangeProgress, ChangeRejected> {
         let (serving, membership) = self.settled().await?;
         let ((old, old_name), (new, new_name)) =
             find_pair(&membership, old, new, |id| self.liveness(id) == Liveness::Alive)?;
         check_only_voter(&membership, old, force)?;
         self.refresh_liveness(&membership, old).await;
         let view = self.view(&membership);
-        let known =
-            |id| view.members.iter().find(|member| member.id == id).expect("the view has all members");
+        let known = |id| {
+            view.members.iter().find(|member| member.id == id).expect("the view has all members")
+        };
         let obstacle = {
             let mut recent = lock(&self.0.recent_voters);
             recent.note(&membership.voters);
@@ -339,7 +365,10 @@ impl Controller {
         Ok(ChangeProgress::Done(match known(old).voter {
             true => format!("{new_name} has replaced {old_name}"),
             false => {
-                format!("{old_name} was a learner and has been removed. {}", describe_voters(&membership))
+                format!(
+                    "{old_name} was a learner and has been removed. {}",
+                    describe_voters(&membership)
+                )
             }
         }))
     }
@@ -353,13 +382,19 @@ impl Controller {
         check_disks(self.0.raft.membership().voters.len(), count as usize, force)?;
         self.set(Settings { voters: count, ..self.settings()? }).await?;
         let membership = self.0.raft.membership();
-        let delay = voters_delay(&self.view(&membership)).map(|why| format!(". {why}")).unwrap_or_default();
-        Ok(format!("the target number of voters is now {count}. {}{delay}", describe_voters(&membership)))
+        let delay =
+            voters_delay(&self.view(&membership)).map(|why| format!(". {why}")).unwrap_or_default();
+        Ok(format!(
+            "the target number of voters is now {count}. {}{delay}",
+            describe_voters(&membership)
+        ))
     }
 
     async fn set_limit(&self, name: &str, value: u64) -> Result<String, ChangeRejected> {
         let mut settings = self.settings()?;
-        let Some((_, limit)) = settings.limits.by_name().into_iter().find(|(known, _)| *known == name) else {
+        let Some((_, limit)) =
+            settings.limits.by_name().into_iter().find(|(known, _)| *known == name)
+        else {
             return Err(ChangeRejected::Invalid(format!(
                 "{name}: unknown limit; run `raftlock limits` to list the limits"
             )));
@@ -385,7 +420,9 @@ impl Controller {
             .submit(command, origin, CommandClass::Upkeep)
             .map_err(|_| ChangeRejected::NotLeader)?;
         match outcome.await {
-            Ok(CallResult::Outcome(Outcome::Rejected(why))) => Err(ChangeRejected::Invalid(why.to_string())),
+            Ok(CallResult::Outcome(Outcome::Rejected(why))) => {
+                Err(ChangeRejected::Invalid(why.to_string()))
+            }
             Ok(CallResult::Outcome(_)) => Ok(()),
             Ok(CallResult::NotProposed) => Err(ChangeRejected::NotLeader),
             _ => Err(ChangeRejected::Unknown),
@@ -472,7 +509,8 @@ impl Controller {
         membership: &MembershipState,
         voters: &BTreeSet<u64>,
     ) -> Result<(), ChangeRejected> {
-        let dead: Vec<&u64> = voters.iter().filter(|id| self.liveness(**id) == Liveness::Dead).collect();
+        let dead: Vec<&u64> =
+            voters.iter().filter(|id| self.liveness(**id) == Liveness::Dead).collect();
         if 2 * (voters.len() - dead.len()) > voters.len() {
             return Ok(());
         }
@@ -485,7 +523,8 @@ impl Controller {
     /// Waits until every member that stays has either responded again or counts as dead, which takes at most 2 s. Otherwise a
     /// change could rely on a server that has just stopped. `silent_for` lags by one ping interval, or more on a busy server.
     async fn refresh_liveness(&self, membership: &MembershipState, leaving: u64) {
-        let (began, staying) = (Instant::now(), membership.members.keys().filter(|id| **id != leaving));
+        let (began, staying) =
+            (Instant::now(), membership.members.keys().filter(|id| **id != leaving));
         let is_stale = |last: Contacted| {
             last.liveness != Liveness::Dead && last.silent_for + 2 * PING_EVERY > began.elapsed()
         };
@@ -512,7 +551,8 @@ impl Controller {
         let (me, now) = (self.me(), self.0.clock.monotonic());
         let near = lock(&self.0.near);
         let known = |(id, member): (&u64, &Member)| {
-            let dead = self.0.roster.contact(*id).filter(|contact| contact.liveness == Liveness::Dead);
+            let dead =
+                self.0.roster.contact(*id).filter(|contact| contact.liveness == Liveness::Dead);
             let near_since = near.since.get(id);
             KnownMember {
                 id: *id,
@@ -543,7 +583,8 @@ impl Controller {
             *near = Near { serving: Some(serving), began: now, since: BTreeMap::new() };
         }
         let is_near = |at: &&MemberPosition| {
-            at.matched.is_some_and(|matched| positions.last_log.saturating_sub(matched) <= NEAR_ENTRIES)
+            at.matched
+                .is_some_and(|matched| positions.last_log.saturating_sub(matched) <= NEAR_ENTRIES)
         };
         let since = |at: &MemberPosition| (at.id, near.since.get(&at.id).copied().unwrap_or(now));
         near.since = positions.members.iter().filter(is_near).map(since).collect();

@@ -47,8 +47,12 @@ pub fn events(before: &[MemberView], after: &[MemberView]) -> Vec<MemberEvent> {
         let known = old.get(id);
         match known {
             None => events.push(MemberEvent::Joined(member.clone())),
-            Some(known) if member.voter && !known.voter => events.push(MemberEvent::Promoted(member.clone())),
-            Some(known) if !member.voter && known.voter => events.push(MemberEvent::Demoted(member.clone())),
+            Some(known) if member.voter && !known.voter => {
+                events.push(MemberEvent::Promoted(member.clone()))
+            }
+            Some(known) if !member.voter && known.voter => {
+                events.push(MemberEvent::Demoted(member.clone()))
+            }
             Some(_) => {}
         }
         // A new member is treated as previously alive, so one that is already dead also gets a `Dead` event.
@@ -162,11 +166,17 @@ mod tests {
     fn a_silent_member_is_suspect_then_dead_then_alive_again() {
         let silent = |liveness| with(1, |member| member.liveness = liveness);
         let (suspect, dead) = (silent(Liveness::Suspect), silent(Liveness::Dead));
-        assert_eq!(between([member(1)], [suspect.clone()]), [MemberEvent::Suspect(suspect.clone())]);
+        assert_eq!(
+            between([member(1)], [suspect.clone()]),
+            [MemberEvent::Suspect(suspect.clone())]
+        );
         assert_eq!(between([suspect], [dead.clone()]), [MemberEvent::Dead(dead.clone())]);
         assert_eq!(between([dead.clone()], [member(1)]), [MemberEvent::Alive(member(1))]);
         // The member is already dead when it is first seen.
-        assert_eq!(between([], [dead.clone()]), [MemberEvent::Joined(dead.clone()), MemberEvent::Dead(dead)]);
+        assert_eq!(
+            between([], [dead.clone()]),
+            [MemberEvent::Joined(dead.clone()), MemberEvent::Dead(dead)]
+        );
     }
 
     #[test]

@@ -63,7 +63,8 @@ pub async fn run(
     let (id, member) = bootstrap.me();
     let me = peer::Member { id: *id, node: Some(member.clone()) };
     let request = JoinRequest { cluster_name: bootstrap.cluster_name.clone(), member: Some(me) };
-    let others = seeds.iter().filter(|seed| **seed != member.peer_address).cloned().collect::<Vec<_>>();
+    let others =
+        seeds.iter().filter(|seed| **seed != member.peer_address).cloned().collect::<Vec<_>>();
     let mut next_warning = Instant::now() + LOG_EVERY;
     loop {
         if raft.machine().lists(*id) {
@@ -101,7 +102,8 @@ pub async fn run(
             );
         }
         let mut applied = raft.machine().applied();
-        let listed = async { while !raft.machine().lists(*id) && applied.changed().await.is_ok() {} };
+        let listed =
+            async { while !raft.machine().lists(*id) && applied.changed().await.is_ok() {} };
         let _ = tokio::time::timeout(pause, listed).await;
     }
 }
@@ -123,7 +125,9 @@ async fn ask(
             peer.client.join(request).await
         });
         match call.await.map_err(|error| error.to_string())? {
-            JoinReply { joined: true, cluster_id, .. } => return Ok(ClusterId::from_slice(&cluster_id)),
+            JoinReply { joined: true, cluster_id, .. } => {
+                return Ok(ClusterId::from_slice(&cluster_id));
+            }
             JoinReply { leader: Some(peer::Member { node: Some(leader), .. }), .. } => {
                 address = leader.peer_address;
             }

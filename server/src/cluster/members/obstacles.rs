@@ -109,12 +109,14 @@ pub fn voters_delay(view: &ClusterView) -> Option<String> {
     if view.members.iter().filter(|member| member.voter).count() == wanted {
         return None;
     }
-    if let Some(dead) = view.members.iter().find(|member| member.voter && member.dead_for.is_some()) {
+    if let Some(dead) = view.members.iter().find(|member| member.voter && member.dead_for.is_some())
+    {
         return Some(format!("The voters will not change while {} is dead", dead.name));
     }
     let alive = view.members.iter().filter(|member| member.dead_for.is_none()).count();
-    (alive < wanted)
-        .then(|| format!("Reaching the target requires {wanted} live members, but the cluster has {alive}"))
+    (alive < wanted).then(|| {
+        format!("Reaching the target requires {wanted} live members, but the cluster has {alive}")
+    })
 }
 
 #[cfg(test)]
@@ -136,7 +138,8 @@ mod tests {
     }
 
     fn replace(old: &str, new: &str, force: bool) -> Result<Option<ChangeObstacle>, String> {
-        let checked = check_replacement(&member(old), &member(new), &RecentVoters::default(), force);
+        let checked =
+            check_replacement(&member(old), &member(new), &RecentVoters::default(), force);
         checked.map_err(|rejected| rejected.to_string())
     }
 
@@ -191,8 +194,14 @@ mod tests {
     fn an_unreachable_voter_count_is_explained() {
         let delay = |voters_wanted, members: &str| {
             let (members, moved) = (members.split(' ').map(member).collect(), BTreeMap::new());
-            let view =
-                ClusterView { me: 1, voters_wanted, joint: false, members, moved, remove_dead_after: None };
+            let view = ClusterView {
+                me: 1,
+                voters_wanted,
+                joint: false,
+                members,
+                moved,
+                remove_dead_after: None,
+            };
             voters_delay(&view).unwrap_or_default()
         };
         assert!(delay(5, "v1 v2 v3! l4 l5").contains("n3 is dead"));

@@ -72,7 +72,8 @@ impl ClusterView {
 
     /// The change that removes a member. Learners are promoted if too few voters would remain.
     pub fn without(&self, id: u64) -> Change {
-        let left: Vec<KnownMember> = self.members.iter().filter(|member| member.id != id).cloned().collect();
+        let left: Vec<KnownMember> =
+            self.members.iter().filter(|member| member.id != id).cloned().collect();
         let left = ClusterView { members: left, ..self.clone() };
         let voters = left.counted().unwrap_or_else(|| left.voters());
         Change::Voters { voters, out: BTreeSet::from([id]), why: "removed by the operator" }
@@ -92,7 +93,8 @@ impl ClusterView {
     }
 
     fn wiped(&self) -> Option<Change> {
-        let mut gone = self.members.iter().filter(|member| member.dead_for.is_some() && member.id != self.me);
+        let mut gone =
+            self.members.iter().filter(|member| member.dead_for.is_some() && member.id != self.me);
         gone.find_map(|old| {
             let new = self.twins(old).find(is_fit_learner)?;
             Some(self.replaced(old.id, new.id, "rejoined with an empty data directory"))
@@ -106,7 +108,11 @@ impl ClusterView {
         };
         let why = "dead for longer than --remove-dead-after";
         if let Some(learner) = self.members.iter().filter(|member| !member.voter).find(long_dead) {
-            return Some(Change::Voters { voters: self.voters(), out: BTreeSet::from([learner.id]), why });
+            return Some(Change::Voters {
+                voters: self.voters(),
+                out: BTreeSet::from([learner.id]),
+                why,
+            });
         }
         let voter = self.members.iter().filter(|member| member.voter).find(long_dead)?;
         let successor = self.candidates().next()?;
@@ -118,7 +124,11 @@ impl ClusterView {
             return None;
         }
         let voters = self.counted()?;
-        Some(Change::Voters { voters, out: BTreeSet::new(), why: "adjusting to the target number of voters" })
+        Some(Change::Voters {
+            voters,
+            out: BTreeSet::new(),
+            why: "adjusting to the target number of voters",
+        })
     }
 
     /// The set of voters that comes closest to the target number, or `None` if that is the current set.
@@ -138,7 +148,8 @@ impl ClusterView {
 
     /// The voters in order of preference for keeping them: the leader, then live voters, then by name.
     fn by_preference(&self) -> impl Iterator<Item = u64> {
-        let mut voters: Vec<&KnownMember> = self.members.iter().filter(|member| member.voter).collect();
+        let mut voters: Vec<&KnownMember> =
+            self.members.iter().filter(|member| member.voter).collect();
         voters.sort_by_key(|member| {
             (member.id != self.me, member.dead_for.is_some(), member.name.clone(), member.id)
         });
@@ -153,7 +164,8 @@ impl ClusterView {
 
     /// Learners that can be promoted, sorted by name. A wiped server can only replace its old id, which may not count as dead yet.
     fn candidates(&self) -> impl Iterator<Item = &KnownMember> {
-        let fit = |member: &&KnownMember| is_fit_learner(member) && self.twins(member).next().is_none();
+        let fit =
+            |member: &&KnownMember| is_fit_learner(member) && self.twins(member).next().is_none();
         let mut fit: Vec<&KnownMember> = self.members.iter().filter(fit).collect();
         fit.sort_by_key(|member| (member.name.clone(), member.id));
         fit.into_iter()
@@ -218,7 +230,11 @@ mod tests {
         assert_eq!(voters(view(3, "v1 v2").due()), None, "two disks are better than one");
         assert_eq!(voters(view(5, "v1 v2 v3 v4").due()), None);
         assert_eq!(voters(view(3, "v1 v2 v3 v4 v5").due()), Some(vec![1, 2, 3]));
-        assert_eq!(voters(view(3, "v2 v3 v4 v5 v1").due()), Some(vec![1, 2, 3]), "the leader stays");
+        assert_eq!(
+            voters(view(3, "v2 v3 v4 v5 v1").due()),
+            Some(vec![1, 2, 3]),
+            "the leader stays"
+        );
         assert_eq!(voters(view(3, "v1 v2 l3+").due()), Some(vec![1, 2, 3]));
     }
 
@@ -236,7 +252,8 @@ mod tests {
 
     #[test]
     fn a_new_address_is_recorded_before_the_voters_change() {
-        let moved = BTreeMap::from([(2, Member { peer_address: "new:1".to_owned(), ..Member::default() })]);
+        let moved =
+            BTreeMap::from([(2, Member { peer_address: "new:1".to_owned(), ..Member::default() })]);
         let view = ClusterView { moved: moved.clone(), ..view(3, "v1 l2+ l3+") };
         assert_eq!(view.due(), Some(Change::Listed(moved)));
         assert_eq!(ClusterView { joint: true, ..view }.due(), Some(Change::FinishJoint));
@@ -263,7 +280,10 @@ mod tests {
             None,
             "a voter that moved to the address of a member with the same name"
         );
-        assert_eq!((voters(wiped("v1 l3! l13+")), out(wiped("v1 l3! l13+"))), (Some(vec![1]), vec![3]));
+        assert_eq!(
+            (voters(wiped("v1 l3! l13+")), out(wiped("v1 l3! l13+"))),
+            (Some(vec![1]), vec![3])
+        );
     }
 
     #[test]
@@ -279,7 +299,10 @@ mod tests {
         assert_eq!(voters(Some(with_twins(3, "v1 v2 v3 l13+").without(2))), Some(vec![1, 3]));
         assert_eq!(voters(Some(with_twins(3, "v1 v2 v3 l13+").without(3))), Some(vec![1, 2, 13]));
         let remove_dead_after = Some(Duration::from_secs(30));
-        assert_eq!(ClusterView { remove_dead_after, ..with_twins(3, "v1 v2! v3 l13+") }.due(), None);
+        assert_eq!(
+            ClusterView { remove_dead_after, ..with_twins(3, "v1 v2! v3 l13+") }.due(),
+            None
+        );
     }
 
     #[test]

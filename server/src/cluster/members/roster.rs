@@ -164,7 +164,8 @@ impl Roster {
             let view = |at: MemberPosition| {
                 let contact = contacts.of(at.id);
                 let known_log = contact.and_then(|contact| contact.last_log);
-                let last_log = if at.id == me { Some(positions.last_log) } else { at.matched.max(known_log) };
+                let last_log =
+                    if at.id == me { Some(positions.last_log) } else { at.matched.max(known_log) };
                 MemberView {
                     id: at.id,
                     name: at.node.name,
@@ -173,7 +174,9 @@ impl Roster {
                     voter: at.voter,
                     leader: leader == Some(at.id),
                     liveness: contact.map_or(Liveness::Alive, |contact| contact.liveness),
-                    last_contact: contact.filter(|_| known_log.is_some()).map(|contact| contact.silent_for),
+                    last_contact: contact
+                        .filter(|_| known_log.is_some())
+                        .map(|contact| contact.silent_for),
                     matched: at.matched,
                     lag: last_log.map(|last| newest.saturating_sub(last)),
                 }
@@ -209,7 +212,8 @@ fn servers_to_ask(
     is_lost: bool,
     turn: usize,
 ) -> Option<Vec<String>> {
-    let responds = |view: &&MemberView| view.last_contact.is_some() && view.liveness == Liveness::Alive;
+    let responds =
+        |view: &&MemberView| view.last_contact.is_some() && view.liveness == Liveness::Alive;
     let there: Vec<&MemberView> = others.iter().filter(responds).collect();
     let other = there.get(turn % there.len().max(1)).map(|view| view.peer_address.clone());
     (is_lost || there.len() < others.len()).then(|| seeds.iter().cloned().chain(other).collect())
@@ -246,16 +250,19 @@ async fn ping(
         let sent = Instant::now();
         Ok(peer.client.ping(request).await?.map(|reply| (reply, sent.elapsed())))
     };
-    let response = match links.links.call(Lane::Control, &address, RESPONSE_LIMIT_MIN, timed_ping).await {
-        Ok((reply, round_trip)) => match links.check(&address, id, reply.envelope.as_ref()).await {
-            Ok(()) => Ok((reply, round_trip)),
-            Err(_) => Err(PingFailure::Other),
-        },
-        Err(error) if error.has_reason(reason::WRONG_NODE) => Err(PingFailure::WrongServer),
-        Err(error) => {
-            links.stop_if_storage_is_stale(id, &error).await;
-            Err(PingFailure::Other)
-        }
-    };
+    let response =
+        match links.links.call(Lane::Control, &address, RESPONSE_LIMIT_MIN, timed_ping).await {
+            Ok((reply, round_trip)) => {
+                match links.check(&address, id, reply.envelope.as_ref()).await {
+                    Ok(()) => Ok((reply, round_trip)),
+                    Err(_) => Err(PingFailure::Other),
+                }
+            }
+            Err(error) if error.has_reason(reason::WRONG_NODE) => Err(PingFailure::WrongServer),
+            Err(error) => {
+                links.stop_if_storage_is_stale(id, &error).await;
+                Err(PingFailure::Other)
+            }
+        };
     ((id, address), response)
 }

@@ -57,9 +57,16 @@ impl UpgradeCountdown {
     }
 
     /// Runs the countdown. Returns only if the disk fails.
-    pub async fn run(&self, raft: &RaftHandle, store: &Store, clock: &dyn Clock) -> Result<(), StoreError> {
-        *lock(&self.0) =
-            store.value(PROGRESS_KEY).and_then(|bytes| UpgradeProgress::decode(&bytes)).unwrap_or_default();
+    pub async fn run(
+        &self,
+        raft: &RaftHandle,
+        store: &Store,
+        clock: &dyn Clock,
+    ) -> Result<(), StoreError> {
+        *lock(&self.0) = store
+            .value(PROGRESS_KEY)
+            .and_then(|bytes| UpgradeProgress::decode(&bytes))
+            .unwrap_or_default();
         let (mut looked, mut stored) = (clock.monotonic(), *lock(&self.0));
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
@@ -73,7 +80,9 @@ impl UpgradeCountdown {
             let progress = lock(&self.0).after(passed, newer);
             // Store the progress before `left` can report it. Otherwise an operator could see a countdown start, and a restart
             // could then reset it.
-            if progress.membership != stored.membership || progress.time >= stored.time + STORE_EVERY {
+            if progress.membership != stored.membership
+                || progress.time >= stored.time + STORE_EVERY
+            {
                 store.put_value(PROGRESS_KEY, progress.encode()).await?;
                 stored = progress;
             }
@@ -114,10 +123,21 @@ mod tests {
     fn a_membership_change_restarts_the_countdown() {
         const HOUR: Duration = Duration::from_secs(3_600);
         let progress = UpgradeProgress::default().after(HOUR, Some(7));
-        assert_eq!(progress, UpgradeProgress { membership: 7, time: Duration::ZERO }, "just started");
+        assert_eq!(
+            progress,
+            UpgradeProgress { membership: 7, time: Duration::ZERO },
+            "just started"
+        );
         let progress = progress.after(20 * HOUR, Some(7));
-        assert_eq!(UpgradeProgress::decode(&progress.encode()), Some(progress), "a restart keeps it");
-        assert_eq!(progress.after(HOUR, Some(9)), UpgradeProgress { membership: 9, time: Duration::ZERO });
+        assert_eq!(
+            UpgradeProgress::decode(&progress.encode()),
+            Some(progress),
+            "a restart keeps it"
+        );
+        assert_eq!(
+            progress.after(HOUR, Some(9)),
+            UpgradeProgress { membership: 9, time: Duration::ZERO }
+        );
         assert_eq!(progress.after(HOUR, None), UpgradeProgress::default(), "no upgrade is pending");
     }
 }

@@ -35,7 +35,8 @@ pub async fn run(raft: &RaftHandle, log_bytes: u64) {
         drop(none_under_way);
         let due = with_jitter(log_bytes.max(raft.snapshot_bytes() / 2), raft.me());
         let is_early = is_damaged && !has_replaced_damage;
-        let is_due = now.applied > now.snapshot && (is_early || raft.machine().bytes_since_snapshot() >= due);
+        let is_due = now.applied > now.snapshot
+            && (is_early || raft.machine().bytes_since_snapshot() >= due);
         has_replaced_damage = is_damaged && (has_replaced_damage || is_due);
         if is_due && raft.raft.trigger().snapshot().await.is_err() {
             return;

@@ -6,7 +6,8 @@ use std::sync::{Arc, OnceLock};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest, VoteRequest,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    VoteRequest,
 };
 use prost::Message;
 use raftlock_proto::peer::{self, append_reply, transfer_reply};
@@ -68,11 +69,12 @@ impl RaftHandle {
         let (this, first_rejected) = (self.clone(), rejected.clone());
         let mut fatal = self.fatal();
         let has_stopped = async move { drop(fatal.wait_for(Option::is_some).await) };
-        let wanted = requests.take_until(has_stopped).scan(Instant::now(), move |apply_at, request| {
-            let converted = request.and_then(|request| Ok(this.append_from_wire(request)?));
-            let converted = converted.map(|request| this.batch_commits(request, apply_at));
-            ready(converted.map_err(|why| first_rejected.set(why)).ok())
-        });
+        let wanted =
+            requests.take_until(has_stopped).scan(Instant::now(), move |apply_at, request| {
+                let converted = request.and_then(|request| Ok(this.append_from_wire(request)?));
+                let converted = converted.map(|request| this.batch_commits(request, apply_at));
+                ready(converted.map_err(|why| first_rejected.set(why)).ok())
+            });
         let results = self.raft.stream_append(wanted);
         let results = results.map(|result| Ok(append_to_wire(result.map_err(stopped)?)));
         let last = stream::once(async move { rejected.get().cloned().map(Err) });
@@ -86,7 +88,8 @@ impl RaftHandle {
         mut request: AppendEntriesRequest<Types>,
         apply_at: &mut Instant,
     ) -> AppendEntriesRequest<Types> {
-        let is_uncommitted = request.entries.last().map(|entry| entry.log_id) > request.leader_commit;
+        let is_uncommitted =
+            request.entries.last().map(|entry| entry.log_id) > request.leader_commit;
         match is_uncommitted && Instant::now() < *apply_at && !self.machine().is_observed() {
             true => request.leader_commit = None,
             false => *apply_at = Instant::now() + COMMIT_LINGER,
@@ -119,13 +122,17 @@ impl RaftHandle {
     }
 
     /// Handles a request for a vote or a pre-vote.
-    pub async fn handle_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, MessageRejected> {
+    pub async fn handle_vote(
+        &self,
+        request: peer::VoteRequest,
+    ) -> Result<peer::VoteReply, MessageRejected> {
         let vote = self.checked_vote(request.vote)?;
         let last_log = codec::log_id_maybe(request.last_log)?;
         let mut wanted = VoteRequest::new(vote, last_log);
         // A transfer overrides only the lease of the leader that started it, so a delayed request cannot depose a newer leader.
         // The request does not name that leader, but the candidate had caught up with it, so that leader wrote `last_log`.
-        let author = last_log.map(|last| Vote::new_committed(last.leader_id.term, last.leader_id.node_id));
+        let author =
+            last_log.map(|last| Vote::new_committed(last.leader_id.term, last.leader_id.node_id));
         wanted.leadership_transfer_from = author.filter(|_| request.leadership_transfer);
         let voted = match request.pre_vote {
             true => self.raft.pre_vote(wanted).await,
@@ -171,7 +178,8 @@ impl RaftHandle {
                 entries: Vec::new(),
                 leader_commit: None,
             };
-            let _ = tokio::time::timeout(self.election_max, self.raft.append_entries(heartbeat)).await;
+            let _ =
+                tokio::time::timeout(self.election_max, self.raft.append_entries(heartbeat)).await;
         }
         // The target must store its vote before it asks for ours.
         self.machine().pre_vote_pause().begin(self.ranks.disk().fsync);
@@ -182,7 +190,9 @@ impl RaftHandle {
                 transfer_reply::Result::VoteChanged(codec::vote(actual))
             }
             Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
-                transfer_reply::Result::NotFlushed(peer::LogNotFlushed { actual: actual.map(codec::log_id) })
+                transfer_reply::Result::NotFlushed(peer::LogNotFlushed {
+                    actual: actual.map(codec::log_id),
+                })
             }
         })
     }
@@ -208,7 +218,11 @@ impl RaftHandle {
     }
 
     /// Installs a snapshot, and returns this server's vote once everything that the snapshot covers is on disk.
-    async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, MessageRejected> {
+    async fn install_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<Vote, MessageRejected> {
         Ok(self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?.vote)
     }
 
@@ -252,7 +266,8 @@ impl Reception {
         let SnapshotRef { store, info } = &self.snapshot;
         store.finish_snapshot(&info.id).await?;
         let (index, bytes) = (info.last_log.map_or(0, |id| id.index), info.bytes);
-        let snapshot = Snapshot { meta: codec::snapshot_meta_from_wire(info)?, snapshot: self.snapshot };
+        let snapshot =
+            Snapshot { meta: codec::snapshot_meta_from_wire(info)?, snapshot: self.snapshot };
         let vote = self.raft.install_snapshot(self.vote, snapshot).await?;
         tracing::info!(index, bytes, "snapshot received from the leader");
         Ok(codec::vote(vote))
@@ -261,8 +276,12 @@ impl Reception {
 
 fn append_to_wire(result: AppendResult<Types>) -> append_reply::Result {
     match result {
-        Ok(matched) => append_reply::Result::Matched(peer::Matched { id: matched.map(codec::log_id) }),
-        Err(AppendError::Conflict { log_id: at, .. }) => append_reply::Result::Conflict(codec::log_id(at)),
+        Ok(matched) => {
+            append_reply::Result::Matched(peer::Matched { id: matched.map(codec::log_id) })
+        }
+        Err(AppendError::Conflict { log_id: at, .. }) => {
+            append_reply::Result::Conflict(codec::log_id(at))
+        }
         Err(AppendError::HigherVote(vote)) => append_reply::Result::HigherVote(codec::vote(vote)),
     }
 }
@@ -301,17 +320,20 @@ mod tests {
 
     impl Follower {
         async fn start() -> Follower {
-            let (dir, disk) = (tempfile::tempdir().expect("a temporary directory"), Valve::default());
+            let (dir, disk) =
+                (tempfile::tempdir().expect("a temporary directory"), Valve::default());
             let machine = machine(&dir, "follower", WriterMode::Behind(disk.clone()));
             let tended = disk.clone();
             tokio::spawn(async move { tended.tend().await });
             let config = Config::new("n1", dir.path());
-            let identity = Identity { cluster: ClusterId([1; 16]), me: 1, boot: Boot { count: 1, nonce: 1 } };
+            let identity =
+                Identity { cluster: ClusterId([1; 16]), me: 1, boot: Boot { count: 1, nonce: 1 } };
             let links = ClusterLinks {
                 links: Arc::new(PeerLinks::new(Arc::new(TcpNet), config.election_min)),
                 guard: Arc::new(PeerGuard::open(identity, machine.store().clone())),
             };
-            let raft = RaftHandle::start(&config, links, machine, Arc::default(), Member::default()).await;
+            let raft =
+                RaftHandle::start(&config, links, machine, Arc::default(), Member::default()).await;
             Follower { raft: raft.expect("Raft starts"), disk, dir }
         }
 
@@ -324,10 +346,15 @@ mod tests {
         }
 
         /// Sends a snapshot that ends at `last`, and waits until the follower is idle.
-        async fn install(&self, leader: LeaderId, last: u64) -> JoinHandle<Result<Vote, MessageRejected>> {
+        async fn install(
+            &self,
+            leader: LeaderId,
+            last: u64,
+        ) -> JoinHandle<Result<Vote, MessageRejected>> {
             let mut source = machine(&self.dir, &format!("snapshot-{last}"), WriterMode::Inline);
             source.apply(stream::iter([Ok((blank(last), None))])).await.expect("applied");
-            let snapshot = source.get_snapshot_builder().await.build_snapshot().await.expect("built");
+            let snapshot =
+                source.get_snapshot_builder().await.build_snapshot().await.expect("built");
             let raft = self.raft.clone();
             let response =
                 tokio::spawn(async move { raft.install_snapshot(elected(leader), snapshot).await });
@@ -347,7 +374,11 @@ mod tests {
         }
     }
 
-    fn append_request(leader: LeaderId, indexes: Range<u64>, commit: Option<u64>) -> peer::AppendRequest {
+    fn append_request(
+        leader: LeaderId,
+        indexes: Range<u64>,
+        commit: Option<u64>,
+    ) -> peer::AppendRequest {
         peer::AppendRequest {
             vote: Some(codec::vote(elected(leader))),
             prev: indexes.start.checked_sub(1).map(id).map(codec::log_id),
@@ -358,10 +389,19 @@ mod tests {
     }
 
     fn machine(dir: &TempDir, name: &str, writer: WriterMode) -> Machine {
-        let options =
-            StoreOptions { allow_volatile: true, writer, ..StoreOptions::new(dir.path().join(name)) };
+        let options = StoreOptions {
+            allow_volatile: true,
+            writer,
+            ..StoreOptions::new(dir.path().join(name))
+        };
         let store = Store::open(options).expect("a fresh store opens");
-        Machine::new(store, Default::default(), history::in_memory(), None, lock_table::RULES_NEWEST)
+        Machine::new(
+            store,
+            Default::default(),
+            history::in_memory(),
+            None,
+            lock_table::RULES_NEWEST,
+        )
     }
 
     fn elected(leader: LeaderId) -> Vote {
@@ -385,8 +425,9 @@ mod tests {
     async fn a_busy_follower_batches_commits_unless_a_watch_or_read_would_wait() {
         let follower = Follower::start().await;
         let (send, receive) = tokio::sync::mpsc::unbounded_channel::<Result<_, MessageRejected>>();
-        let _replies =
-            follower.raft.handle_appends(tokio_stream::wrappers::UnboundedReceiverStream::new(receive));
+        let _replies = follower
+            .raft
+            .handle_appends(tokio_stream::wrappers::UnboundedReceiverStream::new(receive));
         let applied_after = async |indexes, commit| {
             send.send(Ok(append_request(FIRST, indexes, Some(commit)))).unwrap();
             settle().await;

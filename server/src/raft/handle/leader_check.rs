@@ -50,7 +50,8 @@ impl RaftHandle {
     /// Call this when `leader` has closed an append stream. Returns within a few seconds: when a new leader is stable, when the
     /// old leader turns out to be alive, or after giving up and leaving the election to the normal timeout.
     pub async fn on_append_stream_closed(&self, leader: u64, links: &PeerLinks) {
-        let is_known = self.leadership().borrow().leader.as_ref().is_some_and(|(known, _)| *known == leader);
+        let is_known =
+            self.leadership().borrow().leader.as_ref().is_some_and(|(known, _)| *known == leader);
         if is_known {
             self.on_leader_suspected(links).await;
         }
@@ -61,7 +62,8 @@ impl RaftHandle {
         // Run one check at a time. Each of the leader's streams can trigger a check, and so can each follower's vote request.
         let Ok(mut checking) = self.leader_check.try_lock() else { return };
         let mut leadership = self.leadership();
-        let Leadership { leader: Some((leader, member)), term, .. } = leadership.borrow_and_update().clone()
+        let Leadership { leader: Some((leader, member)), term, .. } =
+            leadership.borrow_and_update().clone()
         else {
             return;
         };
@@ -72,7 +74,12 @@ impl RaftHandle {
         // Drop the leader's lease. openraft does that whenever it is told of a leadership transfer, so fake a transfer from the
         // old leader to itself.
         let vote = Vote::new_committed(term, leader);
-        if self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None)).await.is_err() {
+        if self
+            .raft
+            .handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None))
+            .await
+            .is_err()
+        {
             return; // Raft has stopped
         }
         tracing::info!(leader = member.name, "the leader's process is gone");
@@ -81,11 +88,14 @@ impl RaftHandle {
         }
 
         let voters = self.membership().voters;
-        let Some(position) = voters.iter().filter(|id| **id != leader).position(|id| *id == self.me()) else {
+        let Some(position) =
+            voters.iter().filter(|id| **id != leader).position(|id| *id == self.me())
+        else {
             return;
         };
-        let has_new_leader =
-            |now: &Leadership| now.leader.as_ref().is_some_and(|(id, _)| (*id, now.term) != (leader, term));
+        let has_new_leader = |now: &Leadership| {
+            now.leader.as_ref().is_some_and(|(id, _)| (*id, now.term) != (leader, term))
+        };
         // A server of a worse rank takes its turn after all the others, or not at all.
         let skipped = if self.ranks.own() > LeaderRank::Normal { voters.len() - 1 } else { 0 };
         let turn_number = u32::try_from(position + skipped).unwrap_or(u32::MAX).saturating_add(1);

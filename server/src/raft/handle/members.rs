@@ -28,7 +28,9 @@ pub enum ChangeRejected {
     #[error("this server is not the leader")]
     NotLeader,
     /// The change may or may not have been applied. Check the members, and retry if it was not.
-    #[error("the outcome is unknown: check `raftlock members`, and retry if the change was not applied")]
+    #[error(
+        "the outcome is unknown: check `raftlock members`, and retry if the change was not applied"
+    )]
     Unknown,
     /// There is no such member.
     #[error("{0}")]
@@ -92,8 +94,9 @@ impl RaftHandle {
     /// `member.boot` must come from a message that the `PeerGuard` accepted, or a server that runs on a copy of the member's data
     /// directory could replace the real address.
     pub fn note_address(&self, id: u64, member: Member) {
-        let is_known =
-            |book: &AddressBook| book.get(&id).is_some_and(|known: &Member| known.boot >= member.boot);
+        let is_known = |book: &AddressBook| {
+            book.get(&id).is_some_and(|known: &Member| known.boot >= member.boot)
+        };
         if is_known(&self.addresses.borrow()) {
             return;
         }
@@ -125,7 +128,8 @@ impl RaftHandle {
             (*id, listed, now)
         });
         // A higher boot counter alone does not count as a change.
-        let moved = now.filter(|(_, listed, now)| Member { boot: listed.boot, ..now.clone() } != **listed);
+        let moved =
+            now.filter(|(_, listed, now)| Member { boot: listed.boot, ..now.clone() } != **listed);
         moved.map(|(id, _, now)| (id, now)).collect()
     }
 
@@ -176,7 +180,8 @@ impl RaftHandle {
         // enough if they are exactly the servers in `out`.
         let retain = stepping_down != out;
         if membership.voters != voters {
-            self.change(serving, membership.at, ChangeMembers::ReplaceAllVoters(voters), retain).await?;
+            self.change(serving, membership.at, ChangeMembers::ReplaceAllVoters(voters), retain)
+                .await?;
         }
         if !out.is_empty() && (retain || stepping_down.is_empty()) {
             let now = self.membership();
@@ -203,7 +208,8 @@ impl RaftHandle {
                 Err(ChangeRejected::NotLeader)
             }
             Ok(Err(RaftError::APIError(
-                ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_),
+                ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_),
             ))) => Err(ChangeRejected::Not(
                 "another membership change is in progress; try again in a moment".to_owned(),
             )),

@@ -149,7 +149,8 @@ impl RaftHandle {
             acknowledged: acknowledged.clone(),
             confirmations: confirmations.clone(),
         };
-        let raft = Raft::new(me, Arc::new(openraft_config), network, machine.log(), machine.clone()).await;
+        let raft =
+            Raft::new(me, Arc::new(openraft_config), network, machine.log(), machine.clone()).await;
         let raft = raft.map_err(io::Error::other)?;
         let (leadership_tx, leadership) = watch::channel(Leadership::default());
         let (fatal_tx, fatal) = watch::channel(None);
@@ -194,7 +195,8 @@ impl RaftHandle {
         // Ask openraft's main loop, because right after startup its metrics do not yet show the stored state. An error means that
         // Raft has stopped.
         let alone = self.raft.with_raft_state(move |state| {
-            let mut members = state.membership_state.effective().membership().nodes().map(|(id, _)| *id);
+            let mut members =
+                state.membership_state.effective().membership().nodes().map(|(id, _)| *id);
             members.next() == Some(me) && members.next().is_none()
         });
         alone.await.unwrap_or(false)
@@ -232,12 +234,15 @@ impl RaftHandle {
     /// If the future is dropped, the batch may still be applied.
     pub async fn propose(&self, serving: ServingTerm, batch: Bytes) -> Result<(), ProposeError> {
         let (responder, outcome) = ProgressResponder::complete_only();
-        let write = self.raft.write(EncodedBatch(batch)).with_leader(serving.leader).responder(responder);
+        let write =
+            self.raft.write(EncodedBatch(batch)).with_leader(serving.leader).responder(responder);
         write.await.map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
         match outcome.await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(match forward.reason {
-                ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => ProposeError::Paused,
+                ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => {
+                    ProposeError::Paused
+                }
                 ForwardReason::NotLeader => ProposeError::NotLeader,
             }),
             Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
@@ -292,7 +297,8 @@ impl RaftHandle {
     pub fn largest_lag(&self) -> u64 {
         let metrics = self.raft.metrics();
         let now = metrics.borrow_watched();
-        let matched = now.replication.iter().flatten().map(|(_, matched)| matched.map_or(0, |id| id.index));
+        let matched =
+            now.replication.iter().flatten().map(|(_, matched)| matched.map_or(0, |id| id.index));
         now.last_log_index.unwrap_or(0).saturating_sub(matched.min().unwrap_or(0))
     }
 
@@ -315,7 +321,8 @@ impl RaftHandle {
     pub fn is_quorum_overdue(&self) -> bool {
         let (me, metrics) = (self.me(), self.raft.metrics());
         let now = metrics.borrow_watched();
-        leads(me, &now) && quorum_silence(me, &now).is_some_and(|silence| silence > self.election_max)
+        leads(me, &now)
+            && quorum_silence(me, &now).is_some_and(|silence| silence > self.election_max)
     }
 
     /// Sets whether this server starts an election when it stops hearing from a leader.
@@ -383,7 +390,8 @@ async fn follow(
             // The standing matters even before this leader serves, because its first entry may never be committed.
             let standing = check.update(me, &now, &book);
             let losses = check.quorum.losses();
-            let serving = (serves && standing.may_serve()).then_some(ServingTerm { leader, losses });
+            let serving =
+                (serves && standing.may_serve()).then_some(ServingTerm { leader, losses });
             publish(&leadership, &now, &book, serving, !standing.may_serve());
             let follows = leadership.borrow().leader.as_ref().is_some_and(|(id, _)| *id != me);
             (standing.changes_in, serving.is_some() || follows)
@@ -425,7 +433,10 @@ fn publish(
     };
     leadership.send_if_modified(|old| {
         if lost_quorum && old.serving.is_some() {
-            tracing::warn!(term, "this leader has lost its quorum: not serving until the quorum is restored");
+            tracing::warn!(
+                term,
+                "this leader has lost its quorum: not serving until the quorum is restored"
+            );
         }
         let same_leader = old.leader.as_ref().map(|(id, member)| (*id, member)) == leader;
         let same = same_leader && (old.serving, old.term, old.role) == (serving, term, role);

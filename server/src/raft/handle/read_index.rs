@@ -43,7 +43,8 @@ impl RaftHandle {
 
     /// Waits until a quorum has confirmed `leader` for `read`. That has usually happened already.
     async fn confirmed(&self, leader: LeaderId, read: ReadNumber) -> Result<(), ReadError> {
-        let (mut confirmations, mut metrics) = (self.confirmations.changes(), self.raft.server_metrics());
+        let (mut confirmations, mut metrics) =
+            (self.confirmations.changes(), self.raft.server_metrics());
         loop {
             {
                 // The membership in openraft's metrics can be one change out of date. That is safe, because the quorums of

@@ -54,7 +54,8 @@ impl RaftHandle {
     /// then up to `limit` for the new leader. The caller must have stopped proposing. Does nothing if this server is not the
     /// leader or is the only voter.
     pub async fn hand_over(&self, to: Option<u64>, limit: Duration) {
-        let search = self.target(|| self.eligible_voters(to), to.is_some(), Instant::now() + limit / 2);
+        let search =
+            self.target(|| self.eligible_voters(to), to.is_some(), Instant::now() + limit / 2);
         self.transfer(search, limit).await;
     }
 
@@ -84,7 +85,8 @@ impl RaftHandle {
         let mut deadline = Instant::now() + RECONNECT_LIMIT;
         while Instant::now() < deadline {
             let voters = self.membership().voters;
-            let connected = voters.iter().filter(|id| **id == self.me() || self.is_connected_to(**id));
+            let connected =
+                voters.iter().filter(|id| **id == self.me() || self.is_connected_to(**id));
             if connected.count() > voters.len() / 2 {
                 deadline = Instant::now() + RECONNECT_LIMIT;
             }
@@ -109,7 +111,8 @@ impl RaftHandle {
         if self.raft.trigger().transfer_leader(target).await.is_err() {
             return;
         }
-        let moved = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(leader, _)| *leader != me));
+        let moved =
+            leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(leader, _)| *leader != me));
         // The election's four fsyncs may each queue behind another write, and `limit` allows for only three.
         let limit = limit + 5 * self.ranks.disk().fsync;
         let _ = timeout(limit, moved).await;
@@ -151,7 +154,9 @@ impl RaftHandle {
     /// The other voters that may take over (only `to`, if given), whether or not they are alive.
     fn eligible_voters(&self, to: Option<u64>) -> BTreeSet<u64> {
         let mut voters = self.membership().voters;
-        voters.retain(|id| *id != self.me() && to.is_none_or(|to| to == *id) && !self.ranks.is_unfit(*id));
+        voters.retain(|id| {
+            *id != self.me() && to.is_none_or(|to| to == *id) && !self.ranks.is_unfit(*id)
+        });
         voters
     }
 
@@ -168,7 +173,8 @@ impl RaftHandle {
     fn is_connected_to(&self, id: u64) -> bool {
         let membership = self.raft.metrics().borrow_watched().membership_config.clone();
         let Some(listed) = membership.membership().get_node(&id) else { return false };
-        self.links.is_connected(Lane::Control, &newest(&self.addresses.borrow(), id, listed).peer_address)
+        self.links
+            .is_connected(Lane::Control, &newest(&self.addresses.borrow(), id, listed).peer_address)
     }
 
     /// Opens a replication connection to `address` in the background. Returns whether the connection is already open.
@@ -183,9 +189,16 @@ impl RaftHandle {
         let voters = now.membership_config.membership().voter_ids().filter(|id| *id != self.me());
         let targets = voters.filter_map(|id| {
             let silence = now.heartbeat.as_ref()?.get(&id)?.as_ref()?.elapsed();
-            let matched = now.replication.as_ref()?.get(&id).and_then(Option::as_ref).map(|at| at.index);
+            let matched =
+                now.replication.as_ref()?.get(&id).and_then(Option::as_ref).map(|at| at.index);
             let is_connected = self.is_connected_to(id);
-            Some(TransferTarget { id, rank: self.ranks.of_peer(id), silence, matched, is_connected })
+            Some(TransferTarget {
+                id,
+                rank: self.ranks.of_peer(id),
+                silence,
+                matched,
+                is_connected,
+            })
         });
         // The limit must be generous. `silence` counts from when the last acknowledged heartbeat was sent, so even for a healthy
         // voter it grows to two round trips before the next acknowledgement arrives.
@@ -194,16 +207,28 @@ impl RaftHandle {
 }
 
 /// Selects the successor. `candidates` is the number of eligible voters, and `targets` are those known to be alive.
-fn transfer_readiness(targets: &[TransferTarget], candidates: usize, last_log: u64) -> TransferReadiness {
-    let ready = targets.iter().filter(|target| target.is_connected && target.matched == Some(last_log));
+fn transfer_readiness(
+    targets: &[TransferTarget],
+    candidates: usize,
+    last_log: u64,
+) -> TransferReadiness {
+    let ready =
+        targets.iter().filter(|target| target.is_connected && target.matched == Some(last_log));
     let Some(ready) = ready.min_by_key(|target| (target.rank, target.silence)) else {
-        return if targets.is_empty() { TransferReadiness::Nobody } else { TransferReadiness::Behind };
+        return if targets.is_empty() {
+            TransferReadiness::Nobody
+        } else {
+            TransferReadiness::Behind
+        };
     };
-    let has_last_resort =
-        targets.iter().any(|target| matches!(target.rank, LeaderRank::LastResort | LeaderRank::Corrupt));
+    let has_last_resort = targets
+        .iter()
+        .any(|target| matches!(target.rank, LeaderRank::LastResort | LeaderRank::Corrupt));
     // A voter with a better rank may be missing from `targets`: right after an election, it may not have responded yet.
     let may_be_unheard = targets.len() < candidates && ready.rank > LeaderRank::Normal;
-    match has_last_resort && (may_be_unheard || targets.iter().any(|target| target.rank < ready.rank)) {
+    match has_last_resort
+        && (may_be_unheard || targets.iter().any(|target| target.rank < ready.rank))
+    {
         true => TransferReadiness::SecondBest(ready.id),
         false => TransferReadiness::Ready(ready.id),
     }
@@ -216,7 +241,13 @@ mod tests {
 
     fn target(id: u64, silence_ms: u64, matched: u64) -> TransferTarget {
         let silence = Duration::from_millis(silence_ms);
-        TransferTarget { id, rank: LeaderRank::Normal, silence, matched: Some(matched), is_connected: true }
+        TransferTarget {
+            id,
+            rank: LeaderRank::Normal,
+            silence,
+            matched: Some(matched),
+            is_connected: true,
+        }
     }
 
     fn readiness(targets: &[TransferTarget]) -> TransferReadiness {
@@ -246,9 +277,17 @@ mod tests {
         let low = TransferTarget { rank: LeaderRank::LowDisk, ..target(6, 5, 90) };
         assert_eq!(readiness(&[low, far, ready]), Ready(4));
         assert_eq!(readiness(&[low, far]), Ready(5));
-        assert_eq!(readiness(&[low]), Ready(6), "a voter without a current report is still accepted");
+        assert_eq!(
+            readiness(&[low]),
+            Ready(6),
+            "a voter without a current report is still accepted"
+        );
         assert_eq!(readiness(&[far, behind]), SecondBest(5));
-        assert_eq!(transfer_readiness(&[far], 2, 90), SecondBest(5), "one voter has not responded yet");
+        assert_eq!(
+            transfer_readiness(&[far], 2, 90),
+            SecondBest(5),
+            "one voter has not responded yet"
+        );
         assert_eq!(transfer_readiness(&[far, ready], 4, 90), Ready(4));
         assert_eq!(readiness(&[low, TransferTarget { matched: Some(89), ..far }]), SecondBest(6));
     }

@@ -25,6 +25,7 @@ impl PreVotePause {
     }
 
     pub fn is_active(&self, steady_fsync: Duration) -> bool {
-        lock(&self.0).is_some_and(|(began, length)| began.elapsed() < length.min(PAUSE_MAX + steady_fsync))
+        lock(&self.0)
+            .is_some_and(|(began, length)| began.elapsed() < length.min(PAUSE_MAX + steady_fsync))
     }
 }

@@ -155,7 +155,10 @@ impl QuorumContact {
         });
         let silence = responses.silence.unwrap_or(now - current.began);
         let silent_in = silence_max.saturating_sub(silence);
-        if std::mem::replace(&mut current.response_due, now + heartbeat_limit.saturating_sub(silence)) <= now
+        if std::mem::replace(
+            &mut current.response_due,
+            now + heartbeat_limit.saturating_sub(silence),
+        ) <= now
         {
             self.may_yield_early_at = self.may_yield_early_at.max(now + RECOVERY_TIME);
         }
@@ -167,10 +170,14 @@ impl QuorumContact {
         if std::mem::replace(&mut current.was_silent, silent_in.is_zero()) || current.was_silent {
             current.waits_since = current.waits_since.max(now);
         }
-        let limit = match responses.is_cut_off && now >= self.may_yield_early_at && current.yields == 0 {
-            true => cut_off_limit,
-            false => silence_max.max(STALL_LIMIT_MIN) * (1 << current.yields.min(STALL_DOUBLINGS_MAX)),
-        };
+        let limit =
+            match responses.is_cut_off && now >= self.may_yield_early_at && current.yields == 0 {
+                true => cut_off_limit,
+                false => {
+                    silence_max.max(STALL_LIMIT_MIN)
+                        * (1 << current.yields.min(STALL_DOUBLINGS_MAX))
+                }
+            };
         if now >= current.waits_since + limit {
             tracing::warn!(
                 "this leader has committed nothing for {limit:?}, although a quorum is responding: letting another server take over. \
@@ -183,7 +190,8 @@ impl QuorumContact {
         let is_yielding = now < current.waits_since;
         let changes_in = match is_yielding {
             true => Some(current.waits_since - now),
-            false => Some(silent_in.min(current.waits_since + limit - now)).filter(|left| !left.is_zero()),
+            false => Some(silent_in.min(current.waits_since + limit - now))
+                .filter(|left| !left.is_zero()),
         };
         let standing = Standing {
             is_silent: silent_in.is_zero(),
@@ -215,7 +223,8 @@ mod tests {
 
     /// How much longer an idle leader may serve.
     fn left(quorum: &mut QuorumContact, term: u64, silence: Option<Duration>) -> Duration {
-        let standing = quorum.update(leader(term), 0, Responses { silence, is_cut_off: false }, |_| None);
+        let standing =
+            quorum.update(leader(term), 0, Responses { silence, is_cut_off: false }, |_| None);
         assert_eq!(standing.may_serve(), standing.changes_in.is_some());
         standing.changes_in.unwrap_or_default()
     }
@@ -254,7 +263,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_leader_yields_less_and_less_often_and_serves_again_after_progress() {
-        let (mut quorum, mut lengths, mut was_yielding) = (QuorumContact::new(ELECTION), vec![0], false);
+        let (mut quorum, mut lengths, mut was_yielding) =
+            (QuorumContact::new(ELECTION), vec![0], false);
         while lengths.len() <= 10 {
             let standing = waiting(&mut quorum, 0, Duration::ZERO);
             if std::mem::replace(&mut was_yielding, standing.is_yielding) != standing.is_yielding {
@@ -270,10 +280,16 @@ mod tests {
     }
 
     /// How many milliseconds pass until a leader that is cut off yields. `silence_ms` maps the elapsed time to the quorum's silence.
-    async fn yields_after(quorum: &mut QuorumContact, term: u64, silence_ms: impl Fn(u64) -> u64) -> u64 {
+    async fn yields_after(
+        quorum: &mut QuorumContact,
+        term: u64,
+        silence_ms: impl Fn(u64) -> u64,
+    ) -> u64 {
         for elapsed in (0..).step_by(100) {
-            let responses =
-                Responses { silence: Some(Duration::from_millis(silence_ms(elapsed))), is_cut_off: true };
+            let responses = Responses {
+                silence: Some(Duration::from_millis(silence_ms(elapsed))),
+                is_cut_off: true,
+            };
             let progress = |_| Some(CommitProgress { committed: Some(7), entries: 0, chunks: 0 });
             if quorum.update(leader(term), 9, responses, progress).is_yielding {
                 return elapsed;

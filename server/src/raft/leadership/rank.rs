@@ -180,8 +180,8 @@ impl Ranks {
     /// Returns this server's [`RankReport`] in its wire format: an append response whose other fields are unset.
     pub fn report(&self) -> AppendReply {
         let disk = self.disk().state();
-        let stalled =
-            disk == DiskState::Stalled || lock(&self.stalled_at).is_some_and(|at| at.elapsed() < STALLED_FOR);
+        let stalled = disk == DiskState::Stalled
+            || lock(&self.stalled_at).is_some_and(|at| at.elapsed() < STALLED_FOR);
         let corrupt = disk == DiskState::Corrupt;
         let stopping = self.stopping.load(Ordering::Relaxed);
         AppendReply {

@@ -23,7 +23,8 @@ pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
 /// does not need that permission. So an early run is audited like a revocation.
 pub(super) fn log_early_runs(index: u64, early_runs: &[EarlyRun]) {
     for early in early_runs {
-        let (name, holder, by) = (early.name.as_str(), early.mark_owner.as_str(), early.owner.as_str());
+        let (name, holder, by) =
+            (early.name.as_str(), early.mark_owner.as_str(), early.owner.as_str());
         let (min_gap_ms, new_min_gap_ms) = (early.mark_run.min_gap_ms, early.run.min_gap_ms);
         tracing::warn!(
             target: AUDIT, name, token = early.token.get(), holder, by, min_gap_ms, new_min_gap_ms, index,

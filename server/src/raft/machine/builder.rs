@@ -87,6 +87,7 @@ impl SnapshotBuilder {
         tracing::info!(index, bytes = info.bytes, "snapshot taken");
         // If a newer snapshot was installed meanwhile, that one stays current.
         let newest = current(&store)?;
-        Ok(newest.unwrap_or(Snapshot { meta: self.meta.clone(), snapshot: SnapshotRef { store, info } }))
+        Ok(newest
+            .unwrap_or(Snapshot { meta: self.meta.clone(), snapshot: SnapshotRef { store, info } }))
     }
 }

@@ -37,15 +37,19 @@ impl LastState {
     /// Fails if the server is still running, or if its data is missing or unreadable.
     pub async fn read(dir: &Path, copy: &Path) -> io::Result<LastState> {
         let written = store::copy(dir, copy)?;
-        let options =
-            StoreOptions { writer: WriterMode::Inline, allow_volatile: true, ..StoreOptions::new(copy) };
+        let options = StoreOptions {
+            writer: WriterMode::Inline,
+            allow_volatile: true,
+            ..StoreOptions::new(copy)
+        };
         let mut corruption = None;
         let store = Store::open_with(options, &mut |error| {
             corruption.get_or_insert(error);
             Ok(())
         })?;
         let past = Past::new(SystemClock::shared(), None);
-        let mut machine = Machine::new(store.clone(), Default::default(), past.into(), None, RULES_NEWEST);
+        let mut machine =
+            Machine::new(store.clone(), Default::default(), past.into(), None, RULES_NEWEST);
         let mut next = 0;
         if let Some(snapshot) = machine.get_current_snapshot().await? {
             machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
@@ -59,7 +63,10 @@ impl LastState {
     }
 
     fn table<T>(&self, read: impl FnOnce(&LockTable) -> T) -> T {
-        self.machine.read(read).now_or_never().expect("the whole log is applied, so no batch is in progress")
+        self.machine
+            .read(read)
+            .now_or_never()
+            .expect("the whole log is applied, so no batch is in progress")
     }
 
     /// Returns up to `max` locks whose names begin with `prefix`, sorted by name and starting after the name `after`.
@@ -95,7 +102,8 @@ impl LastState {
     /// The metadata of a lock's first holder, or of its done mark (which blocks the lock after its job has finished).
     pub fn metadata(&self, name: &str) -> BTreeMap<String, String> {
         let view = self.table(|table| table.get(name, 1));
-        let lock = convert::name(name).map(|name| convert::lock_view(&name, view)).unwrap_or_default();
+        let lock =
+            convert::name(name).map(|name| convert::lock_view(&name, view)).unwrap_or_default();
         lock.holders.into_iter().next().map(|holder| holder.metadata).unwrap_or_default()
     }
 
@@ -104,7 +112,10 @@ impl LastState {
     pub fn periodic_run(&self, name: &str) -> Option<(raftlock::Schedule, Duration)> {
         let run = self.table(|table| table.get(name, 1)).holders.pop()?.run?;
         let schedule = raftlock::Schedule::every(Duration::from_millis(run.period_ms));
-        Some((schedule.min_gap(Duration::from_millis(run.min_gap_ms)), Duration::from_millis(run.started_ms)))
+        Some((
+            schedule.min_gap(Duration::from_millis(run.min_gap_ms)),
+            Duration::from_millis(run.started_ms),
+        ))
     }
 
     /// Whether the limit `name` rejects requests that its default allows.
@@ -116,7 +127,9 @@ impl LastState {
             .map(|(_, value)| *value);
         let values = self.changed_limits().get(name).copied().zip(default);
         values.is_some_and(
-            |(value, default)| if name.ends_with("_min") { value > default } else { value < default },
+            |(value, default)| {
+                if name.ends_with("_min") { value > default } else { value < default }
+            },
         )
     }
 

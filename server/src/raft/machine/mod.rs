@@ -354,10 +354,11 @@ impl Machine {
         let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
         // The lock history records new entries. It also records those that were committed while this server was down, provided
         // that they carry the leader's timestamp.
-        let is_recorded =
-            self.is_committed_since_start(id.index) || (wall_ms > 0 && id.index > self.0.logged_before);
+        let is_recorded = self.is_committed_since_start(id.index)
+            || (wall_ms > 0 && id.index > self.0.logged_before);
         let awaited = self.0.streams.expects(stamp);
-        let (budget, mut yields) = if awaited { (STEP_BUDGET, false) } else { (STEP_BUDGET_UNAWAITED, true) };
+        let (budget, mut yields) =
+            if awaited { (STEP_BUDGET, false) } else { (STEP_BUDGET_UNAWAITED, true) };
         // Each command has one outcome; events are few.
         let mut outputs: Vec<Output> = Vec::with_capacity(batch.commands.len());
         let token_before = {
@@ -383,7 +384,9 @@ impl Machine {
                     // Grants are counted by how far the fencing token advanced. Skip a cluster's first batch, which only
                     // initializes it.
                     if awaited && token_before > 0 {
-                        self.0.activity.add(state.table.last_token().get() - token_before, &outputs);
+                        self.0
+                            .activity
+                            .add(state.table.last_token().get() - token_before, &outputs);
                     }
                     let revoked_marks = revoked_marks(&outputs);
                     // Under the table's lock, so that no reader sees effects before the streams have the outputs.
@@ -453,7 +456,13 @@ impl RaftStateMachine<Types> for Machine {
                 let fingerprint = state.table.fingerprint();
                 if let Some(witness) = self.witness() {
                     let (index, term, leader) = (id.index, id.leader_id.term, id.leader_id.node_id);
-                    witness.applied(&Applied { index, term, leader, batch: batch.as_deref(), fingerprint });
+                    witness.applied(&Applied {
+                        index,
+                        term,
+                        leader,
+                        batch: batch.as_deref(),
+                        fingerprint,
+                    });
                 }
                 fingerprint
             };
@@ -477,11 +486,21 @@ impl RaftStateMachine<Types> for Machine {
         let begun = state.table.snapshot_begin();
         begun.expect("openraft calls this between two applies, so no batch is half done");
         state.bytes_since_snapshot = 0;
-        let meta = SnapshotMeta { last_log_id: state.applied, last_membership: state.membership.clone() };
-        SnapshotBuilder { machine: self.clone(), generation: state.generation, meta, finished: false }
+        let meta =
+            SnapshotMeta { last_log_id: state.applied, last_membership: state.membership.clone() };
+        SnapshotBuilder {
+            machine: self.clone(),
+            generation: state.generation,
+            meta,
+            finished: false,
+        }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotRef) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotRef,
+    ) -> io::Result<()> {
         let (store, info) = (self.store(), &snapshot.info);
         if !snapshot.store.is(store) {
             snapshot::copy_into(store, &snapshot).await?;
@@ -537,7 +556,8 @@ mod tests {
     use std::task::{Context, Waker};
 
     use lock_table::{
-        CallId, Command, Limits, LockMode, Metadata, Name, Owner, RULES_OLDEST, Settings, Token, Ttl,
+        CallId, Command, Limits, LockMode, Metadata, Name, Owner, RULES_OLDEST, Settings, Token,
+        Ttl,
     };
     use openraft::RaftSnapshotBuilder;
 
@@ -609,9 +629,13 @@ mod tests {
             drop(builder);
 
             assert_eq!(built.meta, received.meta, "after {steps} steps the newer snapshot wins");
-            let current = ours.clone().get_current_snapshot().await.expect("readable").expect("there");
+            let current =
+                ours.clone().get_current_snapshot().await.expect("readable").expect("there");
             assert_eq!((current.meta, current.snapshot.info), (built.meta, built.snapshot.info));
-            assert!(ours.read(|table| *table == theirs.lock().table).await, "the table is the leader's");
+            assert!(
+                ours.read(|table| *table == theirs.lock().table).await,
+                "the table is the leader's"
+            );
             // The next snapshot is of the new table.
             let next = snapshot_of(&ours).await;
             assert_eq!(next.meta.last_log_id.map(|id| id.index), Some(90));
@@ -631,7 +655,8 @@ mod tests {
         // The new table records changes for new watchers.
         let mut again = ours.watch(&all).expect("there is room");
         ours.end_watch(&all);
-        let (id, all_leases_end) = (LogId::new(LeaderId { term: 1, node_id: 1 }, 91), Batch::new(70_000));
+        let (id, all_leases_end) =
+            (LogId::new(LeaderId { term: 1, node_id: 1 }, 91), Batch::new(70_000));
         ours.apply_batch(id, &all_leases_end.encode()).await.expect("applied");
         again.changed().await;
         let changed = again.next(2).expect("nothing was missed");

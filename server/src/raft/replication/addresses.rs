@@ -22,7 +22,11 @@ mod tests {
 
     #[test]
     fn the_address_from_the_latest_boot_wins() {
-        let at = |boot, address: &str| Member { boot, peer_address: address.to_owned(), ..Member::default() };
+        let at = |boot, address: &str| Member {
+            boot,
+            peer_address: address.to_owned(),
+            ..Member::default()
+        };
         let listed = at(3, "old:1");
         assert_eq!(newest(&AddressBook::new(), 7, &listed), &listed);
         assert_eq!(newest(&AddressBook::from([(7, at(4, "new:1"))]), 7, &listed), &at(4, "new:1"));

@@ -51,13 +51,22 @@ impl Confirmations {
     }
 
     /// Whether a majority of each set of voters has confirmed `leader` for `read`. A joint configuration has two sets.
-    pub fn has_quorum(&self, voter_sets: &[BTreeSet<u64>], leader: LeaderId, read: ReadNumber) -> bool {
+    pub fn has_quorum(
+        &self,
+        voter_sets: &[BTreeSet<u64>],
+        leader: LeaderId,
+        read: ReadNumber,
+    ) -> bool {
         let newest = self.newest.borrow();
         let has_confirmed = |voter: &&u64| {
             **voter == leader.node_id
-                || newest.get(voter).is_some_and(|(accepted, upto)| *accepted == leader && *upto >= read)
+                || newest
+                    .get(voter)
+                    .is_some_and(|(accepted, upto)| *accepted == leader && *upto >= read)
         };
-        voter_sets.iter().all(|voters| voters.iter().filter(has_confirmed).count() > voters.len() / 2)
+        voter_sets
+            .iter()
+            .all(|voters| voters.iter().filter(has_confirmed).count() > voters.len() / 2)
     }
 }
 
@@ -74,14 +83,19 @@ mod tests {
         let (first, second) = (confirmations.begin_read(), confirmations.begin_read());
         let sent_after = confirmations.newest_read();
         let third = confirmations.begin_read();
-        let confirmed = || [first, second, third].map(|read| confirmations.has_quorum(&voters, LEADER, read));
+        let confirmed =
+            || [first, second, third].map(|read| confirmations.has_quorum(&voters, LEADER, read));
 
         confirmations.note(2, LEADER, sent_before);
         assert_eq!(confirmed(), [false, false, false]);
         confirmations.note(2, LEADER, sent_after);
         assert_eq!(confirmed(), [true, true, false]);
         confirmations.note(2, LEADER, sent_before);
-        assert_eq!(confirmed(), [true, true, false], "a late response does not undo a confirmation");
+        assert_eq!(
+            confirmed(),
+            [true, true, false],
+            "a late response does not undo a confirmation"
+        );
     }
 
     #[test]
@@ -100,7 +114,10 @@ mod tests {
         let voters = [BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4, 5])];
         let read = confirmations.begin_read();
         for follower in [9, 2, 4, 5] {
-            assert!(!confirmations.has_quorum(&voters, LEADER, read), "before {follower} has responded");
+            assert!(
+                !confirmations.has_quorum(&voters, LEADER, read),
+                "before {follower} has responded"
+            );
             confirmations.note(follower, LEADER, read);
         }
         assert!(confirmations.has_quorum(&voters, LEADER, read));

@@ -18,28 +18,35 @@ pub const COMMIT_LINGER: Duration = Duration::from_millis(10);
 ///
 /// Once the whole log is sent, `requests` is not polled until the log grows or that time has passed. So a busy leader does not even
 /// build the requests that it would drop.
-pub fn merge_empty_appends<S>(requests: S, log: Store) -> impl Stream<Item = AppendEntriesRequest<Types>>
+pub fn merge_empty_appends<S>(
+    requests: S,
+    log: Store,
+) -> impl Stream<Item = AppendEntriesRequest<Types>>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
 {
-    stream::unfold((requests.enumerate().fuse(), log, None), |(mut requests, log, last_sent)| async move {
-        if let Some(index) = last_sent
-            && timeout(COMMIT_LINGER, log.appended_after(index)).await.is_err()
-            && let Some(overdue) = requests.next().now_or_never()
-        {
-            return Some((overdue?.1, (requests, log, None)));
-        }
-        let (number, mut next) = requests.next().await?;
-        while next.entries.is_empty() {
-            match timeout(COMMIT_LINGER, requests.next()).await {
-                Ok(Some((_, another))) => next = another,
-                Ok(None) | Err(_) => break,
+    stream::unfold(
+        (requests.enumerate().fuse(), log, None),
+        |(mut requests, log, last_sent)| async move {
+            if let Some(index) = last_sent
+                && timeout(COMMIT_LINGER, log.appended_after(index)).await.is_err()
+                && let Some(overdue) = requests.next().now_or_never()
+            {
+                return Some((overdue?.1, (requests, log, None)));
             }
-        }
-        // A new leader probes with a stream of one request, and replicates only after that stream has closed.
-        let last_sent = next.entries.last().filter(|_| number > 0).map(|entry| entry.log_id.index);
-        Some((next, (requests, log, last_sent)))
-    })
+            let (number, mut next) = requests.next().await?;
+            while next.entries.is_empty() {
+                match timeout(COMMIT_LINGER, requests.next()).await {
+                    Ok(Some((_, another))) => next = another,
+                    Ok(None) | Err(_) => break,
+                }
+            }
+            // A new leader probes with a stream of one request, and replicates only after that stream has closed.
+            let last_sent =
+                next.entries.last().filter(|_| number > 0).map(|entry| entry.log_id.index);
+            Some((next, (requests, log, last_sent)))
+        },
+    )
 }
 
 #[cfg(test)]
@@ -63,7 +70,8 @@ pub mod tests {
 
     /// The commit index and the number of entries.
     fn shape(request: Option<AppendEntriesRequest<Types>>) -> Option<(u64, usize)> {
-        request.map(|request| (request.leader_commit.map_or(0, |id| id.index), request.entries.len()))
+        request
+            .map(|request| (request.leader_commit.map_or(0, |id| id.index), request.entries.len()))
     }
 
     fn empty_log() -> (Store, tempfile::TempDir) {
@@ -103,7 +111,10 @@ pub mod tests {
     async fn a_probe_closes_its_stream_immediately() {
         let (log, _dir) = empty_log();
         append(&log, 1).await;
-        assert_eq!(merge_empty_appends(stream::iter([request(0, 1)]), log).count().now_or_never(), Some(1));
+        assert_eq!(
+            merge_empty_appends(stream::iter([request(0, 1)]), log).count().now_or_never(),
+            Some(1)
+        );
     }
 
     #[tokio::test(start_paused = true)]

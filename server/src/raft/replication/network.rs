@@ -155,7 +155,12 @@ impl PeerNetwork {
     where
         F: Future<Output = Result<tonic::Response<R>, tonic::Status>>,
     {
-        match self.links().links.call(lane, &self.address, limit.max(RESPONSE_LIMIT_MIN), call).await {
+        match self
+            .links()
+            .links
+            .call(lane, &self.address, limit.max(RESPONSE_LIMIT_MIN), call)
+            .await
+        {
             Ok(reply) => Ok(reply),
             Err(error) => Err(self.rpc_error(error, action).await),
         }
@@ -191,7 +196,8 @@ impl PeerNetwork {
         match &result {
             Ok(Some(matched)) => self.factory.acknowledged.note(self.target, ours, matched.index),
             Err(AppendError::Conflict { log_id: at, .. }) if Some(at.index) <= floor => {
-                let why = format!("it has lost entry {} of the log, which it had acknowledged", at.index);
+                let why =
+                    format!("it has lost entry {} of the log, which it had acknowledged", at.index);
                 self.links().guard.reject_boot(&reply.envelope.unwrap_or_default(), &why).await;
                 return Err(RPCError::Unreachable(Unreachable::from_string(why)));
             }
@@ -211,7 +217,9 @@ impl PeerNetwork {
         limit: Duration,
     ) -> RpcResult<AppendResult<Types>> {
         if self.factory.heartbeats.are_paused() {
-            return Err(RPCError::Unreachable(Unreachable::from_string("this leader has no quorum")));
+            return Err(RPCError::Unreachable(Unreachable::from_string(
+                "this leader has no quorum",
+            )));
         }
         self.look_up();
         let (ours, prev) = (rpc.vote, rpc.prev_log_id);
@@ -245,12 +253,14 @@ impl PeerNetwork {
         let confirmations = self.factory.confirmations.clone();
         let pending = PendingAppends::default();
         let sent = pending.clone();
-        let (store, heartbeats) = (self.factory.machine.store().clone(), self.factory.heartbeats.clone());
+        let (store, heartbeats) =
+            (self.factory.machine.store().clone(), self.factory.heartbeats.clone());
         let must_fail = sent.clone();
         let requests = requests.take_while(move |rpc| {
             // openraft sends no entries after a failed read, and would keep trying. That would block the purge after which the
             // target gets a snapshot instead. And any append from a leader that yields would reset the target's election timer.
-            let is_unreadable = rpc.entries.is_empty() && store.is_unreadable(rpc.prev_log_id.next_index());
+            let is_unreadable =
+                rpc.entries.is_empty() && store.is_unreadable(rpc.prev_log_id.next_index());
             let ends = is_unreadable || heartbeats.is_yielding();
             if ends {
                 // A stream that closes with a request pending is an error, after which openraft backs off.
@@ -328,7 +338,11 @@ impl NetStreamAppend<Types> for PeerNetwork {
 }
 
 impl NetVote<Types> for PeerNetwork {
-    async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> RpcResult<VoteResponse<Types>> {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<Types>,
+        option: RPCOption,
+    ) -> RpcResult<VoteResponse<Types>> {
         if rpc.leadership_transfer_from.is_none() {
             self.factory.machine.activity().add_election(rpc.vote.leader_id.term);
         }
@@ -360,10 +374,13 @@ impl NetSnapshot<Types> for PeerNetwork {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         self.look_up();
         let (links, address) = (&self.factory.links, &self.address);
-        let stored = |chunks| _ = lock(&self.factory.acknowledged.chunks).insert(self.target, chunks);
+        let stored =
+            |chunks| _ = lock(&self.factory.acknowledged.chunks).insert(self.target, chunks);
         let (snapshot, transfers) = (snapshot.snapshot, self.factory.machine.transfers());
         let transfer = async {
-            let sent = snapshot::send(links, self.target, address, vote, snapshot, transfers, stored).await;
+            let sent =
+                snapshot::send(links, self.target, address, vote, snapshot, transfers, stored)
+                    .await;
             let was_guarded = self.retry_guard.take().is_some();
             // openraft retries a timeout immediately. A receiver that replies and then hangs would starve compaction.
             if let Err(PeerCallError::Timeout { .. }) = sent {
@@ -400,7 +417,8 @@ impl NetTransferLeader<Types> for PeerNetwork {
             last_log: last_log.map(codec::log_id),
         };
         let call = |mut peer: Peer| async move { peer.client.transfer_leader(request).await };
-        let reply = self.call(Lane::Control, RPCTypes::TransferLeader, option.hard_ttl(), call).await?;
+        let reply =
+            self.call(Lane::Control, RPCTypes::TransferLeader, option.hard_ttl(), call).await?;
         self.check(reply.envelope.as_ref()).await?;
         let term = from.leader_id.term;
         match reply.result {
@@ -494,7 +512,9 @@ fn lend<T>(stream: BoxStream<'static, T>) -> (LentStream<T>, impl Stream<Item = 
     let (stream, (wake, dropped)) = (Arc::new(Mutex::new(stream)), oneshot::channel());
     let borrowed = Arc::downgrade(&stream);
     let items = stream::poll_fn(move |context| {
-        borrowed.upgrade().map_or(Poll::Ready(None), |stream| lock(&stream).poll_next_unpin(context))
+        borrowed
+            .upgrade()
+            .map_or(Poll::Ready(None), |stream| lock(&stream).poll_next_unpin(context))
     });
     (LentStream { _stream: stream, _wake: wake }, items.take_until(dropped))
 }
@@ -505,7 +525,8 @@ async fn late(pending: &PendingAppends, limit: Duration) {
     let mut left = limit;
     while !left.is_zero() {
         tokio::time::sleep(left).await;
-        left = lock(pending).front().map_or(limit, |(sent, _)| limit.saturating_sub(sent.elapsed()));
+        left =
+            lock(pending).front().map_or(limit, |(sent, _)| limit.saturating_sub(sent.elapsed()));
     }
 }
 
@@ -574,7 +595,8 @@ mod tests {
         let options = StoreOptions { allow_volatile: true, ..StoreOptions::new(dir) };
         let store = Store::open(options).expect("a fresh store opens");
         let boot = Boot { count: 1, nonce: 1 };
-        let guard = PeerGuard::open(Identity { cluster: ClusterId([1; 16]), me: 1, boot }, store.clone());
+        let guard =
+            PeerGuard::open(Identity { cluster: ClusterId([1; 16]), me: 1, boot }, store.clone());
         let links = PeerLinks::new(Arc::new(TcpNet), append_limit).into();
         let links = ClusterLinks { links, guard: Arc::new(guard) };
         let past = crate::observers::history::in_memory();
@@ -588,7 +610,11 @@ mod tests {
             acknowledged: Acknowledged::default(),
             confirmations: Arc::default(),
         };
-        factory.network(Lane::Replication, 2, &Member { peer_address: address, ..Member::default() })
+        factory.network(
+            Lane::Replication,
+            2,
+            &Member { peer_address: address, ..Member::default() },
+        )
     }
 
     #[tokio::test]
@@ -606,7 +632,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_reply_timeout_counts_from_the_request_or_the_previous_reply() {
-        let (pending, limit, began) = (PendingAppends::default(), Duration::from_secs(2), Instant::now());
+        let (pending, limit, began) =
+            (PendingAppends::default(), Duration::from_secs(2), Instant::now());
         tokio::join!(late(&pending, limit), async {
             tokio::time::sleep(Duration::from_secs(5)).await;
             lock(&pending).push_back((Instant::now(), ReadNumber::default()));
@@ -627,7 +654,8 @@ mod tests {
     }
 
     async fn assert_requests_are_dropped_after_a_timeout(sent: Vec<AppendEntriesRequest<Types>>) {
-        let (dir, limit) = (tempfile::tempdir().expect("a temporary directory"), Duration::from_millis(200));
+        let (dir, limit) =
+            (tempfile::tempdir().expect("a temporary directory"), Duration::from_millis(200));
         // This peer accepts requests and never replies.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = silent.local_addr().expect("it is bound").to_string();
@@ -660,13 +688,17 @@ mod tests {
         use peer::append_reply::Result::{Conflict, HigherVote, Matched};
         let matched = |term| Matched(peer::Matched { id: Some(log(term)) });
         for absurd in [HigherVote(vote(ABSURD)), Conflict(log(ABSURD)), matched(ABSURD)] {
-            assert!(matches!(appended(absurd), Err(Malformed::AbsurdTerm { theirs: ABSURD, ours: 7 })));
+            assert!(matches!(
+                appended(absurd),
+                Err(Malformed::AbsurdTerm { theirs: ABSURD, ours: 7 })
+            ));
         }
         for good in [HigherVote(vote(9)), Conflict(log(7)), matched(7)] {
             assert!(appended(good).is_ok());
         }
         let voted = |vote, last_log| {
-            let reply = peer::VoteReply { envelope: None, vote: Some(vote), granted: false, last_log };
+            let reply =
+                peer::VoteReply { envelope: None, vote: Some(vote), granted: false, last_log };
             vote_response(reply, 7)
         };
         assert!(matches!(voted(vote(ABSURD), None), Err(Malformed::AbsurdTerm { .. })));

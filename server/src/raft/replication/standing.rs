@@ -24,14 +24,25 @@ pub(crate) struct StandingCheck {
 
 impl StandingCheck {
     /// This server's standing as the leader. A follower gets the default, which objects to nothing.
-    pub(crate) fn update(&mut self, me: u64, now: &RaftMetrics<Types>, book: &AddressBook) -> Standing {
+    pub(crate) fn update(
+        &mut self,
+        me: u64,
+        now: &RaftMetrics<Types>,
+        book: &AddressBook,
+    ) -> Standing {
         let mut standing = Standing::default();
         if leads(me, now) {
-            let responses =
-                Responses { silence: quorum_silence(me, now), is_cut_off: self.is_cut_off(me, now, book) };
+            let responses = Responses {
+                silence: quorum_silence(me, now),
+                is_cut_off: self.is_cut_off(me, now, book),
+            };
             let progress = |first_index| progress(now, first_index, &self.acknowledged);
-            standing =
-                self.quorum.update(now.vote.leader_id, now.last_log_index.unwrap_or(0), responses, progress);
+            standing = self.quorum.update(
+                now.vote.leader_id,
+                now.last_log_index.unwrap_or(0),
+                responses,
+                progress,
+            );
             self.ranks.note_replication(standing.is_stalled);
         }
         self.heartbeats.note_quorum_lost(standing.is_silent && !standing.is_yielding);
@@ -42,12 +53,13 @@ impl StandingCheck {
     fn is_cut_off(&self, me: u64, now: &RaftMetrics<Types>, book: &AddressBook) -> bool {
         let members = now.membership_config.membership();
         let gets_only_heartbeats = |id| {
-            let responds =
-                now.heartbeat.as_ref()?.get(&id)?.as_ref()?.elapsed() < self.quorum.heartbeat_limit();
+            let responds = now.heartbeat.as_ref()?.get(&id)?.as_ref()?.elapsed()
+                < self.quorum.heartbeat_limit();
             let address = &newest(book, id, members.get_node(&id)?).peer_address;
             Some(responds && !self.links.receives_appends(address, self.quorum.cut_off_limit()))
         };
-        let cut_off = members.voter_ids().filter(|id| *id != me && gets_only_heartbeats(*id) == Some(true));
+        let cut_off =
+            members.voter_ids().filter(|id| *id != me && gets_only_heartbeats(*id) == Some(true));
         2 * cut_off.count() > members.voter_ids().count()
     }
 }

@@ -75,16 +75,21 @@ mod tests {
         let batch = |index: u64| {
             Bytes::from(vec![index as u8; if index.is_multiple_of(3) { 100 } else { 256 << 10 }])
         };
-        let entries = (0..96).map(|index| Entry::new(id(index), Payload::Normal(EncodedBatch(batch(index)))));
+        let entries =
+            (0..96).map(|index| Entry::new(id(index), Payload::Normal(EncodedBatch(batch(index)))));
         log.append(entries, IOFlushed::noop()).await.expect("appended");
 
-        let read_ahead: Vec<Entry> = log.entries_stream(0..96).await.try_collect().await.expect("read");
+        let read_ahead: Vec<Entry> =
+            log.entries_stream(0..96).await.try_collect().await.expect("read");
         assert_eq!(read_ahead.len(), 96);
         let mut deferred = DeferredBatches::new(log);
         for Entry { log_id, payload } in read_ahead {
             let Payload::Normal(held) = payload else { panic!("{log_id} has no batch") };
             assert!(held.0.len() <= 100, "openraft holds {held}");
-            assert!(deferred.resolve(log_id, held).await.expect("read") == batch(log_id.index), "{log_id}");
+            assert!(
+                deferred.resolve(log_id, held).await.expect("read") == batch(log_id.index),
+                "{log_id}"
+            );
         }
         let other_leader = LogId::new(LeaderId { term: 2, node_id: 1 }, 95);
         for absent in [other_leader, id(96)] {

@@ -39,13 +39,17 @@ impl LogStore {
     pub(crate) async fn read(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         let rows = self.0.read_range(range, READ_BYTES_MAX).await?;
         let entry = |(index, bytes): (u64, Bytes)| {
-            codec::entry_from_bytes(bytes).map_err(|error| unreadable(&format!("log row {index}"), error))
+            codec::entry_from_bytes(bytes)
+                .map_err(|error| unreadable(&format!("log row {index}"), error))
         };
         rows.into_iter().map(entry).collect()
     }
 
     /// Reads all entries of `range` in chunks, so that replaying the log after a restart does not load all of it into memory.
-    fn parts(&self, range: Range<u64>) -> impl Stream<Item = io::Result<Vec<Entry>>> + Send + use<> {
+    fn parts(
+        &self,
+        range: Range<u64>,
+    ) -> impl Stream<Item = io::Result<Vec<Entry>>> + Send + use<> {
         stream::try_unfold((self.clone(), range), |(log, rest)| async move {
             let part = if rest.is_empty() { Vec::new() } else { log.read(rest.clone()).await? };
             let next = part.last().map(|last| last.log_id.index + 1);
@@ -84,13 +88,17 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     /// The entries for the state machine. Large batches are replaced by empty ones, which `deferred.rs` restores.
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let range = bounds(&range);
         let mut next = range.start;
-        let parts = self.parts(range).map_ok(|part| stream::iter(part.into_iter().map(Ok::<_, io::Error>)));
+        let parts =
+            self.parts(range).map_ok(|part| stream::iter(part.into_iter().map(Ok::<_, io::Error>)));
         Box::pin(parts.try_flatten().map(move |entry| {
             let mut entry = entry?;
             if entry.log_id.index != next {
@@ -157,8 +165,9 @@ impl RaftLogStorage<Types> for LogStore {
         if let Some(((first, _), (last, _))) = rows.first().zip(rows.last()) {
             self.1.note_append(*first, *last);
         }
-        let done =
-            Box::new(move |result: Result<(), _>| flushed.io_completed(result.map_err(io::Error::other)));
+        let done = Box::new(move |result: Result<(), _>| {
+            flushed.io_completed(result.map_err(io::Error::other))
+        });
         Ok(self.0.append(rows, done).await?)
     }
 
@@ -232,15 +241,20 @@ mod tests {
         let store = Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("a fresh disk");
         let mut log = LogStore(store.clone(), Default::default(), Default::default());
         for index in 0..=130 {
-            log.append([Entry::new(id(index), Payload::Blank)], IOFlushed::noop()).await.expect("appended");
+            log.append([Entry::new(id(index), Payload::Blank)], IOFlushed::noop())
+                .await
+                .expect("appended");
             log.save_committed(Some(id(index))).await.expect("noted");
             let saved = id(index / COMMITTED_EVERY * COMMITTED_EVERY);
             assert_eq!(log.read_committed().await.expect("known"), Some(saved));
         }
         store.abandon();
-        let store = Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("it was written");
-        let known =
-            LogStore(store, Default::default(), Default::default()).read_committed().await.expect("known");
+        let store =
+            Store::open(StoreOptions::simulated(simdisk::VFS, DISK)).expect("it was written");
+        let known = LogStore(store, Default::default(), Default::default())
+            .read_committed()
+            .await
+            .expect("known");
         assert_eq!(known, Some(id(128)), "a little behind, and never ahead");
         simdisk::unmount(DISK);
     }
@@ -256,7 +270,10 @@ mod tests {
         log.purge(id(5)).await.expect("purged");
 
         for start in 0..=5 {
-            assert!(log.limited_get_log_entries(start, 10).await.expect("no error").is_empty(), "{start}");
+            assert!(
+                log.limited_get_log_entries(start, 10).await.expect("no error").is_empty(),
+                "{start}"
+            );
         }
         assert_eq!(log.limited_get_log_entries(6, 10).await.expect("it is there").len(), 4);
         simdisk::unmount(DISK);

@@ -46,7 +46,8 @@ pub fn current(store: &Store) -> io::Result<Option<Snapshot>> {
 /// Makes a snapshot whose chunks are on disk the current one. `compaction` deletes the others later.
 pub async fn make_current(store: &Store, info: &peer::SnapshotMeta) -> io::Result<()> {
     let covers = info.last_log.map(|id| id.index);
-    let pointer = SnapshotPointer { id: info.id.clone(), covers, meta: info.encode_to_vec().into() };
+    let pointer =
+        SnapshotPointer { id: info.id.clone(), covers, meta: info.encode_to_vec().into() };
     Ok(store.switch_snapshot(pointer, None).await?)
 }
 
@@ -115,8 +116,8 @@ pub async fn send(
     let (mut next_to_send, mut under_way) = (None, None);
     loop {
         let reply = within(address, replies.message()).await?.map_err(failed)?;
-        let reply =
-            reply.ok_or_else(|| failed(Status::aborted("the snapshot transfer ended prematurely")))?;
+        let reply = reply
+            .ok_or_else(|| failed(Status::aborted("the snapshot transfer ended prematurely")))?;
         links.check(address, target, reply.envelope.as_ref()).await?;
         if reply.vote.is_some() {
             let theirs = checked_vote(reply.vote, vote.leader_id.term);
@@ -133,7 +134,8 @@ pub async fn send(
             let code = if is_current { Code::DataLoss } else { Code::NotFound };
             let data = data.map_err(|error| failed(Status::new(code, error.to_string())))?;
             let (envelope, crc) = (envelope.clone(), crc32c::crc32c(&data));
-            let request = peer::SnapshotRequest { envelope, chunk: *next, data, crc, ..Default::default() };
+            let request =
+                peer::SnapshotRequest { envelope, chunk: *next, data, crc, ..Default::default() };
             if requests.send(request).await.is_err() {
                 break; // the stream has closed, and reading the next reply returns the reason
             }
@@ -144,5 +146,8 @@ pub async fn send(
 
 async fn within<T>(address: &str, what: impl Future<Output = T>) -> Result<T, PeerCallError> {
     let timed = tokio::time::timeout(CHUNK_IDLE_LIMIT, what).await;
-    timed.map_err(|_| PeerCallError::Timeout { address: address.to_owned(), limit: CHUNK_IDLE_LIMIT })
+    timed.map_err(|_| PeerCallError::Timeout {
+        address: address.to_owned(),
+        limit: CHUNK_IDLE_LIMIT,
+    })
 }

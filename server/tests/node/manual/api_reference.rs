@@ -30,7 +30,8 @@ fn definitions(proto: &str) -> Vec<Definition> {
     for (line, comment) in commented_lines(proto, "//") {
         match (&line.split(' ').collect::<Vec<_>>()[..], open.last().copied()) {
             ([kind @ ("service" | "message" | "enum"), name, braces], parent) => {
-                let name = parent.map_or(name.to_string(), |(at, _)| format!("{}.{name}", all[at].name));
+                let name =
+                    parent.map_or(name.to_string(), |(at, _)| format!("{}.{name}", all[at].name));
                 open.extend((*braces == "{").then_some((all.len(), None)));
                 all.push(Definition { kind: kind.to_string(), name, comment, members: Vec::new() });
             }
@@ -46,7 +47,8 @@ fn definitions(proto: &str) -> Vec<Definition> {
                     "{PROTO}: `{line}` in {} needs a comment, for the reference",
                     all[at].name
                 );
-                let comment = oneof.map_or(comment.clone(), |name| format!("{comment} (oneof `{name}`)"));
+                let comment =
+                    oneof.map_or(comment.clone(), |name| format!("{comment} (oneof `{name}`)"));
                 all[at].members.push((line.trim_end_matches(';').to_owned(), comment));
             }
         }
@@ -82,7 +84,9 @@ fn section(definition: &Definition, all: &[Definition]) -> String {
     };
     let members = match kind.as_str() {
         _ if members.is_empty() => "No fields.\n\n".to_owned(),
-        "service" => table(["Method", "Request", "Response", "Description"], members.iter().map(method)),
+        "service" => {
+            table(["Method", "Request", "Response", "Description"], members.iter().map(method))
+        }
         "enum" => table(["Value", "Number", "Description"], members.iter().map(value)),
         _ => table(["Field", "Type", "Description"], members.iter().map(field)),
     };
@@ -96,14 +100,19 @@ fn the_api_reference_is_current() {
         let chosen = all.iter().filter(|definition| (definition.kind == "service") == services);
         chosen.map(|definition| section(definition, &all)).collect()
     };
-    let page = format!("{INTRODUCTION}## Services\n\n{}## Messages\n\n{}", sections(true), sections(false));
+    let page = format!(
+        "{INTRODUCTION}## Services\n\n{}## Messages\n\n{}",
+        sections(true),
+        sections(false)
+    );
     keep_current("api.md", PROTO, &page);
 
     // Check that the simple parser above missed nothing. `gen/wire` has a line for each method, field and enum value that the
     // protobuf compiler found.
     let compiled = read("proto/src/gen/wire");
     let compiled = compiled.lines().filter(|line| line.starts_with("raftlock.v1."));
-    let is_map_entry = |line: &&str| line.contains("Entry.key = 1:") || line.contains("Entry.value = 2:");
+    let is_map_entry =
+        |line: &&str| line.contains("Entry.key = 1:") || line.contains("Entry.value = 2:");
     let documented: usize = all.iter().map(|definition| definition.members.len()).sum();
     assert_eq!(documented, compiled.filter(|line| !is_map_entry(line)).count());
 }

@@ -3,13 +3,15 @@
 use raftlock_harness::manual::{read, text_files};
 
 /// The directories of the map's columns.
-const SOURCES: [&str; 3] = ["client/go", "client/javascript/src", "client/java/src/main/java/raftlock"];
+const SOURCES: [&str; 3] =
+    ["client/go", "client/javascript/src", "client/java/src/main/java/raftlock"];
 
 const COLUMNS_MAX: usize = 100;
 
 /// The cells of each rule in the map, without the rule itself.
 fn map_rows(page: &str) -> Vec<Vec<&str>> {
-    let (_, table) = page.split_once("| Rule | Go | JavaScript | Java |\n").expect("the map's header");
+    let (_, table) =
+        page.split_once("| Rule | Go | JavaScript | Java |\n").expect("the map's header");
     let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));
     rows.map(|row| row.trim_matches('|').split('|').skip(1).collect()).collect()
 }
@@ -46,7 +48,10 @@ fn the_functions_in_the_failover_map_exist() {
 
                 let source = read(&format!("{directory}/{file}"));
                 for name in names {
-                    assert!(source.lines().any(|line| declares(line, name)), "{file} has no function {name}");
+                    assert!(
+                        source.lines().any(|line| declares(line, name)),
+                        "{file} has no function {name}"
+                    );
                 }
             }
         }
@@ -55,14 +60,21 @@ fn the_functions_in_the_failover_map_exist() {
 
 #[test]
 fn a_call_or_a_comment_is_not_a_declaration() {
-    for line in
-        ["func (c *cluster) race(", "  race(method) {", "  async race(a) {", "    private Server race("]
-    {
+    for line in [
+        "func (c *cluster) race(",
+        "  race(method) {",
+        "  async race(a) {",
+        "    private Server race(",
+    ] {
         assert!(declares(line, "race"), "{line}");
     }
-    for line in
-        ["    race(a);", "    return race(a);", "    var b = race(a);", "  // See race(a)", "\tc.race(a)"]
-    {
+    for line in [
+        "    race(a);",
+        "    return race(a);",
+        "    var b = race(a);",
+        "  // See race(a)",
+        "\tc.race(a)",
+    ] {
         assert!(!declares(line, "race"), "{line}");
     }
 }
@@ -72,11 +84,13 @@ fn a_call_or_a_comment_is_not_a_declaration() {
 fn at_most_2_percent_of_each_clients_lines_are_long() {
     let is_product = |path: &str| {
         let is_source = [".go", ".js", ".mjs", ".java"].iter().any(|suffix| path.ends_with(suffix));
-        let is_test = path.ends_with("_test.go") || path.contains("/test/") || path.contains("/driver/");
+        let is_test =
+            path.ends_with("_test.go") || path.contains("/test/") || path.contains("/driver/");
         is_source && !is_test
     };
     for client in ["client/go", "client/javascript", "client/java"] {
-        let files = Vec::from_iter(text_files(client).into_iter().filter(|(path, _)| is_product(path)));
+        let files =
+            Vec::from_iter(text_files(client).into_iter().filter(|(path, _)| is_product(path)));
         let lines = Vec::from_iter(files.iter().flat_map(|(_, text)| text.lines()));
         let is_long = |line: &&&str| line.replace('\t', "    ").chars().count() > COLUMNS_MAX;
         let long = lines.iter().filter(is_long).count();

@@ -30,7 +30,9 @@ fn links_resolve() {
             Some(name) => !page.has_anchor(name),
             None => !link.contains("://") && !resolves(dir, link),
         };
-        broken.extend(page.links.iter().filter(is_broken).map(|link| format!("{}: {link}", page.path)));
+        broken.extend(
+            page.links.iter().filter(is_broken).map(|link| format!("{}: {link}", page.path)),
+        );
     }
     assert!(broken.is_empty(), "broken links: {broken:#?}");
 }
@@ -38,8 +40,9 @@ fn links_resolve() {
 #[test]
 fn docs_paths_in_code_and_deployment_files_exist() {
     let files = text_files("");
-    let sources =
-        files.iter().filter(|(path, _)| !path.ends_with(".md") && !path.ends_with("manual/links.rs"));
+    let sources = files
+        .iter()
+        .filter(|(path, _)| !path.ends_with(".md") && !path.ends_with("manual/links.rs"));
     let named: Vec<_> =
         sources.flat_map(|(file, text)| docs_paths(text).map(move |path| (file, path))).collect();
     assert!(named.len() > 10, "{named:?}");
@@ -49,8 +52,17 @@ fn docs_paths_in_code_and_deployment_files_exist() {
 
 #[test]
 fn source_paths_in_the_docs_exist() {
-    const DIRS: [&str; 9] =
-        ["server/", "client/", "proto/", "fence/", "tests/", "benches/", "examples/", "deploy/", "docs/"];
+    const DIRS: [&str; 9] = [
+        "server/",
+        "client/",
+        "proto/",
+        "fence/",
+        "tests/",
+        "benches/",
+        "examples/",
+        "deploy/",
+        "docs/",
+    ];
     let is_path = |span: &&String| {
         DIRS.iter().any(|dir| span.starts_with(dir))
             && span.chars().all(|c| c.is_ascii_lowercase() || "/._-".contains(c))
@@ -68,11 +80,14 @@ fn source_paths_in_the_docs_exist() {
 #[test]
 fn the_index_links_every_page_of_the_manual() {
     const INDEX: &str = "docs/README.md";
-    assert!(MarkdownPage::parse("README.md", &read("README.md")).links.iter().any(|link| link == INDEX));
+    assert!(
+        MarkdownPage::parse("README.md", &read("README.md")).links.iter().any(|link| link == INDEX)
+    );
 
     let links = MarkdownPage::parse(INDEX, &read(INDEX)).links;
     let is_linked = |path: &String| links.iter().any(|link| *path == format!("docs/{link}"));
-    let pages = text_files("docs").into_iter().map(|(path, _)| path).filter(|path| path.ends_with(".md"));
+    let pages =
+        text_files("docs").into_iter().map(|(path, _)| path).filter(|path| path.ends_with(".md"));
     let unlinked: Vec<String> = pages.filter(|path| path != INDEX && !is_linked(path)).collect();
     assert!(unlinked.is_empty(), "not in {INDEX}: {unlinked:#?}");
 }
@@ -85,18 +100,19 @@ fn every_guarantee_names_tests_that_exist() {
     assert!(guarantees.len() > 5, "{guarantees:?}");
     let (readme, files) = (read("tests/guarantees.md"), text_files(""));
     let exists = |test: &str| {
-        files
-            .iter()
-            .any(|(path, text)| !path.ends_with(".md") && (path.contains(test) || text.contains(test)))
+        files.iter().any(|(path, text)| {
+            !path.ends_with(".md") && (path.contains(test) || text.contains(test))
+        })
     };
     for guarantee in guarantees {
-        let row = readme
-            .lines()
-            .find(|line| line.starts_with("| [") && line.contains(&format!("guarantees.md#{guarantee})")));
+        let row = readme.lines().find(|line| {
+            line.starts_with("| [") && line.contains(&format!("guarantees.md#{guarantee})"))
+        });
         let spans = MarkdownPage::parse("", row.unwrap_or_default()).spans;
         assert!(!spans.is_empty(), "tests/guarantees.md names no test for {guarantee}");
         let names = spans.iter().filter_map(|span| span.rsplit("::").next());
-        for test in names.filter(|name| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')) {
+        for test in names.filter(|name| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
+        {
             assert!(exists(test), "tests/guarantees.md names {test}, which does not exist");
         }
     }
@@ -104,7 +120,8 @@ fn every_guarantee_names_tests_that_exist() {
 
 #[test]
 fn a_missing_page_or_heading_is_noticed() {
-    let text = "See docs/concepts.md. Or `../../docs/gone.md#x`, not https://example.com/docs/other.";
+    let text =
+        "See docs/concepts.md. Or `../../docs/gone.md#x`, not https://example.com/docs/other.";
     assert_eq!(docs_paths(text).collect::<Vec<_>>(), ["docs/concepts.md", "docs/gone.md#x"]);
     let found = ["guarantees.md#guarantees", "guarantees.md#gone", "gone.md"]
         .map(|link| resolves(Path::new("docs"), link));

@@ -33,7 +33,8 @@ fn the_error_reference_is_current() {
     const REASONS: &str = "proto/src/reason.rs";
     let source = read(REASONS);
     let reasons = commented_lines(&source, "///").into_iter().filter_map(|(line, doc)| {
-        let reason = line.strip_prefix("pub const ")?.split('"').nth(1).expect("a reason on one line");
+        let reason =
+            line.strip_prefix("pub const ")?.split('"').nth(1).expect("a reason on one line");
         let (codes, meaning) =
             doc.split_once(". ").unwrap_or_else(|| panic!("{reason}: write \"`CODE`. Meaning.\""));
         Some([format!("`{reason}`"), codes.to_owned(), meaning.to_owned()])
@@ -55,7 +56,8 @@ fn http_status_row(arm: &str) -> [String; 2] {
         name.is_some_and(|name| status == format!("{name}),"))
             || status.starts_with(&format!("from_u16({})", known.as_u16()))
     };
-    let known = (400..600).filter_map(|number| http::StatusCode::from_u16(number).ok()).find(is_named);
+    let known =
+        (400..600).filter_map(|number| http::StatusCode::from_u16(number).ok()).find(is_named);
     [format!("`{code}`"), known.expect("an HTTP status").as_u16().to_string()]
 }
 
@@ -148,16 +150,18 @@ aggregation and alerts.
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn the_metrics_reference_is_current() {
-    let cluster =
-        TestCluster::start_with(1, |config| config.http_listen = HttpListen::At("127.0.0.1:0".to_owned()))
-            .await;
+    let cluster = TestCluster::start_with(1, |config| {
+        config.http_listen = HttpListen::At("127.0.0.1:0".to_owned())
+    })
+    .await;
     let (_, scraped) = get(cluster.node(0).http_address().expect("an HTTP port"), "/metrics").await;
     cluster.end().await;
     let lines = |prefix: &'static str| {
         scraped.lines().filter_map(move |line| line.strip_prefix(prefix)?.split_once(' '))
     };
     let rows = lines("# HELP ").zip(lines("# TYPE "));
-    let rows = rows.map(|((name, help), (_, kind))| [format!("`{name}`"), kind.to_owned(), help.to_owned()]);
+    let rows = rows
+        .map(|((name, help), (_, kind))| [format!("`{name}`"), kind.to_owned(), help.to_owned()]);
     let page = format!("{METRICS}{}", table(["Metric", "Type", "Description"], rows));
     keep_current("metrics.md", "server/src/node/metrics.rs", &page);
 }

@@ -62,7 +62,8 @@ async fn jumps(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let clocks = servers.iter().map(|host| FakeTime::new(&testbed.dir, &host.name()));
     let clocks = clocks.collect::<anyhow::Result<Vec<_>>>()?;
     let until = Until::over(length);
-    for offset in ["+1h", "-1h", "+10y", "-10y", "+0"].into_iter().cycle().take_while(|_| until.is_not_yet())
+    for offset in
+        ["+1h", "-1h", "+10y", "-10y", "+0"].into_iter().cycle().take_while(|_| until.is_not_yet())
     {
         let one = testbed.rng.usize(0..servers.len());
         clocks[one].jump(offset)?;
@@ -76,7 +77,10 @@ async fn jumps(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         if offset.ends_with('y') {
             let follower = testbed.servers.follower().await?;
             testbed.servers.run_cli(&["transfer-leader", &follower.name()]).await?;
-            ensure!(testbed.servers.leader().await? == follower, "the leadership was not handed over");
+            ensure!(
+                testbed.servers.leader().await? == follower,
+                "the leadership was not handed over"
+            );
             let log = testbed.servers.log(follower);
             testbed.add("log lines dated in another decade", lines_of_another_decade(&log));
         }
@@ -163,8 +167,9 @@ fn slewed(testbed: &mut Testbed) -> anyhow::Result<()> {
 /// Checks that slewing does not affect leases. Slow clients must not see their leases expire late. On fast servers, cluster time
 /// (the replicated clock that expires leases) must not outrun real time.
 async fn while_slewed(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
-    let mut pids =
-        initial_members().map(|host| testbed.servers.pid(host)).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut pids = initial_members()
+        .map(|host| testbed.servers.pid(host))
+        .collect::<anyhow::Result<Vec<_>>>()?;
     for host in testbed.clients.up() {
         pids.push(testbed.clients.pid(host)?);
     }
@@ -189,7 +194,12 @@ async fn while_slewed(testbed: &mut Testbed, length: Duration) -> anyhow::Result
     ensure!(counted <= passed + DT_MAX, "the cluster counted {counted:?}, and {passed:?} passed");
     for host in testbed.clients.up() {
         let pace = testbed.clients.pace(host)?;
-        ensure!(pace > -DRIFT, "the leases of {} run out {:.3} % too late", host.name(), -100.0 * pace);
+        ensure!(
+            pace > -DRIFT,
+            "the leases of {} run out {:.3} % too late",
+            host.name(),
+            -100.0 * pace
+        );
     }
     Ok(())
 }

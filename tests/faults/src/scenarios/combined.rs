@@ -18,7 +18,12 @@ pub(super) const OVERLAPPING: Scenario = Scenario {
     secs: 240,
     prepare: |testbed| slow_writes(testbed).and_then(|()| exits_and_rate_limit(testbed)),
     run: |testbed, length| Box::pin(overlapping(testbed, length)),
-    min_counts: &[("servers killed", 20), ("servers paused", 5), ("clients killed", 3), ("partitions", 10)],
+    min_counts: &[
+        ("servers killed", 20),
+        ("servers paused", 5),
+        ("clients killed", 3),
+        ("partitions", 10),
+    ],
 };
 
 /// An action that ends a fault.
@@ -52,8 +57,12 @@ fn end(testbed: &mut Testbed, due: Vec<(Instant, Undo)>) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn start_random_fault(testbed: &mut Testbed, undo: &mut Vec<(Instant, Undo)>) -> anyhow::Result<()> {
-    let after = |testbed: &mut Testbed, ms| Instant::now() + Duration::from_millis(testbed.rng.u64(ms));
+async fn start_random_fault(
+    testbed: &mut Testbed,
+    undo: &mut Vec<(Instant, Undo)>,
+) -> anyhow::Result<()> {
+    let after =
+        |testbed: &mut Testbed, ms| Instant::now() + Duration::from_millis(testbed.rng.u64(ms));
     let is_stopped = undo.iter().any(|(_, undo)| matches!(undo, Undo::Continue(_)));
     match testbed.rng.u8(0..12) {
         0..=2 => {

@@ -89,7 +89,9 @@ async fn full(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
             // Either the server detected the full disk in time and rejects new locks, or a write failed first and the server
             // exited.
             match testbed.servers.status(*host).await {
-                Some(seen) => ensure!(seen.disk_low, "{} did not notice that its disk is full", host.name()),
+                Some(seen) => {
+                    ensure!(seen.disk_low, "{} did not notice that its disk is full", host.name())
+                }
                 None => expect_disk_full_exit(testbed, *host).await?,
             }
             testbed.count("full disks detected");
@@ -118,7 +120,10 @@ async fn recover_from_full_disk(testbed: &mut Testbed, host: Host) -> anyhow::Re
             Some(seen) if seen.disk_low => None,
             seen => Some(seen.is_some()),
         });
-        if has_survived.await.with_context(|| format!("{} is still low on disk space", host.name()))? {
+        if has_survived
+            .await
+            .with_context(|| format!("{} is still low on disk space", host.name()))?
+        {
             return Ok(());
         }
         expect_disk_full_exit(testbed, host).await?;
@@ -134,7 +139,9 @@ fn fill(data: &Path) -> anyhow::Result<PathBuf> {
     while !chunk.is_empty() {
         match file.write(&chunk) {
             Ok(_) => {}
-            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => chunk.truncate(chunk.len() / 2),
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
+                chunk.truncate(chunk.len() / 2)
+            }
             Err(error) => return Err(error).context("filling a disk"),
         }
     }
@@ -143,12 +150,17 @@ fn fill(data: &Path) -> anyhow::Result<PathBuf> {
 
 async fn errors(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let until = Until::over(length);
-    let faults = [(true, SyncFault::FailsOnce), (false, SyncFault::Fails), (true, SyncFault::Fails)];
+    let faults =
+        [(true, SyncFault::FailsOnce), (false, SyncFault::Fails), (true, SyncFault::Fails)];
     for (at, (leads, fault)) in faults.iter().cycle().enumerate() {
         if at >= 2 && !until.is_not_yet() {
             break;
         }
-        let host = if *leads { testbed.servers.leader().await? } else { testbed.servers.follower().await? };
+        let host = if *leads {
+            testbed.servers.leader().await?
+        } else {
+            testbed.servers.follower().await?
+        };
         let traced = Traced::begin(testbed.servers.pid(host)?, fault, &testbed.dir).await?;
         // Until the clients have started, the server has nothing to write.
         let has_failed = within(PATIENCE, async || (traced.hits() > 0).then_some(()));
@@ -157,7 +169,8 @@ async fn errors(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         ensure!(code == Some(DISK_FAILED), "{} exited with {code:?}", host.name());
         drop(traced);
         testbed.count("exits after a disk failure");
-        let asked = within(Duration::from_secs(5), async || testbed.servers.holder("lock-0").await.ok());
+        let asked =
+            within(Duration::from_secs(5), async || testbed.servers.holder("lock-0").await.ok());
         asked.await.context("the other servers stopped serving")?;
         replace_disk(testbed, host).await?;
     }
@@ -180,7 +193,11 @@ async fn slow(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     for (ms, leads) in
         times.into_iter().zip([true, true, false, true]).cycle().take_while(|_| until.is_not_yet())
     {
-        let host = if leads { testbed.servers.leader().await? } else { testbed.servers.follower().await? };
+        let host = if leads {
+            testbed.servers.leader().await?
+        } else {
+            testbed.servers.follower().await?
+        };
         let term = testbed.servers.status(host).await.context("the server does not respond")?.term;
         let time = Duration::from_millis(ms);
         let fault = if ms == 5_000 { SyncFault::LastsOnce(time) } else { SyncFault::Lasts(time) };
@@ -199,7 +216,10 @@ async fn slow(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
             .term
             .saturating_sub(term);
         testbed.add("elections under slow disks", elections);
-        ensure!(elections <= ELECTIONS_OF_A_SLOW_DISK, "{elections} elections with an fsync of {time:?}");
+        ensure!(
+            elections <= ELECTIONS_OF_A_SLOW_DISK,
+            "{elections} elections with an fsync of {time:?}"
+        );
     }
     // The locks acquired at the start must still be held, because their 10 s TTL is longer than any fsync delay.
     testbed.check_kept().await
@@ -222,7 +242,8 @@ async fn damaged(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
         // A server that detects the corruption refuses to start. A single fault can go undetected, though: a truncated WAL, for
         // example, looks like a valid older state. Either way, the scenario then replaces the disk, as an operator would.
         let ended =
-            within(Duration::from_secs(3), async || testbed.servers.has_ended(host).transpose()).await;
+            within(Duration::from_secs(3), async || testbed.servers.has_ended(host).transpose())
+                .await;
         match ended.transpose()? {
             Some(Some(DISK_FAILED)) => testbed.count("damaged disks rejected"),
             Some(code) => bail!("{}: {} exited with {code:?}", what, host.name()),
@@ -255,7 +276,8 @@ fn damage(testbed: &mut Testbed, host: Host) -> anyhow::Result<String> {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         name.ends_with(".db") || name.ends_with("-wal")
     };
-    let mut files: Vec<PathBuf> = entries.iter().map(|entry| entry.path()).filter(is_data).collect();
+    let mut files: Vec<PathBuf> =
+        entries.iter().map(|entry| entry.path()).filter(is_data).collect();
     files.retain(|path| fs::metadata(path).is_ok_and(|file| file.len() > 0));
     files.sort();
     ensure!(!files.is_empty(), "{} has no files to damage", host.name());

@@ -62,7 +62,8 @@ async fn replaced(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()>
         let victim = testbed.any(&[old, spare, members[0], members[2]]);
         let patience = Duration::from_millis(testbed.rng.u64(0..400));
         // Kill the CLI after a random time. The cluster continues the replacement, so the next kill can hit it midway.
-        let _ = tokio::time::timeout(patience, testbed.servers.run_cli(&replacement(old, spare))).await;
+        let _ =
+            tokio::time::timeout(patience, testbed.servers.run_cli(&replacement(old, spare))).await;
         testbed.kill(victim)?;
         testbed.count("servers killed in a replacement");
         testbed.pause(300..1_000).await?;
@@ -84,14 +85,22 @@ async fn wait_until_joined(testbed: &Testbed, host: Host) -> anyhow::Result<()> 
     let known = within(PATIENCE, async || {
         let leader = testbed.servers.leader().await.ok()?;
         let members = testbed.servers.status(leader).await?.members;
-        members.iter().any(|member| member.name == host.name() && member.state == "alive").then_some(())
+        members
+            .iter()
+            .any(|member| member.name == host.name() && member.state == "alive")
+            .then_some(())
     });
     known.await.with_context(|| format!("{} does not join", host.name()))
 }
 
 /// Retries `members replace` until the replacement is complete, however far the interrupted attempt got. Then waits for the old
 /// member to exit, and wipes its disk so that the host can be reused.
-async fn complete(testbed: &mut Testbed, old: Host, new: Host, members: &[Host]) -> anyhow::Result<()> {
+async fn complete(
+    testbed: &mut Testbed,
+    old: Host,
+    new: Host,
+    members: &[Host],
+) -> anyhow::Result<()> {
     let done = within(PATIENCE, async || {
         // If the replacement is already complete, the command fails because the old member no longer exists.
         let said = testbed.servers.run_cli(&replacement(old, new)).await;
@@ -107,14 +116,20 @@ async fn complete(testbed: &mut Testbed, old: Host, new: Host, members: &[Host])
     });
     done.await.with_context(|| format!("{} is not replaced by {}", old.name(), new.name()))?;
     testbed.servers.wait_for_voters(members).await?;
-    let code = testbed.servers.wait_for_exit(old, PATIENCE).await.context("the old member did not exit")?;
+    let code = testbed
+        .servers
+        .wait_for_exit(old, PATIENCE)
+        .await
+        .context("the old member did not exit")?;
     ensure!(code == Some(0) || code == Some(DISK_FAILED), "the old member exited with {code:?}");
     testbed.servers.wipe(old)
 }
 
 async fn rolling(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let until = Until::over(length);
-    for host in initial_members().collect::<Vec<_>>().into_iter().cycle().take_while(|_| until.is_not_yet()) {
+    for host in
+        initial_members().collect::<Vec<_>>().into_iter().cycle().take_while(|_| until.is_not_yet())
+    {
         testbed.servers.signal(host, Signal::TERM)?;
         let code = testbed.servers.wait_for_exit(host, PATIENCE).await?;
         ensure!(code == Some(0), "{} exited with {code:?}", host.name());

@@ -107,7 +107,9 @@ pub(super) async fn degrade_links(testbed: &mut Testbed, kind: u8) -> anyhow::Re
         1 => {
             let mild = faults(1, 30, 5);
             for (at, server) in servers.iter().enumerate() {
-                servers[..at].iter().for_each(|other| testbed.links.set_both(*server, *other, &mild));
+                servers[..at]
+                    .iter()
+                    .for_each(|other| testbed.links.set_both(*server, *other, &mild));
             }
         }
         _ => {

@@ -70,7 +70,8 @@ async fn clients(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
         let mut hosts = testbed.clients.up();
         testbed.rng.shuffle(&mut hosts);
         let times = [TTL / 2, 2 * TTL + Duration::from_millis(200), 3 * TTL];
-        let frozen = hosts.into_iter().zip(times).map(|(host, time)| testbed.clients.freeze(host, time));
+        let frozen =
+            hosts.into_iter().zip(times).map(|(host, time)| testbed.clients.freeze(host, time));
         try_join_all(frozen).await?;
         testbed.pause(100..500).await?;
     }

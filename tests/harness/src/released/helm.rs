@@ -8,8 +8,9 @@ use super::{compat_dir, keeps};
 
 #[test]
 fn the_helm_values_are_backward_compatible() {
-    let read =
-        |file| std::fs::read_to_string(compat_dir().join("../../deploy/helm").join(file)).expect("a file");
+    let read = |file| {
+        std::fs::read_to_string(compat_dir().join("../../deploy/helm").join(file)).expect("a file")
+    };
     let mut lines = defaults(&read("values.yaml"));
     accepted("", &serde_json::from_str(&read("values.schema.json")).expect("JSON"), &mut lines);
     keeps("helm-values", lines);
@@ -40,7 +41,8 @@ fn accepted(path: &str, schema: &Value, lines: &mut Vec<String>) {
 /// Returns a line for each default. Parses only the YAML that `values.yaml` uses: `key: value` lines, nested by two spaces.
 fn defaults(yaml: &str) -> Vec<String> {
     let (mut path, mut lines) = (Vec::new(), Vec::new());
-    for line in yaml.lines().filter(|line| !line.trim().is_empty() && !line.trim().starts_with('#')) {
+    for line in yaml.lines().filter(|line| !line.trim().is_empty() && !line.trim().starts_with('#'))
+    {
         let (key, value) =
             line.split_once(':').unwrap_or_else(|| panic!("expected `key: value`, got {line:?}"));
         path.truncate((key.len() - key.trim_start().len()) / 2);

@@ -43,7 +43,9 @@ pub fn check_corruptions(seed: u64, steps: usize) -> Tally {
     for damage in 0..CORRUPTIONS {
         let mut media = stopped.media.clone();
         let files = Vec::from_iter(
-            FILES.into_iter().filter(|file| media.file_mut(file).is_some_and(|bytes| !bytes.is_empty())),
+            FILES
+                .into_iter()
+                .filter(|file| media.file_mut(file).is_some_and(|bytes| !bytes.is_empty())),
         );
         let file = files[rng.below(files.len() as u64) as usize];
         let (what, bytes) = corrupt(media.file_mut(file).expect("the file exists"), &mut rng);
@@ -75,7 +77,8 @@ impl Stopped {
     /// Opens the store on corrupt files, and returns the kind of result.
     fn check(&mut self, media: Media, is_exempt: bool, context: &str) -> &'static str {
         self.rig.boot(media);
-        let read = self.rig.open().and_then(|store| Content::read(&store, &self.script.snapshot_ids));
+        let read =
+            self.rig.open().and_then(|store| Content::read(&store, &self.script.snapshot_ids));
         let found = match read {
             Ok(found) => found,
             Err(error) => {
@@ -89,8 +92,10 @@ impl Stopped {
             }
         };
         // A server uses only its current snapshot.
-        let current = |content: &Content| content.snapshots.get(&content.pointer.as_ref()?.id).cloned();
-        let is_found = |version: &Content| version.same_log(&found) && current(version) == current(&found);
+        let current =
+            |content: &Content| content.snapshots.get(&content.pointer.as_ref()?.id).cloned();
+        let is_found =
+            |version: &Content| version.same_log(&found) && current(version) == current(&found);
         if is_found(&self.acknowledged) {
             return "harmless corruptions";
         }
@@ -129,8 +134,9 @@ fn last_three_commits(wal: &[u8]) -> Range<usize> {
     let frames = wal.get(WAL_HEADER_BYTES..).unwrap_or_default().chunks_exact(FRAME_BYTES);
     let current = frames.take_while(|frame| frame[8..16] == wal[16..24]).zip(1..);
     let commits = current.filter(|(frame, _)| frame[4..8] != [0; 4]).map(|(_, frames)| frames);
-    let ends =
-        Vec::from_iter([0].into_iter().chain(commits).map(|frames| WAL_HEADER_BYTES + frames * FRAME_BYTES));
+    let ends = Vec::from_iter(
+        [0].into_iter().chain(commits).map(|frames| WAL_HEADER_BYTES + frames * FRAME_BYTES),
+    );
     ends[ends.len().saturating_sub(4)]..ends[ends.len() - 1]
 }
 
@@ -153,7 +159,8 @@ mod tests {
     fn typical(is_clean: bool) -> Stopped {
         let is_typical = |seed: &u64| {
             let Stopped { acknowledged, mut media, .. } = Stopped::new(*seed, STEPS, false);
-            let has_commits = last_three_commits(media.file_mut(WAL).unwrap()).start > 3 * FRAME_BYTES;
+            let has_commits =
+                last_three_commits(media.file_mut(WAL).unwrap()).start > 3 * FRAME_BYTES;
             has_commits && !acknowledged.log.is_empty() && acknowledged.pointer.is_some()
         };
         Stopped::new((0..100).find(is_typical).expect("most scripts qualify"), STEPS, is_clean)

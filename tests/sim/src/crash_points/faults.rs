@@ -53,7 +53,8 @@ pub fn at_every_call(seed: u64, steps: usize, fault: Fault) -> Tally {
 /// disk.
 fn check_poisoned(rig: &Rig, store: Store, error: &StoreError, context: &str) {
     let poisoned = store.poisoned();
-    let cause = poisoned.borrow().clone().unwrap_or_else(|| panic!("{context}: {error} did not poison"));
+    let cause =
+        poisoned.borrow().clone().unwrap_or_else(|| panic!("{context}: {error} did not poison"));
     assert!(
         matches!(cause, StoreError::Io { .. } | StoreError::DiskFull { .. }),
         "{context}: the cause is {cause:?}"

@@ -58,7 +58,9 @@ mod tests {
         });
         println!("{tally}");
         assert!(tally.get("crash images") > 500, "too few crash images were checked");
-        for name in ["I/O errors", "full disks", "power cuts in a call", "bits flipped", "files cut short"] {
+        for name in
+            ["I/O errors", "full disks", "power cuts in a call", "bits flipped", "files cut short"]
+        {
             assert!(tally.get(name) > 0, "no {name}");
         }
         assert!(tally.get("damaged images rejected") > 0, "no corruption was detected");

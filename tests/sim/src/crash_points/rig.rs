@@ -115,7 +115,8 @@ impl WriteResults {
 /// Appends rows, and panics if the write fails.
 #[track_caller]
 pub fn append(store: &Store, rows: Vec<(u64, Bytes)>) {
-    now(store.append(rows, Box::new(|reply| reply.expect("the write succeeds")))).expect("rows in order");
+    now(store.append(rows, Box::new(|reply| reply.expect("the write succeeds"))))
+        .expect("rows in order");
 }
 
 /// Writes a complete snapshot with one chunk, and makes it the current snapshot.

@@ -40,7 +40,8 @@ impl Progress {
 
     /// The versions that may be on disk.
     pub fn possible(&self) -> std::ops::RangeInclusive<usize> {
-        self.acknowledged.load(Ordering::Relaxed) as usize..=self.submitted.load(Ordering::Relaxed) as usize
+        self.acknowledged.load(Ordering::Relaxed) as usize
+            ..=self.submitted.load(Ordering::Relaxed) as usize
     }
 }
 
@@ -107,7 +108,12 @@ fn perform(store: &Store, op: &Op, version: u64, progress: &Progress) -> Result<
 }
 
 /// Appends rows. Records the acknowledgement inside the write callback, because that is when a real caller would act on it.
-fn append(store: &Store, rows: &[(u64, Bytes)], version: u64, progress: &Progress) -> Result<(), StoreError> {
+fn append(
+    store: &Store,
+    rows: &[(u64, Bytes)],
+    version: u64,
+    progress: &Progress,
+) -> Result<(), StoreError> {
     let (sender, receiver) = std::sync::mpsc::channel();
     let progress = progress.clone();
     let done = Box::new(move |reply: Result<(), StoreError>| {

@@ -46,7 +46,10 @@ impl fmt::Debug for Content {
                 &self.values.iter().map(|(name, value)| (name, short(value))).collect::<Vec<_>>(),
             )
             .field("floor", &self.floor.as_ref().map(|floor| floor.index))
-            .field("log", &self.log.iter().map(|(index, row)| (index, short(row))).collect::<Vec<_>>())
+            .field(
+                "log",
+                &self.log.iter().map(|(index, row)| (index, short(row))).collect::<Vec<_>>(),
+            )
             .field("pointer", &self.pointer.as_ref().map(|pointer| (&pointer.id, pointer.covers)))
             .field("snapshots", &self.snapshots.keys().collect::<Vec<_>>())
             .finish()
@@ -181,8 +184,8 @@ impl Model {
         match op {
             Op::Committed(index) => self.committed = Some(index.clone()),
             // The store ignores a purge that does not raise the floor.
-            Op::Purge(floor) if self.floor.as_ref().is_some_and(|deferred| deferred.index >= floor.index) => {
-            }
+            Op::Purge(floor)
+                if self.floor.as_ref().is_some_and(|deferred| deferred.index >= floor.index) => {}
             Op::Purge(floor) => self.floor = Some(floor.clone()),
             Op::Snapshot(..) | Op::Keep(_) => Self::change(&mut self.disk, op),
             Op::Close => self.write_deferred(),
@@ -261,9 +264,11 @@ fn draw(rng: &mut SplitMix, seen: &Content, step: usize) -> Op {
         15 => match seen.snapshots.keys().next_back() {
             Some(id) => {
                 // A locally built snapshot covers part of the log. A snapshot from the leader may extend past the end of the log.
-                let covers = seen.floor.as_ref().map_or(0, |f| f.index).max(next + rng.below(4)).max(1) - 1;
+                let covers =
+                    seen.floor.as_ref().map_or(0, |f| f.index).max(next + rng.below(4)).max(1) - 1;
                 let covers = covers.max(seen.pointer.as_ref().and_then(|p| p.covers).unwrap_or(0));
-                let pointer = SnapshotPointer { id: id.clone(), covers: Some(covers), meta: bytes("m") };
+                let pointer =
+                    SnapshotPointer { id: id.clone(), covers: Some(covers), meta: bytes("m") };
                 Op::Switch(pointer, (covers >= next || rng.below(2) == 0).then(|| floor_at(covers)))
             }
             None => Op::Append(rows_from(rng, next)),

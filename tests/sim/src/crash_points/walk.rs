@@ -20,7 +20,12 @@ const ROUNDS: u64 = 3;
 
 /// Opens the store after a crash, and returns its content. Asserts that it equals one of `script.versions[possible]`: the
 /// expected states from the last acknowledged operation to the last submitted one.
-pub fn check(rig: &Rig, script: &Script, possible: RangeInclusive<usize>, context: &str) -> Content {
+pub fn check(
+    rig: &Rig,
+    script: &Script,
+    possible: RangeInclusive<usize>,
+    context: &str,
+) -> Content {
     let store = rig.open().unwrap_or_else(|e| panic!("{context}: does not open: {e}"));
     let found = Content::of(&store, &script.snapshot_ids);
     if !script.versions[possible.clone()].contains(&found) {

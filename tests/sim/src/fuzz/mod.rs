@@ -87,8 +87,9 @@ mod tests {
     #[test]
     fn decoders_reject_mutated_input_or_return_valid_values() {
         let mut all = Tally::default();
-        (1..=10)
-            .for_each(|seed| all.merge(&run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"))));
+        (1..=10).for_each(|seed| {
+            all.merge(&run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}")))
+        });
         // Both outcomes must occur. Otherwise the mutations are too mild or too destructive to find bugs.
         for what in ["batches", "snapshots", "rows"] {
             for how in ["accepted", "rejected"] {

@@ -33,7 +33,8 @@ pub(super) fn all(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<(), Stri
 fn some(rng: &mut fastrand::Rng, kind: Reread) -> Vec<u8> {
     match kind {
         Reread::Vote => {
-            peer::Vote { term: rng.u64(0..9), node: rng.u64(..), committed: rng.bool() }.encode_to_vec()
+            peer::Vote { term: rng.u64(0..9), node: rng.u64(..), committed: rng.bool() }
+                .encode_to_vec()
         }
         Reread::Entry => {
             let payload = match rng.u8(0..3) {

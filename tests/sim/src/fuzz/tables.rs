@@ -1,9 +1,9 @@
 //! Fuzzes the lock table's decoders for command batches and snapshots.
 
 use lock_table::{
-    Batch, CallId, Command, JobSchedule, LeaseVersion, Limits, LockMode, LockTable, Metadata, Name, Owner,
-    RULES_NEWEST, RULES_OLDEST, Renewal, RenewalNumber, RequestId, Restore, RevokeReason, Secret, SessionId,
-    Settings, Ticket, Token, Ttl, Wait,
+    Batch, CallId, Command, JobSchedule, LeaseVersion, Limits, LockMode, LockTable, Metadata, Name,
+    Owner, RULES_NEWEST, RULES_OLDEST, Renewal, RenewalNumber, RequestId, Restore, RevokeReason,
+    Secret, SessionId, Settings, Ticket, Token, Ttl, Wait,
 };
 
 use super::{INPUTS, change, count, hex};
@@ -61,15 +61,18 @@ pub(super) fn snapshots(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<()
         change(rng, &mut bodies[at], &valid);
         let sealed: Vec<Vec<u8>> = bodies.iter().map(|body| sealed(rng, SNAPSHOT, body)).collect();
         let mut restore = Restore::new();
-        let read = sealed.iter().try_for_each(|chunk| restore.push(chunk)).and_then(|()| restore.finish());
+        let read =
+            sealed.iter().try_for_each(|chunk| restore.push(chunk)).and_then(|()| restore.finish());
         count(tally, "snapshots", read.is_ok());
         let Ok(mut table) = read else { continue };
         let wrong = |what: String| format!("{what}; chunk {at}: {}", hex(&sealed[at]));
         table.check().map_err(wrong)?;
         let mut again = Restore::new();
         let written = chunks(&mut table, 3);
-        let read = written.iter().try_for_each(|chunk| again.push(chunk)).and_then(|()| again.finish());
-        let mut again = read.map_err(|error| wrong(format!("failed to restore a new snapshot: {error}")))?;
+        let read =
+            written.iter().try_for_each(|chunk| again.push(chunk)).and_then(|()| again.finish());
+        let mut again =
+            read.map_err(|error| wrong(format!("failed to restore a new snapshot: {error}")))?;
         for _ in 0..5 {
             let batch = some_batch(rng);
             apply(&mut table, batch.clone()).map_err(wrong)?;

@@ -97,8 +97,8 @@ fn ever<T: Copy + Default>(
 pub(super) fn beliefs(state: &State, log: &Timelines) -> Result<(), Violation> {
     for hold in &state.holds {
         let Some(over) = log.over.get(&hold.token).copied() else { continue };
-        let is_excused =
-            was_paused(state, &hold.client, over) || state.was_revoked_immediately(hold.token, over);
+        let is_excused = was_paused(state, &hold.client, over)
+            || state.was_revoked_immediately(hold.token, over);
         if hold.ended.is_none_or(|ended| ended > over) && !is_excused {
             let seen = format!("{hold:?} was believed to be held, and was over at {over:?}");
             return Err(Violation { check: "H1", seen });
@@ -146,7 +146,8 @@ pub(super) fn responses(state: &State, log: &Timelines) -> Result<(), Violation>
             // A hold whose release was confirmed must not have ended before the release was sent, unless it was revoked
             // immediately. In that case the release can still appear to succeed: if its response is lost, the retry reports only
             // that the hold has ended, not why.
-            hold.ended.is_some_and(|sent| over < sent) && !state.was_revoked_immediately(hold.token, over)
+            hold.ended.is_some_and(|sent| over < sent)
+                && !state.was_revoked_immediately(hold.token, over)
         };
         if over.is_none_or(|over| over > released || was_late(over)) {
             return wrong(format!("{hold:?} was confirmed as released, but ended at {over:?}"));
@@ -159,7 +160,9 @@ pub(super) fn responses(state: &State, log: &Timelines) -> Result<(), Violation>
         }
     }
     for extension in &state.extensions {
-        let (hold, Some(responded)) = (&state.holds[extension.hold], extension.responded) else { continue };
+        let (hold, Some(responded)) = (&state.holds[extension.hold], extension.responded) else {
+            continue;
+        };
         if !log.ever(&hold.lock, extension.asked, responded, |token| token == Some(hold.token)) {
             return wrong(format!("{extension:?} was confirmed, but {hold:?} had ended"));
         }
@@ -194,7 +197,13 @@ mod tests {
         (History::with_clock(now), move |ms| clock.store(ms, std::sync::atomic::Ordering::Relaxed))
     }
 
-    fn grant(history: &History, set: &impl Fn(u64), token: u64, asked: u64, granted: u64) -> HoldId {
+    fn grant(
+        history: &History,
+        set: &impl Fn(u64),
+        token: u64,
+        asked: u64,
+        granted: u64,
+    ) -> HoldId {
         set(granted);
         history.granted("a", "k", token, at(asked))
     }

@@ -27,13 +27,19 @@ pub(super) fn mutual_exclusion(state: &State) -> Result<(), Violation> {
                 if believed_until > next.granted && !is_excused {
                     return Err(Violation {
                         check: "H1",
-                        seen: format!("{next:?} was granted while {before:?} was believed to be held"),
+                        seen: format!(
+                            "{next:?} was granted while {before:?} was believed to be held"
+                        ),
                     });
                 }
             }
             let longer = |hold: &&Hold| hold.ended.unwrap_or(Duration::MAX);
             latest = Some(
-                latest.into_iter().chain([*next]).max_by_key(longer).expect("there is at least one hold"),
+                latest
+                    .into_iter()
+                    .chain([*next])
+                    .max_by_key(longer)
+                    .expect("there is at least one hold"),
             );
         }
     }
@@ -41,7 +47,10 @@ pub(super) fn mutual_exclusion(state: &State) -> Result<(), Violation> {
 }
 
 pub(super) fn was_paused(state: &State, client: &str, at: Duration) -> bool {
-    state.pauses.iter().any(|p| p.client == client && p.from <= at && p.to.is_none_or(|to| at <= to))
+    state
+        .pauses
+        .iter()
+        .any(|p| p.client == client && p.from <= at && p.to.is_none_or(|to| at <= to))
 }
 
 pub(super) fn fenced_resource(state: &State) -> Result<(), Violation> {
@@ -74,7 +83,8 @@ pub(super) fn token_order(state: &State) -> Result<(), Violation> {
     let mut by_token: Vec<&Hold> = state.holds.iter().collect();
     by_token.sort_by_key(|hold| hold.token);
     // An acquire of several locks gets one fencing token for all of them.
-    let same_grant = |one: &Hold, other: &Hold| one.client == other.client && one.lock != other.lock;
+    let same_grant =
+        |one: &Hold, other: &Hold| one.client == other.client && one.lock != other.lock;
     let twice = |pair: &&[&Hold]| pair[0].token == pair[1].token && !same_grant(pair[0], pair[1]);
     if let Some(twice) = by_token.windows(2).find(twice) {
         return Err(Violation { check: "H3", seen: format!("one token, two grants: {twice:?}") });
@@ -105,17 +115,22 @@ pub(super) fn reads(state: &State) -> Result<(), Violation> {
     state.holds.iter().for_each(|hold| by_lock.entry(&hold.lock).or_default().push(hold));
     for read in &state.reads {
         for hold in by_lock.get(read.lock.as_str()).into_iter().flatten() {
-            let is_older = read.token.is_some_and(|token| token < hold.token) && hold.granted < read.asked;
+            let is_older =
+                read.token.is_some_and(|token| token < hold.token) && hold.granted < read.asked;
             let released_before = hold.released.is_some_and(|at| at < read.asked);
             let is_over = read.token == Some(hold.token) && released_before;
             // If a client believed throughout the read that it held the lock, the read must see a holder. The exceptions are a
             // paused client and an immediate revocation, because the client cannot notice the loss in time.
-            let held = hold.granted < read.asked && hold.ended.is_none_or(|ended| ended > read.responded);
+            let held =
+                hold.granted < read.asked && hold.ended.is_none_or(|ended| ended > read.responded);
             let is_excused = was_paused(state, &hold.client, read.responded)
                 || state.was_revoked_immediately(hold.token, read.responded);
             let is_missed = held && read.token.is_none() && !is_excused;
             if is_older || is_over || is_missed {
-                return Err(Violation { check: "H4", seen: format!("{read:?} is stale: {hold:?}") });
+                return Err(Violation {
+                    check: "H4",
+                    seen: format!("{read:?} is stale: {hold:?}"),
+                });
             }
         }
     }
@@ -134,7 +149,8 @@ pub(super) fn leases(state: &State) -> Result<(), Violation> {
             is_early && !state.was_revoked_immediately(before.token, next.granted)
         };
         if let Some(early) = holds.windows(2).find(early) {
-            let seen = format!("{:?} was granted before the lease of {:?} may end", early[1], early[0]);
+            let seen =
+                format!("{:?} was granted before the lease of {:?} may end", early[1], early[0]);
             return Err(Violation { check: "H7", seen });
         }
     }
@@ -147,8 +163,9 @@ pub(super) fn done_marks(state: &State) -> Result<(), Violation> {
         let (Some(keep), Some(sent)) = (done.done_for, done.ended) else { continue };
         // The retention period starts no earlier than the release was sent. Shorten it to allow for a fast clock on the leader.
         let until = sent + keep.div_f64(CLOCK_RATE_MAX);
-        let is_again =
-            |next: &&Hold| next.lock == done.lock && next.token > done.token && next.granted < until;
+        let is_again = |next: &&Hold| {
+            next.lock == done.lock && next.token > done.token && next.granted < until
+        };
         if let Some(next) = state.holds.iter().find(is_again)
             && !state.revokes_of(done.token).any(|revoke| revoke.asked <= next.granted)
         {

@@ -48,7 +48,8 @@ struct LockState {
 
 pub(super) fn every_lock(state: &State) -> Result<(), Violation> {
     let held = state.holds.iter().map(|hold| hold.lock.as_str());
-    let locks: BTreeSet<&str> = held.chain(state.reads.iter().map(|read| read.lock.as_str())).collect();
+    let locks: BTreeSet<&str> =
+        held.chain(state.reads.iter().map(|read| read.lock.as_str())).collect();
     locks.into_iter().try_for_each(|lock| {
         linearize(&calls(state, lock))
             .map_err(|seen| Violation { check: "H5", seen: format!("{lock}: {seen}") })
@@ -68,7 +69,8 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         let free = |asked, responded| Call { effect: Effect::Free(hold.token), asked, responded };
         if hold.release_sent {
             // If an immediate revocation has already ended the hold, the release has no effect but may still be confirmed.
-            let had_effect = |released: &Duration| !state.was_revoked_immediately(hold.token, *released);
+            let had_effect =
+                |released: &Duration| !state.was_revoked_immediately(hold.token, *released);
             calls.push(free(hold.ended.unwrap_or(hold.granted), hold.released.filter(had_effect)));
         }
         // An immediate revocation frees the lock, unless the hold had already ended.
@@ -77,8 +79,9 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         // A client that was paused, died or lost its lock does not know when the hold ended. Model the expiry as a release
         // without a response. It can take effect at any time after the lease deadline that the client relied on.
         let of_its_client = state.pauses.iter().filter(|pause| pause.client == hold.client);
-        let frozen =
-            of_its_client.filter(|pause| pause.to.is_none_or(|to| to > hold.granted)).map(|pause| pause.from);
+        let frozen = of_its_client
+            .filter(|pause| pause.to.is_none_or(|to| to > hold.granted))
+            .map(|pause| pause.from);
         let stopped = hold.ended.filter(|_| !hold.release_sent);
         let may_end = stopped.into_iter().chain(frozen).min().filter(|_| hold.released.is_none());
         if let Some(may_end) = may_end {
@@ -89,8 +92,10 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
     }
     let reads = state.reads.iter().filter(|read| read.lock == lock);
     let reads = reads.map(|read| (read.token, read.asked, read.responded));
-    let rejections =
-        state.rejections.iter().filter(|rejection| rejection.lock == lock && rejection.token.is_some());
+    let rejections = state
+        .rejections
+        .iter()
+        .filter(|rejection| rejection.lock == lock && rejection.token.is_some());
     // A rejected acquire that names the holder counts as a read. If the lock was marked done instead, it had no holder.
     let rejections = rejections.map(|rejection| {
         (rejection.token.filter(|_| !rejection.is_done), rejection.asked, rejection.responded)
@@ -118,7 +123,8 @@ fn may_have_asked(state: &State, lock: &str, token: u64) -> Option<Duration> {
         // This history does not record acquires, so any request time is possible.
         return Some(Duration::ZERO);
     }
-    let asks = state.acquires.iter().filter(|acquire| acquire.locks.iter().any(|name| name == lock));
+    let asks =
+        state.acquires.iter().filter(|acquire| acquire.locks.iter().any(|name| name == lock));
     let may = asks.filter(|acquire| match acquire.response {
         Some((_, AcquireOutcome::Granted(other))) => other > token,
         Some((_, AcquireOutcome::Rejected)) | None => true,
@@ -136,7 +142,8 @@ fn linearize(calls: &[Call]) -> Result<(), String> {
     }
     steps.sort();
     let mut pending: BTreeSet<usize> = BTreeSet::new();
-    let mut possible = BTreeSet::from([LockState { holder: None, highest: 0, done: BTreeSet::new() }]);
+    let mut possible =
+        BTreeSet::from([LockState { holder: None, highest: 0, done: BTreeSet::new() }]);
     for (time, is_response, at) in steps {
         if !is_response {
             pending.insert(at);
@@ -145,13 +152,16 @@ fn linearize(calls: &[Call]) -> Result<(), String> {
         possible = responded(calls, &pending, possible, at);
         pending.remove(&at);
         if possible.len() > POSSIBLE_MAX {
-            return Err(format!("more than {POSSIBLE_MAX} states are possible at {time:?}: no verdict"));
+            return Err(format!(
+                "more than {POSSIBLE_MAX} states are possible at {time:?}: no verdict"
+            ));
         }
         if possible.is_empty() {
             return Err(format!("there is no order in which {:?} returns at {time:?}", calls[at]));
         }
         pending.retain(|call| {
-            calls[*call].responded.is_some() || possible.iter().any(|lock| lock.may(calls[*call].effect))
+            calls[*call].responded.is_some()
+                || possible.iter().any(|lock| lock.may(calls[*call].effect))
         });
     }
     Ok(())
@@ -246,7 +256,8 @@ mod tests {
     #[test]
     fn a_lease_may_expire_but_not_before_its_deadline() {
         use Effect::{Free, Take};
-        let ends = |from| linearize(&[call(Take(1), 0, 1), open(Free(1), from), call(Take(2), 2, 5)]);
+        let ends =
+            |from| linearize(&[call(Take(1), 0, 1), open(Free(1), from), call(Take(2), 2, 5)]);
         assert_eq!(ends(4), Ok(()));
         assert!(ends(6).is_err());
     }
@@ -258,8 +269,12 @@ mod tests {
         let falling = [call(Take(2), 0, 1), call(Free(2), 2, 3), call(Take(1), 4, 5)];
         let stale = [call(Take(1), 0, 1), call(Free(1), 2, 3), call(Find(Some(1)), 4, 5)];
         let missed = [call(Take(1), 0, 1), call(Find(None), 2, 3), call(Free(1), 4, 5)];
-        let back_and_forth =
-            [call(Take(1), 0, 1), open(Free(1), 0), call(Find(None), 2, 3), call(Find(Some(1)), 4, 5)];
+        let back_and_forth = [
+            call(Take(1), 0, 1),
+            open(Free(1), 0),
+            call(Find(None), 2, 3),
+            call(Find(Some(1)), 4, 5),
+        ];
         for wrong in [&two_holders[..], &falling, &stale, &missed, &back_and_forth] {
             assert!(linearize(wrong).is_err(), "{wrong:?}");
         }
@@ -268,7 +283,8 @@ mod tests {
     #[test]
     fn a_call_without_a_response_may_or_may_not_take_effect() {
         use Effect::{Find, Free, Take};
-        let lost = [open(Take(1), 0), call(Find(Some(1)), 2, 3), open(Free(1), 4), call(Take(2), 5, 6)];
+        let lost =
+            [open(Take(1), 0), call(Find(Some(1)), 2, 3), open(Free(1), 4), call(Take(2), 5, 6)];
         assert_eq!(linearize(&lost), Ok(()));
         let none = [open(Take(1), 0), call(Take(2), 5, 6), call(Find(Some(2)), 7, 8)];
         assert_eq!(linearize(&none), Ok(()));

@@ -108,7 +108,10 @@ impl fmt::Display for Violation {
 
 impl History {
     /// An empty history on the machine's monotonic clock.
-    #[allow(clippy::disallowed_methods, reason = "the harness stamps what it sees with its own clock")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the harness stamps what it sees with its own clock"
+    )]
     pub fn new() -> History {
         let start = std::time::Instant::now();
         History::with_clock(move || start.elapsed())
@@ -185,7 +188,8 @@ impl History {
         let mut state = self.lock();
         let extension = &mut state.extensions[extension.0];
         extension.responded = Some(now);
-        let (hold, until) = (extension.hold, extension.asked + extension.ttl.div_f64(CLOCK_RATE_MAX));
+        let (hold, until) =
+            (extension.hold, extension.asked + extension.ttl.div_f64(CLOCK_RATE_MAX));
         let hold = &mut state.holds[hold];
         hold.promised = hold.promised.max(until);
     }
@@ -259,13 +263,18 @@ impl History {
     /// Like [`History::resumed`], with an explicit time, for a harness that cannot read the history's clock.
     pub fn resumed_at(&self, client: &str, now: Duration) {
         let mut state = self.lock();
-        let pause = state.pauses.iter_mut().rev().find(|pause| pause.client == client && pause.to.is_none());
+        let pause = state
+            .pauses
+            .iter_mut()
+            .rev()
+            .find(|pause| pause.client == client && pause.to.is_none());
         pause.expect("it was paused").to = Some(now);
     }
 
     /// Records a write, and whether the fenced resource accepted it.
     pub fn wrote(&self, resource: &str, client: &str, token: u64, accepted: bool) {
-        let write = Write { resource: resource.to_owned(), client: client.to_owned(), token, accepted };
+        let write =
+            Write { resource: resource.to_owned(), client: client.to_owned(), token, accepted };
         self.lock().writes.push(write);
     }
 
@@ -286,7 +295,14 @@ impl History {
         self.not_granted(client, lock, token, true, asked);
     }
 
-    fn not_granted(&self, client: &str, lock: &str, token: Option<u64>, is_done: bool, asked: Duration) {
+    fn not_granted(
+        &self,
+        client: &str,
+        lock: &str,
+        token: Option<u64>,
+        is_done: bool,
+        asked: Duration,
+    ) {
         let (client, lock, responded) = (client.to_owned(), lock.to_owned(), self.now());
         self.lock().rejections.push(Rejection { client, lock, token, is_done, asked, responded });
     }
@@ -350,7 +366,11 @@ impl History {
     /// Every grant that a client observed, as (client, lock name, fencing token).
     pub fn grants(&self) -> Vec<(String, String, u64)> {
         let state = self.lock();
-        state.holds.iter().map(|hold| (hold.client.clone(), hold.lock.clone(), hold.token)).collect()
+        state
+            .holds
+            .iter()
+            .map(|hold| (hold.client.clone(), hold.lock.clone(), hold.token))
+            .collect()
     }
 
     /// Runs H10 against the holders in the replicated state, given as (lock name, fencing token). Returns the number of active
@@ -362,13 +382,18 @@ impl History {
             if !holders.contains(&(hold.lock.clone(), hold.token)) {
                 return Err(Violation {
                     check: "H10",
-                    seen: format!("{hold:?} was acknowledged, neither released nor lost, and is gone"),
+                    seen: format!(
+                        "{hold:?} was acknowledged, neither released nor lost, and is gone"
+                    ),
                 });
             }
         }
         for hold in state.holds.iter().filter(|hold| hold.surely_over) {
             if holders.contains(&(hold.lock.clone(), hold.token)) {
-                return Err(Violation { check: "H10", seen: format!("{hold:?} is over, and is held again") });
+                return Err(Violation {
+                    check: "H10",
+                    seen: format!("{hold:?} is over, and is held again"),
+                });
             }
         }
         Ok(standing.len())

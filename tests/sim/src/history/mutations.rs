@@ -17,7 +17,8 @@ struct Run {
 /// Generates a valid run with one or two locks and two to four clients.
 fn valid_run(seed: u64) -> Run {
     let mut rng = fastrand::Rng::with_seed(seed);
-    let mut made = Generator { clients: rng.u8(2..=4), rng, run: Run::default(), effects: Vec::new() };
+    let mut made =
+        Generator { clients: rng.u8(2..=4), rng, run: Run::default(), effects: Vec::new() };
     for lock in 0..made.rng.u8(1..=2) {
         made.one_lock(&format!("lock-{lock}"));
     }
@@ -59,7 +60,12 @@ impl Generator {
             false => granted + ms(self.rng.u64(100..300)),
         };
         let response = is_known.then_some((granted, AcquireOutcome::Granted(token)));
-        self.run.state.acquires.push(Acquire { client, locks: vec![lock.to_owned()], asked, response });
+        self.run.state.acquires.push(Acquire {
+            client,
+            locks: vec![lock.to_owned()],
+            asked,
+            response,
+        });
         self.effects.push((over, lock.to_owned(), token, false));
         self.read(lock, None, over + ms(1));
         over + ms(self.rng.u64(5..100))
@@ -98,7 +104,12 @@ impl Generator {
             responded: rejected + ms(2),
         });
         let state = &mut self.run.state;
-        let late = state.holds.iter().rfind(|other| other.lock == lock).filter(|_| self.rng.bool()).cloned();
+        let late = state
+            .holds
+            .iter()
+            .rfind(|other| other.lock == lock)
+            .filter(|_| self.rng.bool())
+            .cloned();
         state.writes.push(Write { resource: lock.clone(), client, token, accepted: true });
         if let Some(late) = late {
             // A delayed write from the previous holder.
@@ -134,10 +145,12 @@ impl Generator {
     /// Renumbers the fencing tokens from 1 in grant order, and builds the log.
     fn numbered(mut self) -> Run {
         self.effects.sort();
-        let granted = self.effects.iter().filter(|(.., is_grant)| *is_grant).map(|(_, _, token, _)| *token);
+        let granted =
+            self.effects.iter().filter(|(.., is_grant)| *is_grant).map(|(_, _, token, _)| *token);
         let granted: Vec<u64> = granted.collect();
         let number = |token: &mut u64| {
-            *token = granted.iter().position(|other| other == token).expect("it was granted") as u64 + 1;
+            *token =
+                granted.iter().position(|other| other == token).expect("it was granted") as u64 + 1;
         };
         for (at, lock, token, is_grant) in &mut self.effects {
             number(token);
@@ -211,7 +224,8 @@ const MUTATIONS: [(&str, Mutation); 13] = [
         let (lock, token) = (state.holds[at].lock.clone(), state.holds[at].token);
         let released = state.holds[at].released?;
         let mut reads = state.reads.iter_mut();
-        let read = reads.find(|read| read.lock == lock && read.token.is_none() && read.asked > released)?;
+        let read = reads
+            .find(|read| read.lock == lock && read.token.is_none() && read.asked > released)?;
         read.token = Some(token);
         Some(())
     }),
@@ -222,7 +236,8 @@ const MUTATIONS: [(&str, Mutation); 13] = [
     }),
     ("a stale read", |state, at| {
         let (lock, token) = (state.holds[at].lock.clone(), state.holds[at].token);
-        let newer = |read: &&mut Read| read.lock == lock && read.token.is_some_and(|other| other > token);
+        let newer =
+            |read: &&mut Read| read.lock == lock && read.token.is_some_and(|other| other > token);
         state.reads.iter_mut().rfind(newer)?.token = Some(token);
         Some(())
     }),
@@ -233,7 +248,8 @@ const MUTATIONS: [(&str, Mutation); 13] = [
     }),
     ("a rejection that names a former holder", |state, at| {
         let (lock, token) = (state.holds[at].lock.clone(), state.holds[at].token);
-        let newer = |one: &&mut Rejection| one.lock == lock && one.token.is_some_and(|other| other > token);
+        let newer =
+            |one: &&mut Rejection| one.lock == lock && one.token.is_some_and(|other| other > token);
         state.rejections.iter_mut().rfind(newer)?.token = Some(token);
         Some(())
     }),
@@ -269,7 +285,8 @@ const MUTATIONS: [(&str, Mutation); 13] = [
 fn mutated(mutate: Mutation) -> impl Iterator<Item = (u64, Run)> {
     (0..300).filter_map(move |seed| {
         let mut run = valid_run(seed);
-        let at = run.state.holds.len().checked_sub(1)?.min(seed as usize % run.state.holds.len().max(1));
+        let at =
+            run.state.holds.len().checked_sub(1)?.min(seed as usize % run.state.holds.len().max(1));
         mutate(&mut run.state, at).map(|()| (seed, run))
     })
 }
@@ -278,7 +295,11 @@ fn mutated(mutate: Mutation) -> impl Iterator<Item = (u64, Run)> {
 fn valid_histories_pass() {
     for seed in 0..3_000 {
         let run = valid_run(seed);
-        assert_eq!((history(&run).check().map(drop), against_the_log(&run)), (Ok(()), None), "seed {seed}");
+        assert_eq!(
+            (history(&run).check().map(drop), against_the_log(&run)),
+            (Ok(()), None),
+            "seed {seed}"
+        );
     }
 }
 
@@ -296,8 +317,12 @@ fn every_mutation_is_detected_without_the_log() {
 
 #[test]
 fn the_linearizability_check_alone_detects_mutations_of_lock_state() {
-    let others =
-        ["a duplicate token", "an overlong hold", "a stale write accepted", "a write with the wrong token"];
+    let others = [
+        "a duplicate token",
+        "an overlong hold",
+        "a stale write accepted",
+        "a write with the wrong token",
+    ];
     for (what, mutate) in MUTATIONS.into_iter().filter(|(what, _)| !others.contains(what)) {
         for (seed, run) in mutated(mutate) {
             assert!(linearizability::every_lock(&run.state).is_err(), "{what}, seed {seed}");
@@ -333,8 +358,16 @@ fn the_log_checks_detect_an_effect_outside_its_call() {
             change(&mut state.holds[at]);
             against_the_log(&Run { state, log: log.clone() })
         };
-        assert_eq!(later(|hold| hold.granted = hold.asked), Some("H4"), "seed {seed}: granted too early");
-        assert_eq!(later(|hold| hold.released = hold.ended), Some("H4"), "seed {seed}: released too early");
+        assert_eq!(
+            later(|hold| hold.granted = hold.asked),
+            Some("H4"),
+            "seed {seed}: granted too early"
+        );
+        assert_eq!(
+            later(|hold| hold.released = hold.ended),
+            Some("H4"),
+            "seed {seed}: released too early"
+        );
         let late = later(|hold| (hold.ended, hold.released) = (hold.released, hold.released));
         assert!(late.is_some(), "seed {seed}: released before it was asked for");
     }

@@ -154,15 +154,20 @@ impl State {
 
     pub(super) fn unknown(&self) -> usize {
         let acquires = self.acquires.iter().filter(|acquire| acquire.response.is_none()).count();
-        let releases = self.holds.iter().filter(|hold| hold.release_sent && hold.released.is_none()).count();
-        let extensions = self.extensions.iter().filter(|extension| extension.responded.is_none()).count();
+        let releases =
+            self.holds.iter().filter(|hold| hold.release_sent && hold.released.is_none()).count();
+        let extensions =
+            self.extensions.iter().filter(|extension| extension.responded.is_none()).count();
         acquires + releases + extensions
     }
 
     pub(super) fn into_lines(self) -> String {
-        let State { holds, writes, pauses, reads, rejections, acquires, extensions, revokes } = self;
+        let State { holds, writes, pauses, reads, rejections, acquires, extensions, revokes } =
+            self;
         let lines = holds.into_iter().map(Line::Hold).chain(writes.into_iter().map(Line::Write));
-        let lines = lines.chain(pauses.into_iter().map(Line::Pause)).chain(reads.into_iter().map(Line::Read));
+        let lines = lines
+            .chain(pauses.into_iter().map(Line::Pause))
+            .chain(reads.into_iter().map(Line::Read));
         let lines = lines.chain(rejections.into_iter().map(Line::Rejection));
         let lines = lines.chain(acquires.into_iter().map(Line::Acquire));
         let lines = lines.chain(extensions.into_iter().map(Line::Extension));

@@ -111,7 +111,11 @@ fn a_grant_of_a_lock_that_is_marked_done_is_detected() {
     };
     assert_eq!(again_after(Duration::from_secs(1), false), Some("H12"));
     assert_eq!(again_after(Duration::from_secs(1), true), None, "the done mark was cleared");
-    assert_eq!(again_after(Duration::from_millis(1), false), None, "the retention period has passed");
+    assert_eq!(
+        again_after(Duration::from_millis(1), false),
+        None,
+        "the retention period has passed"
+    );
 }
 
 #[test]
@@ -256,5 +260,9 @@ fn a_grant_or_release_missing_from_the_final_state_is_detected() {
     assert_eq!(history.check_durable(&held(2)), Ok(1));
     assert_eq!(history.check_durable(&held(3)).map_err(|v| v.check), Err("H10"));
     let both: BTreeSet<_> = held(1).union(&held(2)).cloned().collect();
-    assert_eq!(history.check_durable(&both).map_err(|v| v.check), Err("H10"), "a released lock is back");
+    assert_eq!(
+        history.check_durable(&both).map_err(|v| v.check),
+        Err("H10"),
+        "a released lock is back"
+    );
 }

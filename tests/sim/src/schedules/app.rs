@@ -13,7 +13,8 @@ use crate::world::lock;
 /// The ranges that TTLs are drawn from. Most are short, but one exceeds 10 s to cover a special case. A client that waited for a
 /// lock must confirm the grant within 10 s, to show that it is still alive. Otherwise the leader frees the lock before its TTL is
 /// over.
-const TTL_MS: [std::ops::Range<u64>; 4] = [1_000..4_000, 1_000..4_000, 1_000..4_000, 11_000..15_000];
+const TTL_MS: [std::ops::Range<u64>; 4] =
+    [1_000..4_000, 1_000..4_000, 1_000..4_000, 11_000..15_000];
 
 /// The longest TTL that an application uses.
 pub(super) const TTL_MAX: Duration = Duration::from_millis(TTL_MS[3].end);
@@ -119,7 +120,12 @@ impl App {
             Err(Error::WaitTimeout(_)) => self.history.responded(acquire, AcquireOutcome::Rejected),
             Err(Error::Done(done)) => {
                 self.history.responded(acquire, AcquireOutcome::Rejected);
-                self.history.found_done(&self.name, &name, done.token.map(|token| token.get()), asked);
+                self.history.found_done(
+                    &self.name,
+                    &name,
+                    done.token.map(|token| token.get()),
+                    asked,
+                );
                 self.count(FOUND_DONE);
             }
             Err(_) => self.count("acquires that failed"),
@@ -198,7 +204,8 @@ impl App {
                 assert!(work.await.is_err_and(|error| error.is_cancelled()), "it is aborted");
             }
             Ending::RuntimeShutdown => elsewhere(move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+                let runtime =
+                    tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
                 runtime.spawn(async move {
                     let _guard = guard;
                     std::future::pending::<()>().await;

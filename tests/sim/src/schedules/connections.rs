@@ -49,8 +49,13 @@ impl Connections {
         accepted: mpsc::UnboundedSender<DuplexStream>,
     ) -> Connections {
         let rng = fastrand::Rng::with_seed(seed);
-        let state =
-            State { rng, delay_ms, down: false, drops_responses: false, cut: CancellationToken::new() };
+        let state = State {
+            rng,
+            delay_ms,
+            down: false,
+            drops_responses: false,
+            cut: CancellationToken::new(),
+        };
         Connections(Arc::new(Shared { state: Mutex::new(state), accepted }))
     }
 
@@ -68,7 +73,8 @@ impl Connections {
     /// Starts or stops discarding data from the leader. Stopping closes all connections, because a connection that has lost bytes
     /// cannot continue.
     pub(super) fn set_drops_responses(&self, drops_responses: bool) {
-        let was_dropping = std::mem::replace(&mut lock(&self.0.state).drops_responses, drops_responses);
+        let was_dropping =
+            std::mem::replace(&mut lock(&self.0.state).drops_responses, drops_responses);
         if was_dropping && !drops_responses {
             self.cut();
         }

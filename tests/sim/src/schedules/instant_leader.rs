@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use lock_table::{
-    Batch, Command, Limits, LockTable, Name, Output, Renewal, RenewalNumber, SessionId, Settings, Token, Ttl,
+    Batch, Command, Limits, LockTable, Name, Output, Renewal, RenewalNumber, SessionId, Settings,
+    Token, Ttl,
 };
 use raftlock_proto::v1::{OpError, SessionRequest, SessionResponse};
 
@@ -36,7 +37,8 @@ impl InstantLeaderStream {
 
 impl Default for InstantLeader {
     fn default() -> InstantLeader {
-        let mut leader = InstantLeader { table: LockTable::new(), streams: Streams::default(), stamp: 0 };
+        let mut leader =
+            InstantLeader { table: LockTable::new(), streams: Streams::default(), stamp: 0 };
         let settings = Settings { limits: Limits::standard(), voters: 1 };
         leader.commit(Command::Configure { settings, token_start: Token::new(0) }, Origin::Node);
         leader
@@ -79,7 +81,8 @@ impl InstantLeader {
     pub fn revoke(&mut self, name: &str) -> bool {
         let Some(holder) = self.table.get(name, 1).holders.pop() else { return false };
         let (name, by) = (Name::new(name).expect("a held lock has a valid name"), holder.owner);
-        let command = Command::Revoke { name, token: holder.token, at_once: false, by, reason: None };
+        let command =
+            Command::Revoke { name, token: holder.token, at_once: false, by, reason: None };
         self.commit(command, Origin::Node);
         !holder.is_done
     }
@@ -113,7 +116,8 @@ impl Leader for InstantLeader {
     }
 
     fn renew(&mut self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>) {
-        let renewals = sessions.into_iter().map(|session| Renewal { session, number, ttl }).collect();
+        let renewals =
+            sessions.into_iter().map(|session| Renewal { session, number, ttl }).collect();
         self.apply(Batch { renewals, ..Batch::new(0) }, Vec::new());
     }
 }

@@ -63,10 +63,14 @@ impl Leader {
 
     /// Serves every connection that arrives.
     pub(super) fn serve(&self, accepted: mpsc::UnboundedReceiver<DuplexStream>) {
-        let incoming =
-            futures_util::StreamExt::map(UnboundedReceiverStream::new(accepted), Ok::<_, std::io::Error>);
+        let incoming = futures_util::StreamExt::map(
+            UnboundedReceiverStream::new(accepted),
+            Ok::<_, std::io::Error>,
+        );
         let service = RaftLockServer::new(Service(self.clone()));
-        tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
+        tokio::spawn(
+            tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming),
+        );
     }
 
     /// Returns the holders of each lock over time. Fails if the table violated an invariant, or if a session, held lock or waiter
@@ -160,11 +164,17 @@ impl RaftLock for Service {
 
     type WatchStream = Responses<v1::WatchResponse>;
 
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        _: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         Err(Status::unimplemented("schedules do not read"))
     }
 
-    async fn revoke(&self, _: Request<v1::RevokeRequest>) -> Result<Response<v1::RevokeResponse>, Status> {
+    async fn revoke(
+        &self,
+        _: Request<v1::RevokeRequest>,
+    ) -> Result<Response<v1::RevokeResponse>, Status> {
         Err(Status::unimplemented("schedules revoke locks by themselves"))
     }
 
@@ -182,24 +192,38 @@ impl RaftLock for Service {
         Err(Status::unimplemented("schedules do not read"))
     }
 
-    async fn history(&self, _: Request<v1::HistoryRequest>) -> Result<Response<v1::HistoryResponse>, Status> {
+    async fn history(
+        &self,
+        _: Request<v1::HistoryRequest>,
+    ) -> Result<Response<v1::HistoryResponse>, Status> {
         Err(Status::unimplemented("schedules do not read"))
     }
 
-    async fn lock(&self, _: Request<v1::LockRequest>) -> Result<Response<v1::LockResponse>, Status> {
+    async fn lock(
+        &self,
+        _: Request<v1::LockRequest>,
+    ) -> Result<Response<v1::LockResponse>, Status> {
         Err(Status::unimplemented("the SDK does not call it"))
     }
 
-    async fn unlock(&self, _: Request<v1::UnlockRequest>) -> Result<Response<v1::UnlockResponse>, Status> {
+    async fn unlock(
+        &self,
+        _: Request<v1::UnlockRequest>,
+    ) -> Result<Response<v1::UnlockResponse>, Status> {
         Err(Status::unimplemented("the SDK does not call it"))
     }
 
-    async fn renew(&self, _: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
+    async fn renew(
+        &self,
+        _: Request<v1::RenewRequest>,
+    ) -> Result<Response<v1::RenewResponse>, Status> {
         Err(Status::unimplemented("the SDK does not call it"))
     }
 }
 
-fn responses(stream: InstantLeaderStream) -> impl Stream<Item = Result<v1::SessionResponse, Status>> + Send {
+fn responses(
+    stream: InstantLeaderStream,
+) -> impl Stream<Item = Result<v1::SessionResponse, Status>> + Send {
     futures_util::stream::unfold(stream, |stream| async move {
         let message = stream.next().await?;
         Some((Ok(message), stream))

@@ -69,7 +69,8 @@ async fn schedule(seed: u64) -> Result<Tally, String> {
         clients.iter().map(|(_, connections)| connections.clone()).collect();
     let injector =
         has_faults.then(|| tokio::spawn(inject_faults(all_connections, rng.fork(), tally.clone())));
-    let operator = tokio::spawn(operator(leader.clone(), locks, rng.fork(), history.clone(), tally.clone()));
+    let operator =
+        tokio::spawn(operator(leader.clone(), locks, rng.fork(), history.clone(), tally.clone()));
     for app in apps {
         let ended = timeout(LIMIT, app)
             .await
@@ -135,7 +136,11 @@ async fn operator(
 }
 
 /// Repeatedly injects a fault into a random client's connections and heals it, until this task is aborted.
-async fn inject_faults(connections: Vec<Connections>, mut rng: fastrand::Rng, tally: Arc<Mutex<Tally>>) {
+async fn inject_faults(
+    connections: Vec<Connections>,
+    mut rng: fastrand::Rng,
+    tally: Arc<Mutex<Tally>>,
+) {
     loop {
         tokio::time::sleep(Duration::from_millis(rng.u64(50..1_500))).await;
         let one = &connections[rng.usize(0..connections.len())];
@@ -173,9 +178,9 @@ mod tests {
     fn random_schedules_pass_and_cover_every_fault_and_guard_ending() {
         let mut all = Tally::default();
         // The last two seeds are regression tests: for a busy loop, and for a caller that kept waiting after its lock was lost.
-        (1..=100)
-            .chain([3_899, 6_386])
-            .for_each(|seed| all.merge(&run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"))));
+        (1..=100).chain([3_899, 6_386]).for_each(|seed| {
+            all.merge(&run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}")))
+        });
         let expected = [
             "grants",
             "acquires dropped",
@@ -188,7 +193,8 @@ mod tests {
             "response losses",
             "server outages",
         ];
-        let endings = ["Release", "Finish", "Drop", "OffRuntime", "Panic", "Abort", "RuntimeShutdown"];
+        let endings =
+            ["Release", "Finish", "Drop", "OffRuntime", "Panic", "Abort", "RuntimeShutdown"];
         let endings = endings.map(|ending| format!("guards ended by {ending}"));
         for what in expected.map(str::to_owned).into_iter().chain(endings) {
             assert!(all.get(&what) > 0, "{what}: {all}");

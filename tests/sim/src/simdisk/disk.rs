@@ -44,7 +44,13 @@ impl Disk {
     pub fn boot(media: Media) -> Self {
         let media = media.at_boot();
         let inode_next = media.names.values().max().map_or(0, |i| i + 1);
-        Self { seen: media.data.clone(), names: media.names.clone(), inode_next, media, ..Self::default() }
+        Self {
+            seen: media.data.clone(),
+            names: media.names.clone(),
+            inode_next,
+            media,
+            ..Self::default()
+        }
     }
 
     /// Makes mutating call number `op` fail, counting from 1 since the disk was created.
@@ -130,7 +136,12 @@ impl Disk {
     }
 
     /// Fills `out` from `offset`, padding with zeros past the end of the file. Returns `false` for such a short read.
-    pub(super) fn read(&mut self, inode: Inode, offset: usize, out: &mut [u8]) -> Result<bool, c_int> {
+    pub(super) fn read(
+        &mut self,
+        inode: Inode,
+        offset: usize,
+        out: &mut [u8],
+    ) -> Result<bool, c_int> {
         self.reads += 1;
         if self.read_fault == Some(self.reads) {
             return Err(ffi::SQLITE_IOERR_READ);

@@ -52,7 +52,9 @@ impl Media {
             DiskEvent::Sync(inode) => {
                 self.take_pending(|e| touches(e, inode)).iter().for_each(|e| self.persist(e))
             }
-            DiskEvent::DirSync => self.take_pending(is_directory_change).iter().for_each(|e| self.persist(e)),
+            DiskEvent::DirSync => {
+                self.take_pending(is_directory_change).iter().for_each(|e| self.persist(e))
+            }
             DiskEvent::SyncFailed(inode, seed) => {
                 let keep = [0, 50, 100][(seed % 3) as usize];
                 let mut rng = SplitMix(seed);
@@ -73,7 +75,8 @@ impl Media {
     /// Returns the state after a power cut now. Each unsynced sector survives with a probability of `keep` percent.
     pub fn crash(&self, seed: u64, keep: u32) -> Media {
         let mut rng = SplitMix(seed);
-        let mut left = Media { data: self.data.clone(), names: self.names.clone(), pending: Vec::new() };
+        let mut left =
+            Media { data: self.data.clone(), names: self.names.clone(), pending: Vec::new() };
         let mut journal_ended = false;
         for event in &self.pending {
             if is_directory_change(event) {
@@ -116,7 +119,10 @@ impl Media {
                 write(self.data.entry(*inode).or_default(), *offset, bytes)
             }
             DiskEvent::Truncate(inode, len) => self.data.entry(*inode).or_default().resize(*len, 0),
-            DiskEvent::Sync(_) | DiskEvent::SyncFailed(..) | DiskEvent::DirSync | DiskEvent::Mark(_) => {}
+            DiskEvent::Sync(_)
+            | DiskEvent::SyncFailed(..)
+            | DiskEvent::DirSync
+            | DiskEvent::Mark(_) => {}
         }
     }
 

@@ -176,7 +176,12 @@ unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     ffi::SQLITE_OK
 }
 
-unsafe extern "C" fn read(file: *mut sqlite3_file, out: *mut c_void, len: c_int, offset: i64) -> c_int {
+unsafe extern "C" fn read(
+    file: *mut sqlite3_file,
+    out: *mut c_void,
+    len: c_int,
+    offset: i64,
+) -> c_int {
     // SAFETY: SQLite passes a buffer of `len` bytes and an open file.
     let result = unsafe {
         let out = slice::from_raw_parts_mut(out.cast::<u8>(), len as usize);
@@ -189,7 +194,12 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, out: *mut c_void, len: c_int,
     }
 }
 
-unsafe extern "C" fn write(file: *mut sqlite3_file, bytes: *const c_void, len: c_int, offset: i64) -> c_int {
+unsafe extern "C" fn write(
+    file: *mut sqlite3_file,
+    bytes: *const c_void,
+    len: c_int,
+    offset: i64,
+) -> c_int {
     // SAFETY: SQLite passes `len` readable bytes and an open file.
     unsafe {
         let bytes = slice::from_raw_parts(bytes.cast::<u8>(), len as usize);
@@ -243,7 +253,11 @@ unsafe extern "C" fn device_characteristics(_: *mut sqlite3_file) -> c_int {
     ffi::SQLITE_IOCAP_POWERSAFE_OVERWRITE
 }
 
-unsafe extern "C" fn delete(_: *mut sqlite3_vfs, path: *const c_char, sync_directory: c_int) -> c_int {
+unsafe extern "C" fn delete(
+    _: *mut sqlite3_vfs,
+    path: *const c_char,
+    sync_directory: c_int,
+) -> c_int {
     // SAFETY: SQLite passes a C string.
     match unsafe { find(path) } {
         Some((disk, name)) => code(hold(&disk).delete(&name, sync_directory != 0)),
@@ -251,7 +265,12 @@ unsafe extern "C" fn delete(_: *mut sqlite3_vfs, path: *const c_char, sync_direc
     }
 }
 
-unsafe extern "C" fn access(_: *mut sqlite3_vfs, path: *const c_char, _: c_int, there: *mut c_int) -> c_int {
+unsafe extern "C" fn access(
+    _: *mut sqlite3_vfs,
+    path: *const c_char,
+    _: c_int,
+    there: *mut c_int,
+) -> c_int {
     // SAFETY: SQLite passes a C string and a valid output pointer.
     unsafe {
         // An empty file counts as absent, as in the unix VFS.

@@ -29,10 +29,14 @@ impl TempAclFile {
 
     /// Rewrites the file. It allows everything that the clients do, except acquiring the lock with the index `without`.
     pub(crate) fn write(&self, without: Option<usize>) {
-        let locks = (0..self.locks).filter(|at| Some(*at) != without).map(|at| format!("lock-{at}"));
-        let locks: Vec<String> = locks.chain(["shared", "permits", "own-*"].map(str::to_owned)).collect();
+        let locks =
+            (0..self.locks).filter(|at| Some(*at) != without).map(|at| format!("lock-{at}"));
+        let locks: Vec<String> =
+            locks.chain(["shared", "permits", "own-*"].map(str::to_owned)).collect();
         let rate = self.rate;
-        let text = format!("[anonymous]\nlock = {locks:?}\nforce = [\"*\"]\noperate = true\nrate = {rate}\n");
+        let text = format!(
+            "[anonymous]\nlock = {locks:?}\nforce = [\"*\"]\noperate = true\nrate = {rate}\n"
+        );
         std::fs::write(self.file(), text).expect("the ACL file can be written");
     }
 }

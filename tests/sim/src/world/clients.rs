@@ -264,7 +264,8 @@ impl Process {
     async fn look(&mut self) {
         let (lock, asked) = (self.some_lock(), self.now());
         if let Ok(info) = self.client.get(&lock).await {
-            let token = info.holders.first().filter(|holder| !holder.done).map(|holder| holder.token.get());
+            let token =
+                info.holders.first().filter(|holder| !holder.done).map(|holder| holder.token.get());
             self.shared.history.read(&self.name, &lock, token, asked);
             self.shared.count("reads");
         }
@@ -294,7 +295,8 @@ impl Process {
         let (name, ttl) = (self.some_lock(), self.some_ttl());
         let managed_work = self.managed_work(&name);
         let work = managed_work.clone();
-        let led = self.client.lock(&name).ttl(ttl).lead(async move |term| work.run(term).await).await;
+        let led =
+            self.client.lock(&name).ttl(ttl).lead(async move |term| work.run(term).await).await;
         let asked = managed_work.is_over();
         match led {
             Ok(_) => self.shared.count("lead calls completed"),
@@ -306,7 +308,8 @@ impl Process {
     async fn once(&mut self) {
         let (name, fails) = (self.some_lock(), self.rng.u8(0..4) == 0);
         let is_unlucky = !fails && self.rng.u8(0..4) == 0 && self.now() < self.shared.plan.chaos;
-        let keep = Duration::from_millis(self.rng.u64(if is_unlucky { LONG_KEEP_MS } else { KEEP_MS }));
+        let keep =
+            Duration::from_millis(self.rng.u64(if is_unlucky { LONG_KEEP_MS } else { KEEP_MS }));
         let managed_work = self.managed_work(&name);
         let (work, blackout) = (managed_work.clone(), self.shared.blackout.clone());
         // `Err(None)` means that the job failed, and `Err(Some(_))` is an SDK error.
@@ -393,7 +396,9 @@ impl Process {
             Ok(Some(guard)) => guard,
             Ok(None) => {
                 self.shared.history.responded(acquire, AcquireOutcome::Rejected);
-                names.iter().for_each(|name| self.shared.history.rejected(&self.name, name, None, asked));
+                names
+                    .iter()
+                    .for_each(|name| self.shared.history.rejected(&self.name, name, None, asked));
                 return self.say("finds it held");
             }
             Err(error) => {
@@ -439,7 +444,8 @@ impl Process {
         }
         if self.rng.u8(0..6) == 0 {
             let ttl = self.some_ttl();
-            let extensions: Vec<_> = held.iter().map(|hold| history.extending(*hold, ttl)).collect();
+            let extensions: Vec<_> =
+                held.iter().map(|hold| history.extending(*hold, ttl)).collect();
             if recording_loss(&guard, &held, &history, guard.extend(ttl)).await.is_ok() {
                 extensions.iter().for_each(|extension| history.extended(*extension));
                 self.note_promise(&guard, &held);
@@ -484,7 +490,12 @@ impl Process {
             }
             Error::Done(done) => {
                 self.shared.count("locks found marked done");
-                history.found_done(&self.name, &done.name, done.token.map(|token| token.get()), asked);
+                history.found_done(
+                    &self.name,
+                    &done.name,
+                    done.token.map(|token| token.get()),
+                    asked,
+                );
                 true
             }
             Error::Refused { reason, .. } if reason == reason::DISK_LOW => {

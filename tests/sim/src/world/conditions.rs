@@ -66,8 +66,10 @@ impl Conditions {
     /// A fast network and fast disks, except that `far` is 80 ms away from every other host.
     pub(crate) fn with_far_server(far: &str) -> Conditions {
         let mut conditions = Conditions::uniform(Duration::from_millis(2), Duration::ZERO);
-        let links =
-            conditions.round_trips.iter_mut().filter(|((one, other), _)| *one == far || *other == far);
+        let links = conditions
+            .round_trips
+            .iter_mut()
+            .filter(|((one, other), _)| *one == far || *other == far);
         links.for_each(|(_, time)| *time = Duration::from_millis(80));
         conditions
     }
@@ -99,5 +101,7 @@ impl fmt::Display for Conditions {
 /// Every pair of hosts that a run may have, the smaller name first.
 fn links() -> impl Iterator<Item = (&'static str, &'static str)> {
     let hosts = || SERVERS.into_iter().chain(CLIENTS).chain([READER, OPERATOR, PROBE]);
-    hosts().flat_map(move |one| hosts().filter(move |other| one < *other).map(move |other| (one, other)))
+    hosts().flat_map(move |one| {
+        hosts().filter(move |other| one < *other).map(move |other| (one, other))
+    })
 }

@@ -36,7 +36,11 @@ impl World {
                 return Err(format!("H11: the run is invalid: no {DELIVERED_DURING_A_READ}"));
             }
             self.run_for(WARM_UP, faults)?;
-            faults.hold_responses(self, ONE_WAY, (0..).map(|turn| FIRST_DELIVERY + DELIVERY_GAP * turn));
+            faults.hold_responses(
+                self,
+                ONE_WAY,
+                (0..).map(|turn| FIRST_DELIVERY + DELIVERY_GAP * turn),
+            );
             self.run_for(LASTS, faults)?;
         }
         self.probe.stop();

@@ -110,7 +110,12 @@ impl World {
 
     /// Waits for the successor of the leader of `old_term`, and then until the old leader has been back for a while. Returns the
     /// new term.
-    fn fail_over(&mut self, signal: &str, old_term: u64, faults: &mut Faults) -> Result<u64, String> {
+    fn fail_over(
+        &mut self,
+        signal: &str,
+        old_term: u64,
+        faults: &mut Faults,
+    ) -> Result<u64, String> {
         let began = self.now();
         let what = format!("a failover after {signal}");
         self.until(&what, FAILOVER_MAX, faults, |world| world.checker.last_term() > old_term)?;
@@ -159,7 +164,9 @@ impl World {
     pub(super) fn check_term(&self, term: u64, when: &str) -> Result<(), String> {
         match self.term() == term {
             true => Ok(()),
-            false => Err(format!("an election {when}: the term was {term}; {}", self.describe_state())),
+            false => {
+                Err(format!("an election {when}: the term was {term}; {}", self.describe_state()))
+            }
         }
     }
 

@@ -189,9 +189,9 @@ impl Listen for SimPort {
     }
 
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Connection, RemoteEnd)>> {
-        Box::pin(
-            async move { Ok((Box::new(self.port.accept().await?.0) as Connection, RemoteEnd::default())) },
-        )
+        Box::pin(async move {
+            Ok((Box::new(self.port.accept().await?.0) as Connection, RemoteEnd::default()))
+        })
     }
 }
 

@@ -48,7 +48,11 @@ impl DialedLink {
 
 impl LinkFaults {
     /// Subjects a new connection to the faults.
-    pub(crate) fn apply(self: &Arc<Self>, ends: [String; 2], stream: Connection) -> io::Result<Connection> {
+    pub(crate) fn apply(
+        self: &Arc<Self>,
+        ends: [String; 2],
+        stream: Connection,
+    ) -> io::Result<Connection> {
         let link = Arc::new(DialedLink { ends, is_silent: false.into() });
         if link.touches(&self.undialable) {
             return Err(io::Error::other("the handshake failed"));
@@ -84,11 +88,16 @@ impl AsyncRead for FaultyStream {
 }
 
 impl AsyncWrite for FaultyStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         // TCP delivers nothing that follows a segment which is always lost.
         let ([from, to], faults) = (&self.link.ends, &self.faults);
         if bytes.len() > SMALL_BYTES_MAX
-            && (lock(&faults.small_mtu_out).contains(from) || lock(&faults.small_mtu_in).contains(to))
+            && (lock(&faults.small_mtu_out).contains(from)
+                || lock(&faults.small_mtu_in).contains(to))
         {
             self.link.silence();
         }

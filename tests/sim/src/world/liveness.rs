@@ -43,11 +43,14 @@ impl World {
         let (index, term) = (self.checker.last_index(), self.checker.last_term());
         // Exempt a leader that runs with `--last-resort-leader`. That flag makes it hand leadership to another server when it
         // can.
-        let leader =
-            majority.iter().find(|host| self.leads(host, term) && Some(**host) != self.plan.last_resort);
+        let leader = majority
+            .iter()
+            .find(|host| self.leads(host, term) && Some(**host) != self.plan.last_resort);
         faults.pause_links(self, &majority, LATE_HEARTBEAT);
         self.run_for(IDLE, faults)?;
-        faults.tally.add("idle periods without appends", (self.checker.last_index() == index).into());
+        faults
+            .tally
+            .add("idle periods without appends", (self.checker.last_index() == index).into());
         self.must_serve("after an idle period", faults)?;
         // Also check that the term is unchanged. If heartbeats were broken, there would be one election after another. Each new
         // leader would still serve briefly, so the requests above could succeed anyway.
@@ -63,16 +66,21 @@ impl World {
     /// Runs until every initial server is a voter and ready.
     pub(super) fn bootstrap(&mut self, faults: &mut Faults) -> Result<(), String> {
         let lookup = self.network.conditions.as_ref().map(|conditions| conditions.lookup);
-        self.until("the cluster bootstraps", SERVES_WITHIN + lookup.unwrap_or_default(), faults, |world| {
-            let servers = lock(&world.servers);
-            let initial_voters = &world.plan.hosts()[..world.plan.initial_voters];
-            initial_voters.iter().all(|host| {
-                servers.get(host).map(|server| server.status()).is_some_and(|status| {
-                    let voters = status.members.iter().filter(|member| member.role == "voter");
-                    status.ready && voters.count() == initial_voters.len()
+        self.until(
+            "the cluster bootstraps",
+            SERVES_WITHIN + lookup.unwrap_or_default(),
+            faults,
+            |world| {
+                let servers = lock(&world.servers);
+                let initial_voters = &world.plan.hosts()[..world.plan.initial_voters];
+                initial_voters.iter().all(|host| {
+                    servers.get(host).map(|server| server.status()).is_some_and(|status| {
+                        let voters = status.members.iter().filter(|member| member.role == "voter");
+                        status.ready && voters.count() == initial_voters.len()
+                    })
                 })
-            })
-        })
+            },
+        )
     }
 
     fn must_serve(&mut self, when: &str, faults: &mut Faults) -> Result<(), String> {
@@ -89,7 +97,9 @@ impl World {
 
     pub(super) fn leads(&self, host: &str, term: u64) -> bool {
         lock(&self.servers).get(host).map(|server| server.status()).is_some_and(|status| {
-            status.ready && status.term == term && status.node.is_some_and(|server| server.role == "leader")
+            status.ready
+                && status.term == term
+                && status.node.is_some_and(|server| server.role == "leader")
         })
     }
 
@@ -100,6 +110,7 @@ impl World {
         let mut views = hosts.iter().filter_map(|host| Some(servers.get(host)?.status()));
         let idle = (self.checker.last_index(), 0, 0, 0);
         !self.probe.seen().is_running
-            && views.any(|seen| (seen.applied_index, seen.sessions, seen.locks, seen.waiters) == idle)
+            && views
+                .any(|seen| (seen.applied_index, seen.sessions, seen.locks, seen.waiters) == idle)
     }
 }

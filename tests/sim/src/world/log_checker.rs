@@ -178,8 +178,10 @@ impl Replay {
         for name in &self.names {
             let view = self.table.get(name, 1);
             let exclusive = view.holders.iter().find(|holder| holder.mode == LockMode::Exclusive);
-            let (done, held): (Vec<_>, Vec<_>) = exclusive.into_iter().partition(|holder| holder.is_done);
-            let token = |holders: Vec<&HolderView>| holders.first().map(|holder| holder.token.get());
+            let (done, held): (Vec<_>, Vec<_>) =
+                exclusive.into_iter().partition(|holder| holder.is_done);
+            let token =
+                |holders: Vec<&HolderView>| holders.first().map(|holder| holder.token.get());
             self.timelines.holds(at, name, token(held));
             self.timelines.marked_done(at, name, token(done));
             self.timelines.waits(at, name, view.queue_length > 0);
@@ -210,12 +212,16 @@ impl Replay {
     ) -> Result<(), String> {
         let now = self.table.now().get();
         for (session, ttl_ms) in renewed {
-            if let Some(ttl_ms) = ttl_ms.or_else(|| self.leases.get(session).map(|lease| lease.ttl_ms)) {
+            if let Some(ttl_ms) =
+                ttl_ms.or_else(|| self.leases.get(session).map(|lease| lease.ttl_ms))
+            {
                 self.leases.insert(*session, Lease { from: now, at, ttl_ms });
             }
         }
         for (session, cause) in ended {
-            let Some(Lease { from, at: renewed, ttl_ms }) = self.leases.remove(session) else { continue };
+            let Some(Lease { from, at: renewed, ttl_ms }) = self.leases.remove(session) else {
+                continue;
+            };
             let (lasted, late) = (now - from, DT_MAX.as_millis() as u64);
             if *cause == EndCause::Expired && !(ttl_ms..=ttl_ms + late).contains(&lasted) {
                 return Err(format!(
@@ -237,15 +243,24 @@ impl Replay {
         Ok(())
     }
 
-    fn apply(&mut self, index: u64, at: Duration, bytes: &[u8], batch: Batch) -> Result<(), String> {
+    fn apply(
+        &mut self,
+        index: u64,
+        at: Duration,
+        bytes: &[u8],
+        batch: Batch,
+    ) -> Result<(), String> {
         let commands = batch.commands.clone();
         // Only the renewal or `Open` with a session's highest number sets its TTL. Older ones may arrive late.
         let lengths: BTreeMap<(u64, u64), Option<u64>> = batch
             .renewals
             .iter()
-            .map(|renewal| ((renewal.session.get(), renewal.number.get()), renewal.ttl.map(|ttl| ttl.get())))
+            .map(|renewal| {
+                ((renewal.session.get(), renewal.number.get()), renewal.ttl.map(|ttl| ttl.get()))
+            })
             .collect();
-        let (before, dt) = (self.table.now(), if batch.renewals_complete { batch.dt_ms } else { 0 });
+        let (before, dt) =
+            (self.table.now(), if batch.renewals_complete { batch.dt_ms } else { 0 });
         self.table.begin(batch).map_err(|error| format!("entry {index}: {error}"))?;
         let mut outputs = Vec::new();
         while !self.table.step(usize::MAX, &mut outputs) {}
@@ -261,8 +276,10 @@ impl Replay {
         for output in outputs {
             match output {
                 Output::Outcome { command, outcome } => {
-                    if let (Command::Open { ttl, number, .. }, Outcome::Opened { session, number: highest }) =
-                        (&commands[command], &outcome)
+                    if let (
+                        Command::Open { ttl, number, .. },
+                        Outcome::Opened { session, number: highest },
+                    ) = (&commands[command], &outcome)
                     {
                         renewed.push((session.get(), (number == highest).then_some(ttl.get())));
                     }
@@ -275,7 +292,9 @@ impl Replay {
                     let ttl_ms = lengths.get(&(session.get(), highest.get())).copied().flatten();
                     renewed.push((session.get(), ttl_ms));
                 }
-                Output::Event(Event::SessionEnded { session, cause }) => ended.push((session.get(), cause)),
+                Output::Event(Event::SessionEnded { session, cause }) => {
+                    ended.push((session.get(), cause))
+                }
                 Output::Event(_) => {}
             }
         }
@@ -301,20 +320,24 @@ impl Replay {
             self.names.insert(name.clone());
             self.asked.insert((session.get(), ticket.get()), vec![name]);
         }
-        if let (Command::Release { session, ticket, token, keep: Some(_), .. }, Outcome::Finished { how, .. }) =
-            (command, outcome)
+        if let (
+            Command::Release { session, ticket, token, keep: Some(_), .. },
+            Outcome::Finished { how, .. },
+        ) = (command, outcome)
             && *how == ReleaseCause::Released
             && self.finished.insert(token.get())
         {
             let names = self.asked.get(&(session.get(), ticket.get())).cloned().unwrap_or_default();
-            self.within.extend(names.into_iter().map(|name| (name, TransientState::Done(token.get()))));
+            self.within
+                .extend(names.into_iter().map(|name| (name, TransientState::Done(token.get()))));
         }
         match outcome {
             Outcome::Granted { session, ticket, token, .. } => {
                 self.grant(session.get(), ticket.get(), token.get())
             }
             Outcome::Queued { session, ticket, .. } => {
-                let names = self.asked.get(&(session.get(), ticket.get())).cloned().unwrap_or_default();
+                let names =
+                    self.asked.get(&(session.get(), ticket.get())).cloned().unwrap_or_default();
                 self.within.extend(names.into_iter().map(|name| (name, TransientState::WaitedFor)));
                 Ok(())
             }
@@ -327,11 +350,14 @@ impl Replay {
         let grant = (self.owners.get(&session).cloned().unwrap_or_default(), names);
         if !self.grants.contains_key(&token) {
             self.held_tokens.insert(token);
-            self.within.extend(grant.1.iter().map(|name| (name.clone(), TransientState::Held(token))));
+            self.within
+                .extend(grant.1.iter().map(|name| (name.clone(), TransientState::Held(token))));
         }
         match self.grants.insert(token, grant.clone()) {
             // A retry returns the same grant again, so a duplicate fencing token is an error only if the grants differ.
-            Some(before) if before != grant => Err(format!("token {token}: to {before:?} and to {grant:?}")),
+            Some(before) if before != grant => {
+                Err(format!("token {token}: to {before:?} and to {grant:?}"))
+            }
             _ => Ok(()),
         }
     }
@@ -363,7 +389,8 @@ impl Witness for HostWitness {
         state.applied.insert(self.host, index);
         state.installs += 1;
         if state.log.get(&index).is_some_and(|entry| entry.fingerprint != fingerprint) {
-            let broken = format!("{} installed a snapshot up to {index} with a different hash", self.host);
+            let broken =
+                format!("{} installed a snapshot up to {index} with a different hash", self.host);
             state.broken.get_or_insert(broken);
         }
     }
@@ -374,7 +401,12 @@ impl Witness for HostWitness {
 }
 
 impl State {
-    fn applied(&mut self, host: &'static str, entry: &Applied<'_>, now: Duration) -> Result<(), String> {
+    fn applied(
+        &mut self,
+        host: &'static str,
+        entry: &Applied<'_>,
+        now: Duration,
+    ) -> Result<(), String> {
         let Applied { index, term, leader, batch, fingerprint } = *entry;
         if let Some(before) = self.applied.insert(host, index)
             && index != before + 1
@@ -385,8 +417,12 @@ impl State {
             let same = (known.term, known.leader, known.batch.as_deref()) == (term, leader, batch);
             return match (same, known.fingerprint == fingerprint) {
                 (true, true) => Ok(()),
-                (true, false) => Err(format!("{host}: a different hash of the table after entry {index}")),
-                (false, _) => Err(format!("{host}: entry {index} is not what others have applied there")),
+                (true, false) => {
+                    Err(format!("{host}: a different hash of the table after entry {index}"))
+                }
+                (false, _) => {
+                    Err(format!("{host}: entry {index} is not what others have applied there"))
+                }
             };
         }
         self.last_leader = Some(host);
@@ -396,7 +432,8 @@ impl State {
     /// Records an entry that no server has applied before.
     fn first(&mut self, host: &str, entry: &Applied<'_>, now: Duration) -> Result<(), String> {
         let Applied { index, term, leader, batch, fingerprint } = *entry;
-        let before = self.log.last_key_value().map(|(last, entry)| (*last, entry.term, entry.leader));
+        let before =
+            self.log.last_key_value().map(|(last, entry)| (*last, entry.term, entry.leader));
         if let Some((last, last_term, last_leader)) = before {
             if index != last + 1 {
                 return Err(format!("{host} is the first to apply {index}, after {last}"));
@@ -406,9 +443,12 @@ impl State {
             }
             self.leaders += u64::from((term, leader) != (last_term, last_leader));
         }
-        self.trace.line(now, &format!("{host} applies {index} {term} {leader:x} {fingerprint:016x}"));
-        self.log
-            .insert(index, Entry { at: now, term, leader, batch: batch.map(<[u8]>::to_vec), fingerprint });
+        self.trace
+            .line(now, &format!("{host} applies {index} {term} {leader:x} {fingerprint:016x}"));
+        self.log.insert(
+            index,
+            Entry { at: now, term, leader, batch: batch.map(<[u8]>::to_vec), fingerprint },
+        );
         Ok(())
     }
 }
@@ -420,7 +460,8 @@ mod tests {
     /// Checks a lease that is last renewed at second `renewed` and ends at second `over` of real time, while cluster time is
     /// stalled.
     fn ends(ttl_ms: u64, cause: EndCause, renewed: u64, over: u64) -> Result<(), String> {
-        let mut replay = Replay { calm: Duration::from_secs(10), rate_min: 1.0, ..Replay::default() };
+        let mut replay =
+            Replay { calm: Duration::from_secs(10), rate_min: 1.0, ..Replay::default() };
         replay.note_leases(Duration::from_secs(renewed), &[], &[(1, Some(ttl_ms))])?;
         replay.note_leases(Duration::from_secs(over), &[(1, cause)], &[])
     }
@@ -429,7 +470,11 @@ mod tests {
     fn a_lease_that_expires_early_or_late_is_detected() {
         assert!(ends(1_000, EndCause::Expired, 0, 0).is_err(), "no time has passed");
         assert_eq!(ends(1_000, EndCause::Closed, 0, 0), Ok(()), "the session was closed");
-        assert_eq!(ends(0, EndCause::Expired, 0, 9), Ok(()), "cluster time may stall during faults");
+        assert_eq!(
+            ends(0, EndCause::Expired, 0, 9),
+            Ok(()),
+            "cluster time may stall during faults"
+        );
         assert_eq!(ends(0, EndCause::Expired, 20, 30), Ok(()));
         assert!(ends(0, EndCause::Expired, 20, 31).is_err(), "the stall exceeds STALL_MAX");
         assert!(ends(0, EndCause::Expired, 0, 21).is_err(), "the calm phase begins at 10 s");

@@ -37,10 +37,23 @@ struct ActiveHold {
 
 impl ManagedWork {
     /// Creates the work and records its first acquire. Call this just before passing the work to the SDK.
-    pub(super) fn new(shared: Shared, client: &str, rate: f64, lock: &str, takes: Duration) -> ManagedWork {
+    pub(super) fn new(
+        shared: Shared,
+        client: &str,
+        rate: f64,
+        lock: &str,
+        takes: Duration,
+    ) -> ManagedWork {
         let acquire = shared.history.asks(client, &[lock.to_owned()]);
         let acquire = Arc::new(Mutex::new((acquire, shared.history.now())));
-        ManagedWork { shared, client: client.to_owned(), lock: lock.to_owned(), rate, acquire, takes }
+        ManagedWork {
+            shared,
+            client: client.to_owned(),
+            lock: lock.to_owned(),
+            rate,
+            acquire,
+            takes,
+        }
     }
 
     /// Does the work. The caller then releases the lock.

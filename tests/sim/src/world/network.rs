@@ -71,7 +71,9 @@ impl HostNet {
     /// Resolves `address`. A slow lookup models a timeout of the first DNS server, followed by a query to the second. So it
     /// returns the address that is current after the delay.
     async fn look_up(&self, address: &str) -> io::Result<SocketAddr> {
-        if address.parse::<SocketAddr>().is_err() && self.network.resolver_is_slow.load(Ordering::Relaxed) {
+        if address.parse::<SocketAddr>().is_err()
+            && self.network.resolver_is_slow.load(Ordering::Relaxed)
+        {
             sleep(self.conditions.lookup).await;
         }
         self.address_of(address)
@@ -113,7 +115,9 @@ impl HostNet {
                 Ok(Ok(stream)) => return Ok(stream),
                 // turmoil also reports "connection refused" when a partition drops the SYN, but does so instantly. Only a delayed
                 // error means that the port is closed.
-                Ok(Err(_)) if Instant::now() > sent => return Err(io::ErrorKind::ConnectionRefused.into()),
+                Ok(Err(_)) if Instant::now() > sent => {
+                    return Err(io::ErrorKind::ConnectionRefused.into());
+                }
                 Ok(Err(_)) | Err(_) => sleep_until(sent + SYN_RETRY_AFTER).await,
             }
         }

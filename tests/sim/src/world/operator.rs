@@ -36,7 +36,8 @@ pub(crate) async fn operate(shared: Shared) -> turmoil::Result {
     }
     tokio::spawn(revoke(shared.clone()));
     let mut rng = fastrand::Rng::with_seed(shared.plan.seed ^ 0x09E8);
-    let servers = shared.plan.hosts().iter().map(|host| AdminClient::new(channel(&shared, OPERATOR, host)));
+    let servers =
+        shared.plan.hosts().iter().map(|host| AdminClient::new(channel(&shared, OPERATOR, host)));
     let mut servers: Vec<_> = servers.collect();
     let at_random = |rng: &mut fastrand::Rng, range| Duration::from_millis(rng.u64(range));
     loop {
@@ -50,8 +51,10 @@ pub(crate) async fn operate(shared: Shared) -> turmoil::Result {
             continue;
         }
         let at = rng.usize(0..servers.len());
-        let request =
-            ChangeMembersRequest { change: Some(Change::TransferLeader(String::new())), force: false };
+        let request = ChangeMembersRequest {
+            change: Some(Change::TransferLeader(String::new())),
+            force: false,
+        };
         let asked = servers[at].change_members(request);
         let responded = tokio::time::timeout(at_random(&mut rng, PATIENCE_MS), asked).await;
         shared.count(if responded.is_ok() {
@@ -65,12 +68,16 @@ pub(crate) async fn operate(shared: Shared) -> turmoil::Result {
 
 async fn revoke(shared: Shared) {
     let mut rng = fastrand::Rng::with_seed(shared.plan.seed ^ 0x0EE0);
-    let servers =
-        shared.plan.hosts().iter().map(|host| RaftLockClient::new(channel(&shared, OPERATOR, host)));
+    let servers = shared
+        .plan
+        .hosts()
+        .iter()
+        .map(|host| RaftLockClient::new(channel(&shared, OPERATOR, host)));
     let mut servers: Vec<_> = servers.collect();
     while shared.history.now() < shared.plan.chaos {
         tokio::time::sleep(Duration::from_millis(rng.u64(REVOKES_EVERY_MS))).await;
-        let (at, lock) = (rng.usize(0..servers.len()), format!("lock-{}", rng.usize(0..shared.plan.locks)));
+        let (at, lock) =
+            (rng.usize(0..servers.len()), format!("lock-{}", rng.usize(0..shared.plan.locks)));
         // Ignore errors: the server may be down, and the next iteration picks a server and a lock again.
         let _ = revoke_immediately(&mut servers[at], lock, &shared).await;
     }

@@ -40,13 +40,15 @@ impl World {
         let mut rng = fastrand::Rng::with_seed(self.plan.seed ^ 0x091A_CE00);
         self.bootstrap(faults)?;
         self.probe.start(Load::CallsAndHold);
-        self.until("a new client is served", ELECTED_WITHIN, faults, |world| world.probe.seen().holds)?;
+        self.until("a new client is served", ELECTED_WITHIN, faults, |world| {
+            world.probe.seen().holds
+        })?;
         self.until_near_leads(faults)?;
         self.run_for(Duration::from_secs(1), faults)?;
 
         // Any four consecutive seeds cover every fault with both cluster sizes.
-        let mut script =
-            [[LeaderKilled, FarLeads], [LeaderFrozen, SuccessorKilled]][(self.plan.seed / 2 % 2) as usize];
+        let mut script = [[LeaderKilled, FarLeads], [LeaderFrozen, SuccessorKilled]]
+            [(self.plan.seed / 2 % 2) as usize];
         rng.shuffle(&mut script);
         for fault in script {
             self.run_for(Duration::from_millis(rng.u64(0..1_000)), faults)?;
@@ -66,9 +68,12 @@ impl World {
                 SuccessorKilled => {
                     self.make_far_lead(leader, term, Duration::ZERO, faults)?;
                     let term = self.checker.last_term();
-                    self.until("a transfer begins", MOVES_WITHIN, faults, |world| world.term() > term)?;
+                    self.until("a transfer begins", MOVES_WITHIN, faults, |world| {
+                        world.term() > term
+                    })?;
                     let servers = lock(&self.servers).clone();
-                    let successor = servers.into_iter().find(|(_, server)| server.status().term > term);
+                    let successor =
+                        servers.into_iter().find(|(_, server)| server.status().term > term);
                     let successor = successor.map(|(host, _)| host).ok_or("no successor")?;
                     faults.kill(self, successor, away);
                     // The successor has voted for itself in a new term. It restarts in that term, which can cause one more
@@ -148,7 +153,8 @@ impl World {
         is_last_resort: bool,
         faults: &mut Faults,
     ) -> Result<(), String> {
-        let (began, limit) = (self.now(), ELECTED_WITHIN + Duration::from_secs(u64::from(is_last_resort)));
+        let (began, limit) =
+            (self.now(), ELECTED_WITHIN + Duration::from_secs(u64::from(is_last_resort)));
         let successor = |world: &World| world.serving_leader().filter(|(_, term)| *term > old_term);
         self.until("an election", limit, faults, |world| successor(world).is_some())?;
         let host = successor(self).map(|(host, _)| host);
@@ -158,7 +164,9 @@ impl World {
         let is_open = !is_last_resort && self.plan.initial_voters > 3;
         match is_open || (host == self.plan.last_resort) == is_last_resort {
             true => Ok(()),
-            false => Err(format!("the wrong server was elected: {host:?}; {}", self.describe_state())),
+            false => {
+                Err(format!("the wrong server was elected: {host:?}; {}", self.describe_state()))
+            }
         }
     }
 
@@ -172,6 +180,8 @@ impl World {
     fn near_links(&self) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
         let (hosts, far) = (self.plan.hosts(), self.plan.last_resort);
         let near = move || hosts.iter().copied().filter(move |host| Some(*host) != far);
-        near().flat_map(move |one| near().filter(move |other| one < *other).map(move |other| (one, other)))
+        near().flat_map(move |one| {
+            near().filter(move |other| one < *other).map(move |other| (one, other))
+        })
     }
 }

@@ -118,7 +118,8 @@ impl Plan {
             .map(|count| (0..count).map(|_| 1.0 + off * (2.0 * rng.f64() - 1.0)).collect());
         // TTLs above 10 s cover a special case. A client that waited for a lock must confirm the grant within 10 s, to show that
         // it is still alive. Otherwise the leader frees the lock before its TTL is over.
-        let ttl_from = if rng.u8(0..6) == 0 { rng.u64(10_000..12_000) } else { rng.u64(1_000..5_000) };
+        let ttl_from =
+            if rng.u8(0..6) == 0 { rng.u64(10_000..12_000) } else { rng.u64(1_000..5_000) };
         let pause_from = rng.u64(100..1_500);
         Plan {
             seed,
@@ -166,8 +167,9 @@ impl Plan {
             // finished unary request for a while. Until that record expires, the leader keeps appending entries to advance the
             // table's clock.
             unary: usize::from(rng.u8(0..4) == 0),
-            rates: [SERVERS.len(), CLIENTS.len()]
-                .map(|count| (0..count).map(|_| 1.0 + DRIFT_MAX * (2.0 * rng.f64() - 1.0)).collect()),
+            rates: [SERVERS.len(), CLIENTS.len()].map(|count| {
+                (0..count).map(|_| 1.0 + DRIFT_MAX * (2.0 * rng.f64() - 1.0)).collect()
+            }),
             excessive_drift: false,
             rate: None,
             ..Plan::healing(seed)
@@ -209,7 +211,10 @@ impl Plan {
     fn deposed(seed: u64) -> Plan {
         Plan {
             mode: Mode::Deposed,
-            conditions: Some(Arc::new(Conditions::uniform(Duration::from_millis(2), Duration::ZERO))),
+            conditions: Some(Arc::new(Conditions::uniform(
+                Duration::from_millis(2),
+                Duration::ZERO,
+            ))),
             initial_voters: if seed % 2 == 1 { 3 } else { 5 },
             chaos: Duration::from_secs(40),
             late_responses: true,

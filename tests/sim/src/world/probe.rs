@@ -78,7 +78,8 @@ impl Probe {
             let name = format!("{PROBE}.{incarnation}");
             let seed = shared.plan.seed ^ 0x0009_60BE ^ (incarnation << 40);
             let client = sdk_client(&shared, PROBE, &name, 1.0, Freezer::default(), seed)?;
-            let process = ProbeProcess { probe: self.clone(), shared: shared.clone(), name, client };
+            let process =
+                ProbeProcess { probe: self.clone(), shared: shared.clone(), name, client };
             let hold = async {
                 if load == Load::CallsAndHold {
                     process.hold().await;
@@ -140,7 +141,9 @@ impl ProbeProcess {
     }
 
     async fn hold(&self) {
-        let Some((guard, hold)) = self.acquire(&format!("{}-held", self.name)).await else { return };
+        let Some((guard, hold)) = self.acquire(&format!("{}-held", self.name)).await else {
+            return;
+        };
         lock(&self.probe.seen).holds = true;
         let mut load = self.probe.load.subscribe();
         let lost = tokio::select! {
@@ -158,7 +161,8 @@ impl ProbeProcess {
         let history = &self.shared.history;
         let (acquire, asked) = (history.asks(&self.name, &[name.to_owned()]), history.now());
         let acquired = self.client.lock(name).ttl(TTL).wait(TTL).await;
-        let guard = acquired.inspect_err(|error| self.say(&format!("did not get {name}: {error}"))).ok()?;
+        let guard =
+            acquired.inspect_err(|error| self.say(&format!("did not get {name}: {error}"))).ok()?;
         let token = guard.token().get();
         history.responded(acquire, AcquireOutcome::Granted(token));
         let hold = history.granted(&self.name, name, token, asked);

@@ -55,7 +55,11 @@ pub(crate) fn channel(shared: &Shared, from: &'static str, host: &'static str) -
 }
 
 /// A channel to a server's client port without a call timeout, for calls that wait for a lock.
-pub(super) fn channel_without_timeout(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
+pub(super) fn channel_without_timeout(
+    shared: &Shared,
+    from: &'static str,
+    host: &'static str,
+) -> Channel {
     connect(&shared.network, from, host, CLIENT_PORT, |endpoint| endpoint)
 }
 
@@ -135,7 +139,8 @@ async fn one(server: &mut RaftLockClient<Channel>, lock: String, shared: &Shared
     let request = GetLockRequest { resource_id: lock.clone(), ..Default::default() };
     if let Ok(response) = server.get_lock(request).await {
         let holders = response.into_inner().holders;
-        let token = holders.first().filter(|holder| !holder.done).map(|holder| holder.fencing_token);
+        let token =
+            holders.first().filter(|holder| !holder.done).map(|holder| holder.fencing_token);
         shared.history.read(READER, &lock, token, asked);
         shared.count("reads");
     }

@@ -21,8 +21,8 @@ use super::clients::{CALM_WAIT, Shared, work};
 use super::faults::Faults;
 use super::freeze::Freezer;
 use super::hosts::{
-    ExitErrors, LowDisks, Managers, PEER_PORT, RunningServers, ServiceManager, SimSpace, Valves, config,
-    describe, environment, serve,
+    ExitErrors, LowDisks, Managers, PEER_PORT, RunningServers, ServiceManager, SimSpace, Valves,
+    config, describe, environment, serve,
 };
 use super::log_checker::LogChecker;
 use super::network::Network;
@@ -136,7 +136,8 @@ impl World {
         let rates = plan.rates[0].iter().copied();
         let rates = (rates.clone().fold(1.0, f64::min), rates.fold(1.0, f64::max));
         let checker = LogChecker::new(rates, trace.clone());
-        let (servers, ended, valves) = (RunningServers::default(), ExitErrors::default(), Valves::default());
+        let (servers, ended, valves) =
+            (RunningServers::default(), ExitErrors::default(), Valves::default());
         let (probe, low_disks) = (Probe::default(), LowDisks::default());
         let (managers, acl) = (Managers::default(), TempAclFile::of(&plan));
         let auth = acl.as_ref().map(TempAclFile::file);
@@ -144,7 +145,8 @@ impl World {
             .rng_seed(plan.seed)
             .tick_duration(TICK)
             .simulation_duration(
-                plan.chaos + plan.slow_disks.scale(CALM_LIMIT + 2 * QUIET_LIMIT + Duration::from_secs(60)),
+                plan.chaos
+                    + plan.slow_disks.scale(CALM_LIMIT + 2 * QUIET_LIMIT + Duration::from_secs(60)),
             )
             .min_message_latency(Duration::from_millis(1))
             .max_message_latency(plan.latency_max)
@@ -190,11 +192,17 @@ impl World {
                     let late = if at < plan.initial_voters { None } else { plan.joins_at };
                     let now = turmoil::sim_elapsed().unwrap_or_default();
                     tokio::time::sleep(late.unwrap_or_default().saturating_sub(now)).await;
-                    let (closed_hosts, moved) = (network.closed_hosts.clone(), network.moved.clone());
+                    let (closed_hosts, moved) =
+                        (network.closed_hosts.clone(), network.moved.clone());
                     let mut environment = Environment {
                         writer: WriterMode::Behind(valve.clone()),
                         space,
-                        ..environment(plan.rates[0][at], Some(checker.of(host)), closed_hosts, moved)
+                        ..environment(
+                            plan.rates[0][at],
+                            Some(checker.of(host)),
+                            closed_hosts,
+                            moved,
+                        )
                     };
                     if let Some(net) = network.of(host) {
                         environment.net = Arc::new(net);
@@ -206,7 +214,8 @@ impl World {
                 }
             });
         }
-        let freezers: Vec<Freezer> = plan.client_hosts().iter().map(|_| Freezer::default()).collect();
+        let freezers: Vec<Freezer> =
+            plan.client_hosts().iter().map(|_| Freezer::default()).collect();
         for (host, freezer) in plan.client_hosts().iter().zip(&freezers) {
             let (shared, freezer, incarnation) =
                 (shared.clone(), freezer.clone(), Arc::new(AtomicU64::new(0)));
@@ -261,8 +270,12 @@ impl World {
     /// A server that reports itself as the leader. It may have been deposed.
     pub(crate) fn leader(&self) -> Option<(&'static str, Arc<Node>)> {
         let servers = lock(&self.servers);
-        let leads = |server: &Node| server.status().node.is_some_and(|server| server.role == "leader");
-        servers.iter().find(|(_, server)| leads(server)).map(|(host, server)| (*host, server.clone()))
+        let leads =
+            |server: &Node| server.status().node.is_some_and(|server| server.role == "leader");
+        servers
+            .iter()
+            .find(|(_, server)| leads(server))
+            .map(|(host, server)| (*host, server.clone()))
     }
 
     fn live(&mut self) -> Result<Tally, String> {
@@ -289,7 +302,12 @@ impl World {
         let all_served = |world: &World| lock(&world.shared.done).len() == clients;
         self.until("every client gets every lock", CALM_LIMIT, faults, all_served)?;
         self.say("quiet");
-        self.until("all leases end and all servers catch up", QUIET_LIMIT, faults, World::is_quiet)?;
+        self.until(
+            "all leases end and all servers catch up",
+            QUIET_LIMIT,
+            faults,
+            World::is_quiet,
+        )?;
         if self.plan.last_resort.is_some() {
             self.check_placement(faults)?;
         }
@@ -322,7 +340,10 @@ impl World {
         let until = self.now() + limit;
         while !holds(self) {
             if self.now() > until {
-                return Err(format!("liveness: not within {limit:?}: {what}; {}", self.describe_state()));
+                return Err(format!(
+                    "liveness: not within {limit:?}: {what}; {}",
+                    self.describe_state()
+                ));
             }
             if let Some(what) = lock(&self.shared.unserved).clone() {
                 return Err(format!("liveness: {what}; {}", self.describe_state()));
@@ -346,8 +367,9 @@ impl World {
     fn is_quiet(&self) -> bool {
         let servers = lock(&self.servers);
         let views = servers.values().map(|server| server.status());
-        let views: Vec<_> =
-            views.map(|seen| (seen.applied_index, seen.sessions, seen.locks, seen.waiters)).collect();
+        let views: Vec<_> = views
+            .map(|seen| (seen.applied_index, seen.sessions, seen.locks, seen.waiters))
+            .collect();
         servers.len() == self.plan.hosts().len()
             && views.iter().all(|view| *view == (views[0].0, 0, 0, 0))
             && servers.values().all(|server| server.status().ready)
@@ -363,7 +385,9 @@ impl World {
         for (client, name, token) in self.shared.history.grants() {
             let granted = replay.grants.get(&token);
             if granted.is_none_or(|(owner, names)| *owner != client || !names.contains(&name)) {
-                return Err(format!("{client} saw token {token} for {name}; the log says {granted:?}"));
+                return Err(format!(
+                    "{client} saw token {token} for {name}; the log says {granted:?}"
+                ));
             }
         }
         let left = replay.table.counts();
@@ -373,7 +397,9 @@ impl World {
         let history = &self.shared.history;
         let checked = match self.plan.excessive_drift {
             true => history.check_tokens(),
-            false => history.check_against(&replay.timelines).and_then(|()| history.check().map(drop)),
+            false => {
+                history.check_against(&replay.timelines).and_then(|()| history.check().map(drop))
+            }
         };
         checked.map_err(|violation| violation.to_string())?;
         let mut tally = lock(&self.shared.tally).clone();
@@ -394,7 +420,8 @@ impl World {
             tally.add("runs with a slow resolver", (!conditions.lookup.is_zero()).into());
         }
         let disks = self.plan.slow_disks;
-        tally.add("runs with fsyncs over 300 ms", (disks.fsync > Duration::from_millis(300)).into());
+        tally
+            .add("runs with fsyncs over 300 ms", (disks.fsync > Duration::from_millis(300)).into());
         tally.add("runs with recurring disk stalls", (!disks.stall.is_zero()).into());
         tally.add("runs with a last-resort server", self.plan.last_resort.is_some().into());
         tally.add("simulated seeds", 1);

@@ -90,8 +90,9 @@ struct UnaryHold {
 impl UnaryClient {
     fn start(host: &'static str, incarnation: u64, shared: Shared) -> UnaryClient {
         let at = shared.plan.client_at(host);
-        let mut rng =
-            fastrand::Rng::with_seed(shared.plan.seed.wrapping_mul(37) ^ ((at as u64) << 32) ^ incarnation);
+        let mut rng = fastrand::Rng::with_seed(
+            shared.plan.seed.wrapping_mul(37) ^ ((at as u64) << 32) ^ incarnation,
+        );
         let servers = shared
             .plan
             .hosts()
@@ -116,7 +117,8 @@ impl UnaryClient {
             let name = format!("lock-{}", self.rng.usize(0..self.shared.plan.locks));
             let wait = Duration::from_millis(self.rng.u64(WAIT_MS));
             let cancels = self.rng.u8(0..5) == 0;
-            let patience = if cancels { Duration::from_millis(self.rng.u64(PATIENCE_MS)) } else { 2 * wait };
+            let patience =
+                if cancels { Duration::from_millis(self.rng.u64(PATIENCE_MS)) } else { 2 * wait };
             self.take(&name, wait, patience).await;
             self.pause(1..80).await;
         }
@@ -173,7 +175,9 @@ impl UnaryClient {
         {
             let both = async { tokio::join!(one.lock(again.clone()), other.lock(again)) };
             let is_waiting =
-                timeout(CANCEL_AFTER + self.shared.plan.slow_disks.commit_time(), both).await.is_err();
+                timeout(CANCEL_AFTER + self.shared.plan.slow_disks.commit_time(), both)
+                    .await
+                    .is_err();
             tokio::time::sleep(LEFT_AFTER + self.shared.plan.slow_disks.commit_time()).await;
             let request = GetLockRequest { resource_id: name.clone(), ..Default::default() };
             let seen = self.servers[0].get_lock(with_timeout(&self.shared, request)).await;
@@ -256,7 +260,11 @@ impl UnaryClient {
         self.shared.count("grants");
         self.shared.count("unary grants");
         self.say(&format!("holds {name} under {token}"));
-        self.hold(UnaryHold { name: name.to_owned(), token, ttl, hold, until }, &request.request_id).await;
+        self.hold(
+            UnaryHold { name: name.to_owned(), token, ttl, hold, until },
+            &request.request_id,
+        )
+        .await;
         true
     }
 
@@ -267,11 +275,16 @@ impl UnaryClient {
 
     /// Sends the `Lock` call, and retries on another server if it fails. A retry resumes the original queue position or returns
     /// the original grant. Returns the response, and the time at which the last attempt was sent.
-    async fn wait_for(&mut self, request: &LockRequest, wait: Duration) -> Option<(LockResponse, Duration)> {
+    async fn wait_for(
+        &mut self,
+        request: &LockRequest,
+        wait: Duration,
+    ) -> Option<(LockResponse, Duration)> {
         let end = self.now() + wait;
         loop {
             let left = end.checked_sub(self.now()).filter(|left| !left.is_zero())?;
-            let request = LockRequest { wait_ms: left.as_millis().max(1) as i64, ..request.clone() };
+            let request =
+                LockRequest { wait_ms: left.as_millis().max(1) as i64, ..request.clone() };
             let sent = self.now();
             let response = match self.uses_batch() {
                 true => {
@@ -279,7 +292,9 @@ impl UnaryClient {
                     let request = LockRequest { answer_ms: self.rng.i64(POLL_MS), ..request };
                     batch::lock(&mut self.servers[self.at], request).await
                 }
-                false => self.servers[self.at].lock(request).await.map(|response| response.into_inner()),
+                false => {
+                    self.servers[self.at].lock(request).await.map(|response| response.into_inner())
+                }
             };
             let status = match response {
                 Ok(response) if response.queued => continue,
@@ -295,7 +310,9 @@ impl UnaryClient {
                     self.pause(50..500).await;
                     return None;
                 }
-                Code::InvalidArgument | Code::FailedPrecondition => panic!("{}: {status}", self.name),
+                Code::InvalidArgument | Code::FailedPrecondition => {
+                    panic!("{}: {status}", self.name)
+                }
                 _ => {}
             }
             self.shared.count("unary waits retried");
@@ -309,7 +326,8 @@ impl UnaryClient {
     async fn hold(&mut self, mut held: UnaryHold, request_id: &str) {
         let history = self.shared.history.clone();
         history.promised(held.hold, held.until - self.now());
-        if held.ttl >= LINGERS_FROM && self.now() < self.shared.plan.chaos && self.rng.u8(0..8) == 0 {
+        if held.ttl >= LINGERS_FROM && self.now() < self.shared.plan.chaos && self.rng.u8(0..8) == 0
+        {
             let due = held.until.saturating_sub(held.ttl * 2 / 3).saturating_sub(self.now());
             self.relying(&held, tokio::time::sleep(due)).await;
             // Clear the version so that `renew` sends no TTL, as in a routine renewal.
@@ -391,7 +409,11 @@ impl UnaryClient {
             .map(|response| response.into_inner())
         {
             Ok(response) if response.success => {
-                assert!(response.remaining_ms >= ttl_ms, "{} asked for {ttl_ms} ms: {response:?}", self.name);
+                assert!(
+                    response.remaining_ms >= ttl_ms,
+                    "{} asked for {ttl_ms} ms: {response:?}",
+                    self.name
+                );
                 self.lease_version = response.lease_version;
                 RenewOutcome::Until(asked + ttl.mul_f64(RELIED_ON).div_f64(self.rate))
             }

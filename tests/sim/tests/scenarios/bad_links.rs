@@ -26,7 +26,10 @@ async fn longest_pause(cluster: &Cluster, servers: &[Server], time: Duration) ->
         let (request, grants) =
             (LockRequest { metadata, ..lock(&format!("{:?}", now()), "probe") }, grants.clone());
         spawn_local(async move {
-            if timeout(5 * SECOND, client.lock(request)).await.is_ok_and(|response| response.is_ok()) {
+            if timeout(5 * SECOND, client.lock(request))
+                .await
+                .is_ok_and(|response| response.is_ok())
+            {
                 grants.borrow_mut().push(now());
             }
         });
@@ -41,7 +44,8 @@ async fn assert_recovers(cluster: &Cluster, fault: impl AsyncFnOnce()) {
     let (servers, mut holders) = (cluster.running(), Vec::new());
     for number in 0..6 {
         let client = cluster.client("holder");
-        holders.push((client.lock(format!("held-{number}")).ttl(TTL).await.expect("granted"), client));
+        holders
+            .push((client.lock(format!("held-{number}")).ttl(TTL).await.expect("granted"), client));
         sleep(TTL / 3 / 6).await;
     }
     let (pause, ()) = tokio::join!(longest_pause(cluster, &servers, TTL + 2 * SECOND), fault());
@@ -119,7 +123,9 @@ fn elections_back_off_if_every_server_drops_large_packets() {
         let servers = connected(cluster).await;
         servers.iter().for_each(|server| cluster.drop_large_packets(server));
         longest_pause(cluster, &servers, 15 * SECOND).await;
-        let term = || servers.iter().map(|server| cluster.status(server).term).max().expect("three servers");
+        let term = || {
+            servers.iter().map(|server| cluster.status(server).term).max().expect("three servers")
+        };
         let before = term();
         longest_pause(cluster, &servers, 30 * SECOND).await;
         assert!(term() - before <= 5, "{} elections in 30 s", term() - before);

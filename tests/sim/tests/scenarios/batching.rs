@@ -16,7 +16,8 @@ fn a_handover_takes_one_commit_and_grants_the_full_ttl() {
     scenario(async |cluster| {
         let [leader] = cluster.bootstrap().await;
         let mut client = cluster.raw_client(leader);
-        let fencing_token = client.lock(lock("k", "ann")).await.expect("granted").into_inner().fencing_token;
+        let fencing_token =
+            client.lock(lock("k", "ann")).await.expect("granted").into_inner().fencing_token;
         let mut waiter = client.clone();
         let waiting = tokio::spawn(async move { waiter.lock(patient(wait("bob"))).await });
         cluster.until("the call is parked", || cluster.status(leader).waiters == 1).await;
@@ -40,7 +41,8 @@ fn only_an_acquire_that_joins_a_long_queue_lingers() {
         let mut queued_ms = Vec::new();
         for number in 1..=5 {
             let before = after_a_tick(cluster, leader).await;
-            let (mut waiter, request) = (client.clone(), patient(wait(&format!("waiter-{number}"))));
+            let (mut waiter, request) =
+                (client.clone(), patient(wait(&format!("waiter-{number}"))));
             tokio::spawn(async move { waiter.lock(request).await });
             cluster.until("the call is parked", || cluster.status(leader).waiters == number).await;
             queued_ms.push(queued_ms_since(cluster, leader, before));
@@ -67,13 +69,19 @@ fn a_routine_renewal_lingers_and_an_early_one_does_not() {
             assert!(client.renew(renewal).await.expect("a response").into_inner().success);
             queued_ms_since(cluster, leader, before)
         };
-        let queued_ms = [renew_after(Duration::ZERO).await, renew_after(Duration::from_secs(2)).await];
+        let queued_ms =
+            [renew_after(Duration::ZERO).await, renew_after(Duration::from_secs(2)).await];
         assert!(matches!(queued_ms, [0, 40..=45]), "{queued_ms:?}");
     });
 }
 
 fn wait(owner: &str) -> LockRequest {
-    LockRequest { request_id: "1".to_owned(), wait_ms: 600_000, answer_ms: 600_000, ..lock("k", owner) }
+    LockRequest {
+        request_id: "1".to_owned(),
+        wait_ms: 600_000,
+        answer_ms: 600_000,
+        ..lock("k", owner)
+    }
 }
 
 fn counters(cluster: &Cluster, leader: Server) -> Counters {

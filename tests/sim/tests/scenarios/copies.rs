@@ -212,7 +212,9 @@ async fn start_copies(cluster: &Cluster, originals: &[Server]) {
 
 async fn assert_refuses(cluster: &Cluster, copy: Server, text: &str) {
     let started = cluster.try_start(copy).await;
-    let Err(NodeError::StaleStorage(why)) = &started else { panic!("{copy} is a copy: {started:?}") };
+    let Err(NodeError::StaleStorage(why)) = &started else {
+        panic!("{copy} is a copy: {started:?}")
+    };
     assert!(why.contains(text), "{why}");
 }
 

@@ -15,8 +15,10 @@ const NEEDLE: &[u8] = b"<large-0007><large-0007>";
 
 /// The offsets of the needle, at least one in each copy of that lock's metadata.
 fn offsets(file: &[u8]) -> Vec<usize> {
-    let starts =
-        file.iter().enumerate().filter(|(at, byte)| **byte == b'<' && file[*at..].starts_with(NEEDLE));
+    let starts = file
+        .iter()
+        .enumerate()
+        .filter(|(at, byte)| **byte == b'<' && file[*at..].starts_with(NEEDLE));
     starts.map(|(at, _)| at).step_by(50).collect()
 }
 
@@ -37,8 +39,9 @@ fn skip_to_next_check(cluster: &Cluster) {
 }
 
 async fn until_reported(cluster: &Cluster, server: Server, problem: &str) {
-    let reports =
-        |by: &Server| cluster.member(by, server).is_some_and(|member| member.disk_problem == problem);
+    let reports = |by: &Server| {
+        cluster.member(by, server).is_some_and(|member| member.disk_problem == problem)
+    };
     cluster
         .until(&format!("the disk problem of {server} is {problem:?}"), || {
             cluster.running().iter().all(reports)
@@ -54,7 +57,10 @@ async fn replace_disk(cluster: &Cluster, server: Server) {
     cluster.start(server).await;
     let has_rejoined = || {
         let status = cluster.status(server);
-        let voters = status.members.iter().filter(|member| member.role == "voter" && member.state == "alive");
+        let voters = status
+            .members
+            .iter()
+            .filter(|member| member.role == "voter" && member.state == "alive");
         status.ready && status.locks == locks && voters.count() == 3 && status.members.len() == 3
     };
     cluster.until("the server has rejoined", has_rejoined).await;
@@ -63,7 +69,9 @@ async fn replace_disk(cluster: &Cluster, server: Server) {
 /// Waits until the corrupt leader has transferred leadership, and checks that it can be replaced.
 async fn assert_contained(cluster: &Cluster, leader: Server) {
     until_reported(cluster, leader, "corrupt").await;
-    cluster.until("leadership moves", || ![leader, ""].contains(&&*cluster.status(leader).leader_name)).await;
+    cluster
+        .until("leadership moves", || ![leader, ""].contains(&&*cluster.status(leader).leader_name))
+        .await;
     assert_rejected(cluster.change(leader, transfer_to(leader)).await, "has corrupt data");
     replace_disk(cluster, leader).await;
 }
@@ -125,7 +133,9 @@ fn a_server_that_cannot_write_snapshots_serves_until_its_disk_is_low() {
     scenario(async |cluster| {
         let [server] = cluster.bootstrap().await;
         fill(cluster, server, "large", 10).await;
-        cluster.corrupt(server, "snapshots.db", |file| file.iter_mut().skip(4096).for_each(|byte| *byte = 0));
+        cluster.corrupt(server, "snapshots.db", |file| {
+            file.iter_mut().skip(4096).for_each(|byte| *byte = 0)
+        });
         for round in ["first", "second"] {
             skip_to_next_check(cluster);
             sleep(Duration::from_secs(6)).await;
@@ -180,7 +190,9 @@ fn a_sole_server_with_a_corrupt_log_brings_a_new_server_up_to_date() {
         fill(cluster, leader, "large", 9_000).await;
         cluster.corrupt(leader, "raft.db", zero_block);
         cluster.start("n2").await;
-        cluster.until("the new server has every lock", || cluster.status("n2").locks == 9_000).await;
+        cluster
+            .until("the new server has every lock", || cluster.status("n2").locks == 9_000)
+            .await;
         fill(cluster, leader, "later", 1).await;
         until_reported(cluster, leader, "corrupt").await;
     });

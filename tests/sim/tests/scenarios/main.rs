@@ -29,7 +29,8 @@ async fn fill(cluster: &Cluster, server: Server, prefix: &str, count: usize) {
     let client = cluster.raw_client(server);
     let acquire = async |number: &usize| {
         let name = format!("{prefix}-{number:04}");
-        let metadata = [("note".to_owned(), format!("<{name}>").repeat(4_000 / (name.len() + 2)))].into();
+        let metadata =
+            [("note".to_owned(), format!("<{name}>").repeat(4_000 / (name.len() + 2)))].into();
         let request = LockRequest { ttl_seconds: 3_600, metadata, ..lock(&name, "filler") };
         assert!(client.clone().lock(request).await.expect("granted").into_inner().success);
     };

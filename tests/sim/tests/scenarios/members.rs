@@ -136,7 +136,10 @@ fn a_server_on_a_restored_disk_exits_and_rejoins_once_it_is_wiped() {
         assert!(matches!(error, NodeError::StaleStorage(_)), "{error}");
         assert!(error.to_string().to_lowercase().contains("empty"), "{error}");
         let again = cluster.try_start("n3").await;
-        assert!(matches!(again, Err(NodeError::StaleStorage(_))), "a restart does not help: {again:?}");
+        assert!(
+            matches!(again, Err(NodeError::StaleStorage(_))),
+            "a restart does not help: {again:?}"
+        );
         load.continues().await;
 
         cluster.wipe("n3");
@@ -215,7 +218,10 @@ fn invalid_changes_are_rejected_with_the_cause() {
     scenario(async |cluster| {
         let [leader, follower, _] = with_learner(cluster).await;
         assert_rejected(cluster.change(leader, transfer_to("n4")).await, "n4 is a learner");
-        assert_rejected(cluster.change(leader, remove("n9")).await, "n9; the members are n1, n2, n3");
+        assert_rejected(
+            cluster.change(leader, remove("n9")).await,
+            "n9; the members are n1, n2, n3",
+        );
         assert_rejected(cluster.change(follower, Change::Voters(4)).await, "must be odd");
     });
 }
@@ -229,7 +235,10 @@ fn going_from_two_voters_to_one_requires_force() {
         assert_removed(cluster, first).await;
         assert_rejected(cluster.change(leader, remove(second)).await, "--force");
         assert_rejected(cluster.change(leader, Change::Voters(1)).await, "--force");
-        assert_rejected(cluster.change(leader, replace(second, leader)).await, "is already a voter");
+        assert_rejected(
+            cluster.change(leader, replace(second, leader)).await,
+            "is already a voter",
+        );
         until_members(cluster, &[leader, second], &[]).await;
         cluster.force(leader, remove(second)).await.expect("the voter is removed");
         assert_removed(cluster, second).await;
@@ -302,14 +311,19 @@ fn a_learner_takes_over_when_the_only_voter_leaves_and_the_last_member_keeps_its
         cluster.leave("n2").await;
         cluster.start("n2").await;
         cluster.until_ready().await;
-        assert_eq!(client.get("k").await.expect("the lock is read").holders[0].token, guard.token());
+        assert_eq!(
+            client.get("k").await.expect("the lock is read").holders[0].token,
+            guard.token()
+        );
     });
 }
 
 #[test]
 fn a_learner_replaces_a_dead_voter_after_the_configured_delay() {
     scenario(async |cluster| {
-        cluster.configure_all(|settings| settings.config.remove_dead_after = Some(Duration::from_secs(10)));
+        cluster.configure_all(|settings| {
+            settings.config.remove_dead_after = Some(Duration::from_secs(10))
+        });
         let [leader, follower, dead] = with_learner(cluster).await;
         let killed = now();
         cluster.kill(dead).await;
@@ -332,7 +346,9 @@ fn a_sole_member_delays_its_start_only_for_a_seed_that_does_not_respond() {
             settings.config.bootstrap_expect = Some(3);
         });
         cluster.start(foreign).await;
-        for (seed, expected_ms) in [(server, 0..1_500), (foreign, 0..1_500), (offline, 4_000..5_500)] {
+        for (seed, expected_ms) in
+            [(server, 0..1_500), (foreign, 0..1_500), (offline, 4_000..5_500)]
+        {
             cluster.stop(server).await;
             let seeds = [server, seed].map(|seed| format!("{seed}:50052"));
             cluster.configure(server, |settings| settings.config.seeds = seeds.to_vec());
@@ -359,8 +375,11 @@ fn a_rejected_join_names_the_cause() {
             assert_eq!(assert_rejected(join(cluster, request).await, text).code(), code);
         }
         // This request claims a new address for n1. The address must not take effect, because n1 does not respond there.
-        let members =
-            || Vec::from_iter(cluster.status("n1").members.into_iter().map(|member| member.peer_address));
+        let members = || {
+            Vec::from_iter(
+                cluster.status("n1").members.into_iter().map(|member| member.peer_address),
+            )
+        };
         let before = members();
         join(cluster, join_request(cluster.id("n1"), "n1")).await.expect("it is already a member");
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -396,7 +415,9 @@ fn a_server_removed_before_receiving_any_log_entry_learns_of_its_removal() {
     scenario(async |cluster| {
         cluster.bootstrap::<1>().await;
         // n2 advertises the address of n3, which is not running, so no log entry reaches n2.
-        cluster.configure("n2", |settings| settings.config.peer_advertise = Some("n3:50052".to_owned()));
+        cluster.configure("n2", |settings| {
+            settings.config.peer_advertise = Some("n3:50052".to_owned())
+        });
         cluster.start("n2").await;
         cluster.until("n2 is a member", || cluster.member("n1", "n2").is_some()).await;
         cluster.change("n1", remove("n2")).await.expect("the learner is removed");
@@ -434,7 +455,8 @@ pub async fn until_members(cluster: &Cluster, voters: &[Server], learners: &[Ser
     let mut voters = voters.to_vec();
     voters.sort_unstable();
     let agrees = |server| {
-        with_role(cluster, server, "voter") == voters && with_role(cluster, server, "learner") == learners
+        with_role(cluster, server, "voter") == voters
+            && with_role(cluster, server, "learner") == learners
     };
     cluster
         .until(&format!("voters {voters:?}, learners {learners:?}"), || {
@@ -445,16 +467,20 @@ pub async fn until_members(cluster: &Cluster, voters: &[Server], learners: &[Ser
 
 /// Waits until a wiped server has replaced its old member in a cluster of three.
 async fn until_replaced(cluster: &Cluster, server: Server) {
-    let is_new =
-        |observer| cluster.member(observer, server).is_some_and(|member| member.id == cluster.id(server));
+    let is_new = |observer| {
+        cluster.member(observer, server).is_some_and(|member| member.id == cluster.id(server))
+    };
     cluster.until("the new member is listed", || cluster.running().into_iter().all(is_new)).await;
     until_members(cluster, &["n1", "n2", "n3"], &[]).await;
 }
 
 /// Waits until every running server reports `server` as dead.
 pub async fn until_dead(cluster: &Cluster, server: Server) {
-    let is_dead = |observer| cluster.member(observer, server).is_some_and(|member| member.state == "dead");
-    cluster.until(&format!("{server} is reported dead"), || cluster.running().into_iter().all(is_dead)).await;
+    let is_dead =
+        |observer| cluster.member(observer, server).is_some_and(|member| member.state == "dead");
+    cluster
+        .until(&format!("{server} is reported dead"), || cluster.running().into_iter().all(is_dead))
+        .await;
 }
 
 async fn assert_removed(cluster: &Cluster, server: Server) {
@@ -473,9 +499,17 @@ fn replace(old: &str, new: &str) -> Change {
 /// Builds a join request on behalf of a server that is not running.
 pub fn join_request(id: u64, name: &str) -> JoinRequest {
     let (peer_address, client_address) = ("n6:50052".to_owned(), "n6:50051".to_owned());
-    let node =
-        peer::Node { name: name.to_owned(), peer_address, client_address, boot: 9, rules: RULES_NEWEST };
-    JoinRequest { cluster_name: "raftlock".to_owned(), member: Some(peer::Member { id, node: Some(node) }) }
+    let node = peer::Node {
+        name: name.to_owned(),
+        peer_address,
+        client_address,
+        boot: 9,
+        rules: RULES_NEWEST,
+    };
+    JoinRequest {
+        cluster_name: "raftlock".to_owned(),
+        member: Some(peer::Member { id, node: Some(node) }),
+    }
 }
 
 /// Sends a join request to the leader.

@@ -29,7 +29,10 @@ fn a_periodic_run_keeps_its_start_time_when_the_leader_requeues_it() {
 
         client.unlock(unlock("previous")).await.expect("a response");
         assert!(first.await.expect("no panic").expect("a response").into_inner().success);
-        client.unlock(UnlockRequest { keep_ms: 600_000, ..unlock("host") }).await.expect("a response");
+        client
+            .unlock(UnlockRequest { keep_ms: 600_000, ..unlock("host") })
+            .await
+            .expect("a response");
         let skipped = client.lock(run("other")).await.expect("a response").into_inner();
         // The simulated wall clock does not advance, so the age of the run is just its wait before the requeue.
         assert!(skipped.done && (3_950..=4_050).contains(&skipped.last_run_ms), "{skipped:?}");
@@ -42,5 +45,9 @@ fn run(owner: &str) -> LockRequest {
 }
 
 fn unlock(owner: &str) -> UnlockRequest {
-    UnlockRequest { resource_id: "job".to_owned(), client_id: owner.to_owned(), ..Default::default() }
+    UnlockRequest {
+        resource_id: "job".to_owned(),
+        client_id: owner.to_owned(),
+        ..Default::default()
+    }
 }

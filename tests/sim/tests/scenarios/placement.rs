@@ -110,7 +110,10 @@ fn a_cluster_of_marked_servers_serves_and_prefers_the_first_that_loses_its_mark(
             mark(cluster, server).await;
         }
         assert_ne!(cluster.leader().await, leader);
-        cluster.change(one, transfer_to(leader)).await.expect("a marked leader can name a marked server");
+        cluster
+            .change(one, transfer_to(leader))
+            .await
+            .expect("a marked leader can name a marked server");
         until_leads(cluster, leader).await;
         cluster.until_ready().await;
         cluster.kill(leader).await;
@@ -145,6 +148,8 @@ async fn acquire(cluster: &Cluster, name: &str, followers: &[Server]) -> u64 {
 
 async fn until_leads(cluster: &Cluster, server: Server) {
     cluster
-        .eventually(&format!("{server} leads"), async || (cluster.leader().await == server).then_some(()))
+        .eventually(&format!("{server} leads"), async || {
+            (cluster.leader().await == server).then_some(())
+        })
         .await;
 }

@@ -21,7 +21,8 @@ fn leadership_moves_to_the_named_voter_or_to_any_other() {
         let load = Load::start(cluster);
         for target in [other, one, leader] {
             load.continues().await;
-            let message = cluster.change(leader, transfer_to(target)).await.expect("it is transferred");
+            let message =
+                cluster.change(leader, transfer_to(target)).await.expect("it is transferred");
             assert_eq!(message, format!("{target} is now the leader"));
             assert_eq!(cluster.leader().await, target);
         }
@@ -47,11 +48,14 @@ fn a_former_leader_is_not_ready_until_it_reaches_its_successor() {
             sleep(Duration::from_millis(5)).await;
             cluster.heal();
             cluster
-                .until("the successor is known", || cluster.status(old).leader_id == cluster.id(new))
+                .until("the successor is known", || {
+                    cluster.status(old).leader_id == cluster.id(new)
+                })
                 .await;
             assert!(!cluster.status(old).ready, "{old} can neither serve nor forward a request");
         };
-        let (transferred, ()) = tokio::join!(cluster.change(old, transfer_to(new)), lose_vote_request);
+        let (transferred, ()) =
+            tokio::join!(cluster.change(old, transfer_to(new)), lose_vote_request);
         transferred.expect("it is transferred");
         cluster.until_ready().await;
     });
@@ -160,7 +164,8 @@ async fn assert_survives_a_hung_successor(cluster: &Cluster) {
     cluster.isolate(successor);
     let transfer = ChangeMembersRequest { change: Some(transfer_to(successor)), force: false };
     admin.change_members(transfer).await.expect_err("the successor does not take over");
-    let granted = cluster.eventually("a grant", async || client.lock(lock("k", "a")).await.ok()).await;
+    let granted =
+        cluster.eventually("a grant", async || client.lock(lock("k", "a")).await.ok()).await;
     assert!(granted.into_inner().success);
     assert_elapsed(began, ..=10_000);
     assert!(cluster.status(leader).term > term, "the transfer did not start");
@@ -175,7 +180,8 @@ fn no_transfer_starts_to_a_server_that_is_low_on_disk_space() {
         replicate(cluster, &[one, other]).await;
         let term = cluster.status(leader).term;
         for target in [one, ""] {
-            let rejected = assert_rejected(cluster.change(leader, transfer_to(target)).await, "disk space");
+            let rejected =
+                assert_rejected(cluster.change(leader, transfer_to(target)).await, "disk space");
             assert_eq!(rejected.code(), Code::FailedPrecondition);
             // A leader that has started a transfer commits nothing more in its term, so a commit proves that no transfer started.
             replicate(cluster, &[one, other]).await;
@@ -334,6 +340,7 @@ pub async fn replicate(cluster: &Cluster, followers: &[Server]) {
 pub async fn until_replicated(cluster: &Cluster, followers: &[Server]) {
     let leader = cluster.leader().await;
     let matched = |follower| cluster.member(leader, follower)?.matched_index;
-    let has_log = |follower: &Server| matched(follower) == Some(cluster.status(leader).last_log_index);
+    let has_log =
+        |follower: &Server| matched(follower) == Some(cluster.status(leader).last_log_index);
     cluster.until("the log is replicated", || followers.iter().all(has_log)).await;
 }

@@ -22,8 +22,9 @@ fn a_new_cluster_starts_with_the_newest_version() {
 fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
     const TOKEN_FLOOR: u64 = 1 << 60;
     scenario(async |cluster| {
-        let all_use =
-            |version| cluster.running().iter().all(|server| cluster.status(server).rules == version);
+        let all_use = |version| {
+            cluster.running().iter().all(|server| cluster.status(server).rules == version)
+        };
         cluster.configure_all(|settings| settings.max_version = RULES_OLDEST);
         grow_to_three(cluster).await;
         let load = Load::start(cluster);
@@ -65,7 +66,9 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         assert!(cluster.status("n4").last_token < TOKEN_FLOOR);
         cluster.start(old_leader).await;
         cluster.until("the version is upgraded", || all_use(RULES_NEWEST)).await;
-        cluster.until("the token floor applies", || cluster.status("n1").last_token >= TOKEN_FLOOR).await;
+        cluster
+            .until("the token floor applies", || cluster.status("n1").last_token >= TOKEN_FLOOR)
+            .await;
         load.continues().await;
 
         // From now on, an older server can neither read the log nor join.
@@ -91,9 +94,12 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
 async fn upgrade(cluster: &Cluster, server: Server) {
     cluster.configure(server, |settings| settings.max_version = RULES_NEWEST);
     cluster.restart(server).await;
-    let knows =
-        |observer| cluster.member(observer, server).is_some_and(|member| member.rules == RULES_NEWEST);
-    cluster.until("the member's version is listed", || cluster.running().into_iter().all(knows)).await;
+    let knows = |observer| {
+        cluster.member(observer, server).is_some_and(|member| member.rules == RULES_NEWEST)
+    };
+    cluster
+        .until("the member's version is listed", || cluster.running().into_iter().all(knows))
+        .await;
 }
 
 /// Waits until every running server reports that the upgrade is due in `left`, or up to a minute sooner.
@@ -105,5 +111,7 @@ async fn until_left(cluster: &Cluster, left: Duration) {
         let status = cluster.status(server);
         status.rules_next == RULES_NEWEST && expected.contains(&status.rules_next_in_ms)
     };
-    cluster.until(&format!("{left:?} are left"), || cluster.running().into_iter().all(counts)).await;
+    cluster
+        .until(&format!("{left:?} are left"), || cluster.running().into_iter().all(counts))
+        .await;
 }

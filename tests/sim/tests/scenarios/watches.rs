@@ -124,7 +124,9 @@ fn a_follower_that_the_leader_cannot_dial_ends_its_watches() {
 
         assert!(!others.iter().any(JoinHandle::is_finished));
         assert!(cluster.status(follower).ready);
-        assert!(client.lock(lock("after", "a")).await.expect("still forwarded").into_inner().success);
+        assert!(
+            client.lock(lock("after", "a")).await.expect("still forwarded").into_inner().success
+        );
     });
 }
 
@@ -132,7 +134,8 @@ fn a_follower_that_the_leader_cannot_dial_ends_its_watches() {
 fn such_a_follower_keeps_its_watches_while_nothing_changes() {
     scenario(async |cluster| {
         let [_, follower, _] = connected(cluster).await;
-        assert_watches_survive(cluster, &[follower], async || block_inbound(cluster, follower)).await;
+        assert_watches_survive(cluster, &[follower], async || block_inbound(cluster, follower))
+            .await;
     });
 }
 
@@ -167,14 +170,19 @@ fn assert_sdk_watches_resume(fault: Fault) {
         let guard = fault.inject(cluster, leader, follower).await;
         let changed = now();
         for watch in &mut watches {
-            let state =
-                timeout(30 * SECOND, watch.next()).await.expect("the watch resumes").expect("a state");
+            let state = timeout(30 * SECOND, watch.next())
+                .await
+                .expect("the watch resumes")
+                .expect("a state");
             assert_eq!(state.holder().map(|holder| holder.token), Some(guard.token()));
             assert_elapsed(changed, 4_000..5_500);
         }
 
         assert!(held.is_held() && bystanders.is_held());
-        assert_eq!(failovers(&mut events), ["server unavailable: too far behind the leader (NOT_SERVING)"]);
+        assert_eq!(
+            failovers(&mut events),
+            ["server unavailable: too far behind the leader (NOT_SERVING)"]
+        );
         assert_eq!(failovers(&mut bystanders_events), [""; 0]);
     });
 }
@@ -199,7 +207,10 @@ fn a_new_watch_leaves_a_stuck_follower_even_if_its_client_has_a_session() {
 
         let opened = now();
         let state = timeout(30 * SECOND, client.watch("k").next()).await.expect("the watch opens");
-        assert_eq!(state.expect("a state").holder().map(|holder| holder.token), Some(guard.token()));
+        assert_eq!(
+            state.expect("a state").holder().map(|holder| holder.token),
+            Some(guard.token())
+        );
         assert_elapsed(opened, 4_000..5_000);
         assert!(held.is_held());
     });
@@ -242,8 +253,9 @@ fn transfers_end_no_watch() {
     scenario(async |cluster| {
         let servers @ [leader, follower, _] = connected(cluster).await;
         for target in [follower, leader] {
-            let transfer =
-                async || drop(cluster.change(leader, transfer_to(target)).await.expect("transferred"));
+            let transfer = async || {
+                drop(cluster.change(leader, transfer_to(target)).await.expect("transferred"))
+            };
             assert_watches_survive(cluster, &servers, transfer).await;
         }
     });
@@ -291,7 +303,11 @@ fn a_round_trip_of_200_ms_ends_no_watch() {
 
 /// Opens a watch every 300 ms during `time`, beside a session and steady changes. Asserts that no
 /// watch ends, and that the session stays on the follower.
-async fn assert_nothing_moves(cluster: &Cluster, [leader, follower, other]: [Server; 3], time: Duration) {
+async fn assert_nothing_moves(
+    cluster: &Cluster,
+    [leader, follower, other]: [Server; 3],
+    time: Duration,
+) {
     let (client, mut events) = client_on(cluster, follower, other).await;
     let held = client.lock("held").await.expect("granted");
     let open_watch = watch(cluster, follower);
@@ -380,7 +396,10 @@ fn a_follower_that_needs_a_snapshot_ends_its_watches_and_serves_them_again_after
         assert!(status.message().contains("too far behind the leader"), "{status}");
         cluster.restore_mtu();
 
-        let state = timeout(30 * SECOND, watch.next()).await.expect("the watch continues").expect("a state");
+        let state = timeout(30 * SECOND, watch.next())
+            .await
+            .expect("the watch continues")
+            .expect("a state");
         assert_eq!(state.holder().map(|holder| holder.token), Some(guard.token()));
         assert!(held.is_held());
     });

@@ -8,8 +8,8 @@ use std::time::Duration;
 use raftlock_server::clock::SystemClock;
 use raftlock_server::config::{client_certificate_name, peer_certificate_name};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
 };
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -72,7 +72,9 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     for (flag, names) in [("--node", &args.node), ("--client", &args.client)] {
         names.iter().try_for_each(|name| check(flag, name))?;
     }
-    args.also.iter().try_for_each(|name| check("--also", name.strip_prefix("*.").unwrap_or(name)))?;
+    args.also
+        .iter()
+        .try_for_each(|name| check("--also", name.strip_prefix("*.").unwrap_or(name)))?;
     if let Some(name) = args.node.iter().find(|server| args.client.contains(server)) {
         return Err(Failure::Usage(format!(
             "{name} is listed in both --node and --client; use different names"
@@ -92,7 +94,8 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         args.dir.display()
     ));
     for server in &args.node {
-        let all = [&peer_certificate_name(&args.cluster_name), server, "localhost", "127.0.0.1", "::1"];
+        let all =
+            [&peer_certificate_name(&args.cluster_name), server, "localhost", "127.0.0.1", "::1"];
         let names: Vec<String> =
             all.into_iter().map(str::to_owned).chain(args.also.iter().cloned()).collect();
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -152,8 +155,11 @@ fn is_for_another_cluster(path: &Path, cluster: &str) -> bool {
 /// Checks that `name` is safe to use in a host name and in a path.
 fn check(flag: &str, name: &str) -> Result<(), Failure> {
     if flag != "--client" && name.contains(':') && name.parse::<std::net::Ipv6Addr>().is_err() {
-        let hint = if name.starts_with('[') { "; write an IPv6 address without brackets" } else { "" };
-        return Err(Failure::Usage(format!("{flag}: expected a host without a port, got {name:?}{hint}")));
+        let hint =
+            if name.starts_with('[') { "; write an IPv6 address without brackets" } else { "" };
+        return Err(Failure::Usage(format!(
+            "{flag}: expected a host without a port, got {name:?}{hint}"
+        )));
     }
     let is_valid = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
     if name.is_empty() || name.starts_with('.') || !name.chars().all(is_valid) {
@@ -189,8 +195,9 @@ impl Ca {
             write(&ca_key, &key.serialize_pem(), 0o600)?;
         }
         // Discard the parser's error, which may quote the private key.
-        let unreadable =
-            |_| Failure::Other(format!("{} is not a key created by `raftlock cert`", ca_key.display()));
+        let unreadable = |_| {
+            Failure::Other(format!("{} is not a key created by `raftlock cert`", ca_key.display()))
+        };
         let key = KeyPair::from_pem(&read(&ca_key)?).map_err(unreadable)?;
         if !ca_crt.exists() {
             let certificate = Ca::params(&key).self_signed(&key).map_err(failed)?;
@@ -204,7 +211,8 @@ impl Ca {
     /// certificate's CA.
     fn params(key: &KeyPair) -> CertificateParams {
         // Use four bytes of the public key. Skip the first byte, which is a constant format tag.
-        let id: String = key.public_key_raw()[1..5].iter().map(|byte| format!("{byte:02x}")).collect();
+        let id: String =
+            key.public_key_raw()[1..5].iter().map(|byte| format!("{byte:02x}")).collect();
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, format!("RaftLock CA {id}"));
@@ -232,7 +240,10 @@ impl Ca {
         let is_signed = raftlock::tls::is_signed_by(&certificate.pem(), &self.certificates);
         if !is_signed.map_err(|error| Failure::Other(error.to_string()))? {
             let text = "do not match, or were not created by `raftlock cert`";
-            return Err(Failure::Other(format!("{}: ca.crt and ca.key {text}", directory.display())));
+            return Err(Failure::Other(format!(
+                "{}: ca.crt and ca.key {text}",
+                directory.display()
+            )));
         }
         let directory = directory.join(name);
         std::fs::create_dir_all(&directory).map_err(|error| cannot_write(&directory, &error))?;

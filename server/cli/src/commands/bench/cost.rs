@@ -35,7 +35,8 @@ impl CostReading {
     pub async fn take(target: &Target, pids: &[u32]) -> CostReading {
         let statuses = target.endpoints.iter().map(|address| calls::status(target, address));
         let statuses = join_all(statuses).await;
-        let cpu: Option<Vec<f64>> = pids.iter().map(|pid| Some(usage_of(pid)?.cpu_seconds)).collect();
+        let cpu: Option<Vec<f64>> =
+            pids.iter().map(|pid| Some(usage_of(pid)?.cpu_seconds)).collect();
         CostReading {
             statuses: statuses.into_iter().filter_map(Result::ok).collect(),
             server_cpu: cpu.filter(|cpu| !cpu.is_empty()).map(|cpu| cpu.iter().sum()),
@@ -52,8 +53,9 @@ impl CostReading {
         let work = |status: &StatusResponse| status.counters.unwrap_or_default();
         let (batches, commands) = (sum(&|s| work(s).batches), sum(&|s| work(s).commands));
         let wal = sum(&|s| work(s).wal_bytes) / self.statuses.len().max(1) as f64;
-        let term =
-            |reading: &CostReading| reading.statuses.iter().map(|status| status.term).max().unwrap_or(0);
+        let term = |reading: &CostReading| {
+            reading.statuses.iter().map(|status| status.term).max().unwrap_or(0)
+        };
         // The readings are comparable only if no server has restarted, which resets its counters.
         let is_comparable = self.statuses.len() == before.statuses.len()
             && self

@@ -56,7 +56,8 @@ pub async fn run(bench: &mut Bench, args: &Args, clients: usize) -> Result<Measu
     let errors = Rc::new(RefCell::new(Vec::new()));
     let working = tokio::task::LocalSet::new();
     for number in 0..clients {
-        let (client, gaps, over, errors) = (client.clone(), gaps.clone(), over.clone(), errors.clone());
+        let (client, gaps, over, errors) =
+            (client.clone(), gaps.clone(), over.clone(), errors.clone());
         working.spawn_local(async move {
             while !over.get() {
                 let pair = async {

@@ -21,13 +21,19 @@ pub const WRITERS: usize = 3;
 
 /// Writes in `writers` threads for at least `time`, each to its own file in `directory`. Returns the latencies of all writes, in
 /// microseconds.
-pub fn measure_fsyncs(directory: &Path, writers: usize, time: Duration) -> io::Result<Histogram<u64>> {
+pub fn measure_fsyncs(
+    directory: &Path,
+    writers: usize,
+    time: Duration,
+) -> io::Result<Histogram<u64>> {
     let mut all = histogram();
     std::thread::scope(|scope| {
-        let writing: Vec<_> =
-            (0..writers).map(|number| scope.spawn(move || one_writer(directory, number, time))).collect();
+        let writing: Vec<_> = (0..writers)
+            .map(|number| scope.spawn(move || one_writer(directory, number, time)))
+            .collect();
         for writer in writing {
-            all.add(writer.join().expect("a writer does not panic")?).expect("all have the same bounds");
+            all.add(writer.join().expect("a writer does not panic")?)
+                .expect("all have the same bounds");
         }
         Ok(all)
     })

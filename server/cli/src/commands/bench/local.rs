@@ -53,8 +53,9 @@ impl SpawnedCluster {
         settings: &[String],
         target: &Target,
     ) -> Result<SpawnedCluster, Failure> {
-        let here = std::env::current_dir()
-            .map_err(|error| Failure::Other(format!("cannot determine the current directory: {error}")))?;
+        let here = std::env::current_dir().map_err(|error| {
+            Failure::Other(format!("cannot determine the current directory: {error}"))
+        })?;
         let directory = ScratchDir::within(&here, "bench")?;
         let ports = free_ports(2 * count)?;
         let (clients, peers) = ports.addresses.split_at(count);
@@ -74,7 +75,9 @@ impl SpawnedCluster {
                 "--cluster-name=bench".to_owned(),
                 "--ballast=0".to_owned(),
             ];
-            arguments.extend(target.tls.iter().map(|directory| format!("--tls={}", directory.display())));
+            arguments.extend(
+                target.tls.iter().map(|directory| format!("--tls={}", directory.display())),
+            );
             arguments.extend(settings.iter().cloned());
             let log = directory.path().join(format!("{name}.log"));
             SpawnedServer { name, address, arguments, log, child: None }
@@ -97,13 +100,16 @@ impl SpawnedCluster {
         let server = &mut self.servers[at];
         let failed = |error: std::io::Error| Failure::Other(format!("{}: {error}", server.name));
         let program = std::env::current_exe().map_err(failed)?;
-        let log = std::fs::File::options().create(true).append(true).open(&server.log).map_err(failed)?;
+        let log =
+            std::fs::File::options().create(true).append(true).open(&server.log).map_err(failed)?;
         let mut command = Command::new(program);
         command.args(&server.arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         // The servers must not inherit the variables that configure the benchmark.
         for (name, _) in std::env::vars_os() {
             let name = name.to_string_lossy().into_owned();
-            if name.starts_with("RAFTLOCK_") || ["NODE_ID", "CLUSTER_NODES"].contains(&name.as_str()) {
+            if name.starts_with("RAFTLOCK_")
+                || ["NODE_ID", "CLUSTER_NODES"].contains(&name.as_str())
+            {
                 command.env_remove(name);
             }
         }
@@ -129,7 +135,10 @@ impl SpawnedCluster {
                             server.name
                         )));
                     }
-                    if calls::status(&self.target, &server.address).await.is_ok_and(|status| status.ready) {
+                    if calls::status(&self.target, &server.address)
+                        .await
+                        .is_ok_and(|status| status.ready)
+                    {
                         return Ok(());
                     }
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -137,7 +146,9 @@ impl SpawnedCluster {
             };
             let waited = tokio::time::timeout(READY_LIMIT, waiting).await;
             waited.unwrap_or_else(|_| {
-                Err(Failure::NoLeader("timed out waiting for the servers to elect a leader".to_owned()))
+                Err(Failure::NoLeader(
+                    "timed out waiting for the servers to elect a leader".to_owned(),
+                ))
             })?;
         }
         Ok(())
@@ -165,7 +176,10 @@ impl SpawnedCluster {
                 for (at, server) in
                     self.servers.iter().enumerate().filter(|(_, server)| server.child.is_some())
                 {
-                    if calls::status(&self.target, &server.address).await.is_ok_and(|status| leads(&status)) {
+                    if calls::status(&self.target, &server.address)
+                        .await
+                        .is_ok_and(|status| leads(&status))
+                    {
                         return at;
                     }
                 }
@@ -173,7 +187,9 @@ impl SpawnedCluster {
             }
         };
         let found = tokio::time::timeout(READY_LIMIT, looking).await;
-        found.map_err(|_| Failure::NoLeader("timed out waiting for the servers to elect a leader".to_owned()))
+        found.map_err(|_| {
+            Failure::NoLeader("timed out waiting for the servers to elect a leader".to_owned())
+        })
     }
 
     /// Kills a server with SIGKILL.
@@ -187,8 +203,10 @@ impl SpawnedCluster {
     pub async fn stop(mut self) -> Result<(), Failure> {
         for server in &mut self.servers {
             let Some(mut child) = server.child.take() else { continue };
-            let ended = |error: &dyn std::fmt::Display| Failure::Other(format!("{}: {error}", server.name));
-            if let Some(pid) = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32)) {
+            let ended =
+                |error: &dyn std::fmt::Display| Failure::Other(format!("{}: {error}", server.name));
+            if let Some(pid) = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32))
+            {
                 rustix::process::kill_process(pid, rustix::process::Signal::TERM)
                     .map_err(|error| ended(&error))?;
             }

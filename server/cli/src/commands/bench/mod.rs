@@ -198,7 +198,9 @@ pub fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failur
 }
 
 fn check(args: &Args, servers: u32) -> Result<(), Failure> {
-    use Workload::{Failover, Floor, Hot, Mixed, Pairs, Restart, Shared, Snapshot, Steady, Transfer};
+    use Workload::{
+        Failover, Floor, Hot, Mixed, Pairs, Restart, Shared, Snapshot, Steady, Transfer,
+    };
     let is = |workloads: &[Workload]| workloads.contains(&args.workload);
     let has_concurrent_clients = is(&[Pairs, Hot, Shared, Mixed, Steady, Failover, Transfer]);
     let has_too_many_clients = args.clients.iter().any(|&clients| clients > CLIENTS_MAX);
@@ -212,9 +214,18 @@ fn check(args: &Args, servers: u32) -> Result<(), Failure> {
             args.api == Api::Unary && !is(&[Pairs, Steady]),
             "--api unary applies only to the pairs and steady workloads",
         ),
-        (is(&[Failover]) && servers < 3, "the failover workload kills servers: use --local 3 or more"),
-        (is(&[Restart]) && servers == 0, "the restart workload kills servers: use --local 1 or more"),
-        (is(&[Snapshot]) && servers < 3, "the snapshot workload kills a server: use --local 3 or more"),
+        (
+            is(&[Failover]) && servers < 3,
+            "the failover workload kills servers: use --local 3 or more",
+        ),
+        (
+            is(&[Restart]) && servers == 0,
+            "the restart workload kills servers: use --local 1 or more",
+        ),
+        (
+            is(&[Snapshot]) && servers < 3,
+            "the snapshot workload kills a server: use --local 3 or more",
+        ),
         (
             has_concurrent_clients && has_too_many_clients,
             "--clients: must be at most 100000 for this workload",
@@ -253,8 +264,8 @@ async fn measure(
         0 => Bench::of(target, None),
         servers => {
             // Lower the snapshot threshold, so that a snapshot is nearly always in progress.
-            let snapshots =
-                (args.workload == Workload::Snapshot).then(|| "--snapshot-log-bytes=4MiB".to_owned());
+            let snapshots = (args.workload == Workload::Snapshot)
+                .then(|| "--snapshot-log-bytes=4MiB".to_owned());
             let settings = args.settings.iter().map(|file| format!("--config={}", file.display()));
             let settings: Vec<String> = settings.chain(snapshots).collect();
             let local = SpawnedCluster::start(servers as usize, &settings, &target).await?;
@@ -293,7 +304,8 @@ fn measure_fsyncs(
     writers: usize,
     time: Duration,
 ) -> Result<hdrhistogram::Histogram<u64>, Failure> {
-    let failed = |error| Failure::Other(format!("cannot write to {}: {error}", directory.display()));
+    let failed =
+        |error| Failure::Other(format!("cannot write to {}: {error}", directory.display()));
     fsync::measure_fsyncs(directory, writers, time).map_err(failed)
 }
 
@@ -315,7 +327,8 @@ impl Bench {
             Some(local) => {
                 let median = |writers| {
                     Ok::<_, Failure>(Some(
-                        measure_fsyncs(local.directory(), writers, FLOOR_TIME)?.value_at_quantile(0.5),
+                        measure_fsyncs(local.directory(), writers, FLOOR_TIME)?
+                            .value_at_quantile(0.5),
                     ))
                 };
                 [median(1)?, median(fsync::WRITERS)?]
@@ -389,8 +402,11 @@ struct Progress(ProgressBar);
 
 impl Progress {
     fn begin(title: &str, time: Duration) -> Progress {
-        let bar =
-            Progress::new(title, "{msg} [{bar:40}] {elapsed}", ProgressBar::new(time.as_millis() as u64));
+        let bar = Progress::new(
+            title,
+            "{msg} [{bar:40}] {elapsed}",
+            ProgressBar::new(time.as_millis() as u64),
+        );
         let moved = bar.0.clone();
         // Update the bar from a separate thread, so that it does not wake the event loop that is being measured.
         std::thread::spawn(move || {

@@ -42,7 +42,12 @@ pub async fn warm_up(bench: &Bench) -> Result<(), Failure> {
 }
 
 /// Runs the workload for `time`.
-pub async fn run(bench: &Bench, args: &Args, clients: usize, time: Duration) -> Result<Measured, Failure> {
+pub async fn run(
+    bench: &Bench,
+    args: &Args,
+    clients: usize,
+    time: Duration,
+) -> Result<Measured, Failure> {
     match (args.workload, args.api) {
         (Workload::Hot, _) => hot(bench, clients, time).await,
         (Workload::Shared, _) => shared(bench, clients, time).await,
@@ -59,7 +64,11 @@ pub async fn connect(target: &Target) -> Result<Client, Failure> {
 }
 
 /// Runs `pairs` as background load for another workload.
-pub async fn background(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, Failure> {
+pub async fn background(
+    bench: &Bench,
+    clients: usize,
+    time: Duration,
+) -> Result<Measured, Failure> {
     session(bench, None, clients, time).await
 }
 
@@ -71,7 +80,8 @@ async fn session(
 ) -> Result<Measured, Failure> {
     let client = connect(&bench.target).await?;
     let worker = client.clone();
-    let measured = looped(bench, rate, clients, time, move |number| private(worker.clone(), number)).await;
+    let measured =
+        looped(bench, rate, clients, time, move |number| private(worker.clone(), number)).await;
     client.close().await;
     measured
 }
@@ -103,7 +113,10 @@ async fn mixed(bench: &Bench, clients: usize, time: Duration) -> Result<Measured
             let (turn, guard) = {
                 let holder = &mut holders.borrow_mut()[number];
                 holder.turn += 1;
-                (holder.turn % 100, holder.guard.take().expect("one operation of a client at a time"))
+                (
+                    holder.turn % 100,
+                    holder.guard.take().expect("one operation of a client at a time"),
+                )
             };
             let guard = match turn {
                 0 => {
@@ -143,7 +156,8 @@ async fn unary(
     time: Duration,
 ) -> Result<Measured, Failure> {
     // Call the leader directly if it is known: this saves each call a hop.
-    let leader = calls::status(&bench.target, &bench.addresses[0]).await.map(|status| status.leader_address);
+    let leader =
+        calls::status(&bench.target, &bench.addresses[0]).await.map(|status| status.leader_address);
     let leader = leader.ok().filter(|leader| bench.addresses.contains(leader));
     let addresses = leader.map_or_else(|| bench.addresses.clone(), |leader| vec![leader]);
     let mut channels = Vec::new();
@@ -170,10 +184,14 @@ async fn unary_pair(
     };
     let granted = client.lock(lock).await.map_err(calls::failed)?.into_inner();
     if !granted.success {
-        return Err(Failure::Other(format!("{resource_id} is held by another client: {}", granted.message)));
+        return Err(Failure::Other(format!(
+            "{resource_id} is held by another client: {}",
+            granted.message
+        )));
     }
     let fencing_token = granted.fencing_token;
-    let unlock = UnlockRequest { resource_id, client_id, fencing_token, ..UnlockRequest::default() };
+    let unlock =
+        UnlockRequest { resource_id, client_id, fencing_token, ..UnlockRequest::default() };
     client.unlock(unlock).await.map_err(calls::failed)?;
     Ok(())
 }
@@ -214,7 +232,8 @@ async fn hot(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, 
             Ok(guard.release().await?)
         }
     };
-    let measured = load::closed(&bench.clock, clients, move |elapsed| elapsed < time, hand_over).await;
+    let measured =
+        load::closed(&bench.clock, clients, move |elapsed| elapsed < time, hand_over).await;
     client.close().await;
     let times = times.borrow().clone();
     Ok(Measured { times, ..measured? })

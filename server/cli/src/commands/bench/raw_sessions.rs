@@ -10,7 +10,8 @@ use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::session_op::Op;
 use raftlock_proto::v1::ticket_outcome::Outcome;
 use raftlock_proto::v1::{
-    Acquire, OpenSession, RenewSessions, SessionEvent, SessionOp, SessionRequest, SessionResponse, acquire,
+    Acquire, OpenSession, RenewSessions, SessionEvent, SessionOp, SessionRequest, SessionResponse,
+    acquire,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -58,7 +59,11 @@ pub struct RawStream {
 
 impl RawSessions {
     /// Opens `sessions` sessions, [`STREAM_SESSIONS`] on each stream. The streams are spread over the servers.
-    pub async fn open(bench: &Bench, sessions: usize, ttl: Duration) -> Result<RawSessions, Failure> {
+    pub async fn open(
+        bench: &Bench,
+        sessions: usize,
+        ttl: Duration,
+    ) -> Result<RawSessions, Failure> {
         let streams = sessions.div_ceil(STREAM_SESSIONS);
         let opening = (0..streams).map(|at| {
             let address = &bench.addresses[at % bench.addresses.len()];
@@ -160,16 +165,21 @@ impl RawStream {
     /// server's route to the leader changed and pending operations may be lost.
     async fn next_events(&mut self) -> Result<Vec<Event>, Failure> {
         let received = tokio::time::timeout(PATIENCE, self.receive.message()).await;
-        let received = received
-            .map_err(|_| Failure::Other("timed out waiting for a response on a session stream".to_owned()))?;
+        let received = received.map_err(|_| {
+            Failure::Other("timed out waiting for a response on a session stream".to_owned())
+        })?;
         let message = received.map_err(calls::failed)?;
-        let message =
-            message.ok_or_else(|| Failure::Other("a session stream closed unexpectedly".to_owned()))?;
+        let message = message
+            .ok_or_else(|| Failure::Other("a session stream closed unexpectedly".to_owned()))?;
         let events: Vec<Event> =
             message.events.into_iter().filter_map(|SessionEvent { event }| event).collect();
-        match events.iter().find(|event| matches!(event, Event::Error(_) | Event::Lost(_) | Event::Moved(_)))
+        match events
+            .iter()
+            .find(|event| matches!(event, Event::Error(_) | Event::Lost(_) | Event::Moved(_)))
         {
-            Some(wrong) => Err(Failure::Other(format!("unexpected event on a session stream: {wrong:?}"))),
+            Some(wrong) => {
+                Err(Failure::Other(format!("unexpected event on a session stream: {wrong:?}")))
+            }
             None => Ok(events),
         }
     }
@@ -179,8 +189,10 @@ impl RawStream {
         self.number += 1;
         let (sessions, number) = (self.sessions.clone(), self.number);
         let mut missing: BTreeSet<u64> = sessions.iter().copied().collect();
-        self.send_ops(vec![SessionOp { op: Some(Op::Renew(RenewSessions { sessions, number, ttl_ms: 0 })) }])
-            .await?;
+        self.send_ops(vec![SessionOp {
+            op: Some(Op::Renew(RenewSessions { sessions, number, ttl_ms: 0 })),
+        }])
+        .await?;
         while !missing.is_empty() {
             for event in self.next_events().await? {
                 if let Event::Renewed(renewed) = event

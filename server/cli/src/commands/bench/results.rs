@@ -60,8 +60,9 @@ pub fn micros(time: Duration) -> u64 {
 
 /// Prints one JSON object per line.
 pub fn print_json(rows: &[Measurement]) -> Result<(), Failure> {
-    rows.iter()
-        .try_for_each(|row| print::line(serde_json::to_string(row).expect("a measurement is serializable")))
+    rows.iter().try_for_each(|row| {
+        print::line(serde_json::to_string(row).expect("a measurement is serializable"))
+    })
 }
 
 /// Prints a table with one row per run.
@@ -180,7 +181,9 @@ mod tests {
         (1..=1_000).for_each(|us| times.saturating_record(us));
         let row = row.timed(&times);
         assert_eq!((row.p50_us, row.p99_us, row.max_us), (500, 990, 1_000));
-        let Value::Object(line) = serde_json::to_value(&row).expect("a measurement is serializable") else {
+        let Value::Object(line) =
+            serde_json::to_value(&row).expect("a measurement is serializable")
+        else {
             panic!()
         };
         assert!(FIELDS.iter().all(|field| line.contains_key(*field)) && line.len() == FIELDS.len());

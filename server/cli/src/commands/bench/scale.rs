@@ -36,7 +36,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SESSION_LOCKS: usize = 1_000;
 
 /// Runs the workload with `count` sessions, connections, locks or waiters.
-pub async fn run(bench: &mut Bench, args: &Args, count: usize, time: Duration) -> Result<Measured, Failure> {
+pub async fn run(
+    bench: &mut Bench,
+    args: &Args,
+    count: usize,
+    time: Duration,
+) -> Result<Measured, Failure> {
     match args.workload {
         Workload::Renew => renew(bench, count, time).await,
         Workload::Expire => expire(bench, count).await,
@@ -109,7 +114,8 @@ async fn expire(bench: &Bench, count: usize) -> Result<Measured, Failure> {
     });
     try_join_all(holding).await?;
     // Renew all sessions, so that they expire at nearly the same time.
-    try_join_all(raw_sessions.streams.iter_mut().map(super::raw_sessions::RawStream::renew)).await?;
+    try_join_all(raw_sessions.streams.iter_mut().map(super::raw_sessions::RawStream::renew))
+        .await?;
     let due = bench.clock.monotonic() + TTL;
     let working = pairs::background(bench, BACKGROUND_CLIENTS, TTL + Duration::from_secs(5));
     let freed = async {
@@ -159,7 +165,8 @@ async fn waiters(bench: &Bench, count: usize, time: Duration) -> Result<Measured
     let mut holder = RawSessions::open(bench, 1, LONG_TTL).await?;
     let stream = &mut holder.streams[0];
     stream.acquire(vec!["bench-waited-for".to_owned()], false).await?;
-    let mut raw_sessions = RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
+    let mut raw_sessions =
+        RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
     let before = bench.rss();
     spread(&mut raw_sessions, count, true, |_, _| "bench-waited-for".to_owned()).await?;
     measure_memory(bench, before, count, "rss_bytes_per_waiter", time).await
@@ -185,10 +192,14 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     let serving = bench.clock.monotonic() - started;
     client.close().await;
     // Ask the leader, because followers may still be applying entries.
-    let leader = bench.local.as_ref().expect("this workload requires a local cluster").leader().await?;
+    let leader =
+        bench.local.as_ref().expect("this workload requires a local cluster").leader().await?;
     let status = calls::status(&bench.target, &bench.addresses[leader]).await?;
     if (status.locks as usize) < count {
-        return Err(Failure::Other(format!("only {} of {count} locks survived the restart", status.locks)));
+        return Err(Failure::Other(format!(
+            "only {} of {count} locks survived the restart",
+            status.locks
+        )));
     }
     let mut times = histogram();
     times.saturating_record(micros(serving));
@@ -244,7 +255,8 @@ async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Mea
 
 /// Acquires `count` locks, a thousand in each session.
 async fn hold(bench: &Bench, count: usize) -> Result<RawSessions, Failure> {
-    let mut raw_sessions = RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
+    let mut raw_sessions =
+        RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
     // Each lock name has 16 bytes.
     spread(&mut raw_sessions, count, false, |at, number| format!("held{at:04}{number:08}")).await?;
     Ok(raw_sessions)

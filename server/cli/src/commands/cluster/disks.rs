@@ -67,8 +67,9 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
     };
     let next = affected.iter().find(|member| may_stop(member)).map(|member| member.id);
     // With only its own report, each server would name itself as the next.
-    let is_reported =
-        |member: &&MemberStatus| statuses.iter().filter_map(own_member).any(|own| own.id == member.id);
+    let is_reported = |member: &&MemberStatus| {
+        statuses.iter().filter_map(own_member).any(|own| own.id == member.id)
+    };
     let advice = |member: &MemberStatus| match &*member.disk_problem {
         "deleted" if lacks_only_wal(member) && !has_copy && !affected.iter().all(is_reported) => {
             "it needs a restart. Run `raftlock health` with all endpoints to see which server goes first"
@@ -82,7 +83,9 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
         "corrupt" | "deleted" if !has_copy => {
             "do not restart or wipe it, because no healthy voter is up to date. Add a server first"
         }
-        "corrupt" if next == Some(member.id) => "replace it next; do not restart it with its current data",
+        "corrupt" if next == Some(member.id) => {
+            "replace it next; do not restart it with its current data"
+        }
         "deleted" if next == Some(member.id) => {
             "restart it next, with SIGTERM. If it crashes or refuses to start, wipe its data directory, \
              provided that `raftlock health` shows that the other servers still have a quorum"
@@ -115,8 +118,12 @@ mod tests {
             role: "voter".to_owned(),
             leader: id == 1,
             state: if word == "dead" { "dead" } else { "alive" }.to_owned(),
-            disk_problem: if matches!(word, "ok" | "dead") { "" } else { word.trim_start_matches('-') }
-                .to_owned(),
+            disk_problem: if matches!(word, "ok" | "dead") {
+                ""
+            } else {
+                word.trim_start_matches('-')
+            }
+            .to_owned(),
             lag: Some(if word.starts_with('-') { LAG_MAX + 1 } else { 0 }),
             ..Default::default()
         };
@@ -166,7 +173,8 @@ mod tests {
     fn a_stalled_disk_is_named_and_postpones_a_replacement() {
         let warnings = warnings_for("ok corrupt stalled");
         assert!(
-            warnings[0].contains("Replace it once") && warnings[1].starts_with("n3 has a stalled disk"),
+            warnings[0].contains("Replace it once")
+                && warnings[1].starts_with("n3 has a stalled disk"),
             "{warnings:?}"
         );
     }

@@ -82,7 +82,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let view = restart_check::newest_view(&statuses);
     for member in view.iter().flat_map(|status| &status.members) {
         if member.role == "voter" && member.state == "dead" {
-            print::aside(format_args!("warning: voter {} is down; restart or replace it", member.name));
+            print::aside(format_args!(
+                "warning: voter {} is down; restart or replace it",
+                member.name
+            ));
         }
     }
     if let Some(note) = view.and_then(tolerance::note) {
@@ -90,7 +93,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     // Without a leader, a stalled disk may be the reason.
     let any_view = || {
-        statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).max_by_key(|status| status.term)
+        statuses
+            .iter()
+            .filter_map(|(_, response)| response.as_ref().ok())
+            .max_by_key(|status| status.term)
     };
     for warning in view
         .or_else(any_view)
@@ -127,7 +133,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let unhealthy = statuses.iter().filter(|server| !is_healthy(server)).map(in_words);
         unhealthy.chain(status::split_brain(&statuses)).collect()
     };
-    let full = statuses.iter().find_map(|(_, response)| response.as_ref().ok().and_then(no_new_locks));
+    let full =
+        statuses.iter().find_map(|(_, response)| response.as_ref().ok().and_then(no_new_locks));
     match (full, args.new_locks) {
         (Some(why), true) => problems.push(format!("the cluster is rejecting new locks: {why}")),
         (Some(why), false) => {
@@ -166,7 +173,11 @@ fn done_marks_percent((_, response): &ServerStatus) -> Option<u32> {
 }
 
 fn timing_warning((_, response): &ServerStatus) -> Option<&str> {
-    response.as_ref().ok().map(|status| &*status.timing_warning).filter(|warning| !warning.is_empty())
+    response
+        .as_ref()
+        .ok()
+        .map(|status| &*status.timing_warning)
+        .filter(|warning| !warning.is_empty())
 }
 
 fn as_json(server: &ServerStatus) -> Value {

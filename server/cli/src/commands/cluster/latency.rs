@@ -14,11 +14,14 @@ const MARGIN_US: u64 = 20_000;
 /// One warning for each slow voter, including the next step. Only the servers in `statuses` are compared.
 pub fn warnings(statuses: &[ServerStatus]) -> Vec<String> {
     let views = Vec::from_iter(statuses.iter().filter_map(|(_, response)| response.as_ref().ok()));
-    let best_us =
-        views.iter().filter_map(|view| quorum_round_trip_us(view, &views)).min().unwrap_or_default();
+    let best_us = views
+        .iter()
+        .filter_map(|view| quorum_round_trip_us(view, &views))
+        .min()
+        .unwrap_or_default();
     let warning = |view: &StatusResponse| {
-        let own_us =
-            quorum_round_trip_us(view, &views).filter(|us| *us > SLOW_FACTOR * best_us + MARGIN_US)?;
+        let own_us = quorum_round_trip_us(view, &views)
+            .filter(|us| *us > SLOW_FACTOR * best_us + MARGIN_US)?;
         let node = view.node.as_ref()?;
         let advice = match &*node.role {
             "leader" => {
@@ -66,11 +69,17 @@ mod tests {
             let member = |other: usize| MemberStatus {
                 id: other as u64,
                 role: "voter".to_owned(),
-                round_trip_us: (other != at).then(|| 200 + 1_000 * (delays_ms[at] + delays_ms[other])),
+                round_trip_us: (other != at)
+                    .then(|| 200 + 1_000 * (delays_ms[at] + delays_ms[other])),
                 ..Default::default()
             };
             let role = if at == 0 { "leader" } else { "follower" }.to_owned();
-            let node = Some(NodeStatus { id: at as u64, name: format!("n{at}"), role, ..Default::default() });
+            let node = Some(NodeStatus {
+                id: at as u64,
+                name: format!("n{at}"),
+                role,
+                ..Default::default()
+            });
             let mut status = StatusResponse {
                 node,
                 members: (0..delays_ms.len()).map(member).collect(),
@@ -80,14 +89,19 @@ mod tests {
             (String::new(), Ok(status))
         };
         let warnings = warnings(&Vec::from_iter((0..delays_ms.len()).map(status)));
-        warnings.iter().map(|warning| warning.split_once(" is slow").unwrap().0.to_owned()).collect()
+        warnings
+            .iter()
+            .map(|warning| warning.split_once(" is slow").unwrap().0.to_owned())
+            .collect()
     }
 
     #[test]
     fn only_a_voter_that_is_much_slower_than_the_best_is_named() {
         assert_eq!(named(&[100, 0, 0], |_| {}), ["leader n0"]);
         assert_eq!(named(&[0, 100, 0, 0, 50], |_| {}), ["follower n1", "follower n4"]);
-        for delays in [&[0, 0, 0][..], &[100, 100, 100], &[15, 0, 0], &[60, 10, 10], &[100, 0], &[100], &[]] {
+        for delays in
+            [&[0, 0, 0][..], &[100, 100, 100], &[15, 0, 0], &[60, 10, 10], &[100, 0], &[100], &[]]
+        {
             assert!(named(delays, |_| {}).is_empty(), "{delays:?}");
         }
     }
@@ -102,7 +116,13 @@ mod tests {
 
     #[test]
     fn a_distant_tiebreaker_is_named_only_while_it_leads_and_a_learner_never() {
-        assert_eq!(named(&[100, 100, 0, 0, 0], |status| status.last_resort_leader = true), ["leader n0"]);
-        assert!(named(&[0, 0, 0, 100], |status| status.members[3].role = "learner".to_owned()).is_empty());
+        assert_eq!(
+            named(&[100, 100, 0, 0, 0], |status| status.last_resort_leader = true),
+            ["leader n0"]
+        );
+        assert!(
+            named(&[0, 0, 0, 100], |status| status.members[3].role = "learner".to_owned())
+                .is_empty()
+        );
     }
 }

@@ -51,7 +51,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if limits.is_empty() {
         return print::line("No limits: the server has not joined a cluster yet");
     }
-    print::table(["LIMIT", "VALUE"], limits.into_iter().map(|(name, value)| [name, value.to_string()]))
+    print::table(
+        ["LIMIT", "VALUE"],
+        limits.into_iter().map(|(name, value)| [name, value.to_string()]),
+    )
 }
 
 /// Parses the value of the limit `name`. A bare number is in the limit's own unit, which is milliseconds for durations.

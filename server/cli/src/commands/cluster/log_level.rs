@@ -50,7 +50,10 @@ enum LevelChoice {
 
 pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<(), Failure> {
     if !(Duration::from_secs(1)..=Duration::from_secs(24 * 3600)).contains(&duration) {
-        return Err(Failure::Usage(format!("--for must be between 1s and 24h, got {}", brief(duration))));
+        return Err(Failure::Usage(format!(
+            "--for must be between 1s and 24h, got {}",
+            brief(duration)
+        )));
     }
     let name = format!("{level:?}").to_lowercase();
     let (level, result) = match level {
@@ -58,8 +61,9 @@ pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<
         _ => (name.clone(), format!("log level is {name} for {}", brief(duration))),
     };
     let request = SetLogLevelRequest { level, duration_ms: duration.as_millis() as i64 };
-    let call =
-        async |channel| AdminClient::new(channel).set_log_level(request.clone()).await.map_err(explain);
+    let call = async |channel| {
+        AdminClient::new(channel).set_log_level(request.clone()).await.map_err(explain)
+    };
     let responses = calls::each(target, call).await;
     if responses.iter().all(|(_, response)| response.is_err()) {
         return calls::successful_responses(responses).map(drop);
@@ -73,9 +77,9 @@ pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<
                 print::line(format_args!("{}: {result}", response.node_name))?;
                 changed.push(response.node_name);
             }
-            Err(failure) => {
-                print::aside(format_args!("warning: failed to change the log level of {endpoint}: {failure}"))
-            }
+            Err(failure) => print::aside(format_args!(
+                "warning: failed to change the log level of {endpoint}: {failure}"
+            )),
         }
     }
     Ok(())

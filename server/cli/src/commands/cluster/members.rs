@@ -118,7 +118,9 @@ fn awaited(change: &Change, view: &StatusResponse) -> String {
     }
     let is_new = |member: &&MemberStatus| matches!(change, Change::Replace(ReplaceMember { new, .. }) if [&member.name, &member.id.to_string()].contains(&new));
     match view.members.iter().filter(is_new).find(|member| member.role == "learner") {
-        Some(MemberStatus { name, state, .. }) if state != "alive" => format!("{name}, which is {state}"),
+        Some(MemberStatus { name, state, .. }) if state != "alive" => {
+            format!("{name}, which is {state}")
+        }
         Some(MemberStatus { name, lag: Some(lag @ 1..), .. }) => {
             format!("{name} to catch up with the leader ({lag} log entries behind)")
         }
@@ -128,15 +130,19 @@ fn awaited(change: &Change, view: &StatusResponse) -> String {
 }
 
 /// Sends a cluster change to any server, which forwards it to the leader. Retries are safe, because changes are idempotent.
-pub async fn request_change(change: Change, force: bool, target: &Target) -> Result<String, Failure> {
+pub async fn request_change(
+    change: Change,
+    force: bool,
+    target: &Target,
+) -> Result<String, Failure> {
     let request = ChangeMembersRequest { change: Some(change), force };
     let response = calls::lasting(target, CHANGE_WAIT, async |mut attempt| {
         let request = attempt.request(request.clone());
         attempt.admin.change_members(request).await
     });
-    let response = response
-        .await
-        .map_err(|why| why.into_failure("the change may have been applied; check with `raftlock members`"))?;
+    let response = response.await.map_err(|why| {
+        why.into_failure("the change may have been applied; check with `raftlock members`")
+    })?;
     Ok(response.message)
 }
 
@@ -144,7 +150,9 @@ async fn show(args: &Args, target: &Target) -> Result<(), Failure> {
     let mut view = best_view(target).await?;
     view.members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     if args.json {
-        return print::json(&Value::Array(view.members.iter().map(status::member_as_json).collect()));
+        return print::json(&Value::Array(
+            view.members.iter().map(status::member_as_json).collect(),
+        ));
     }
     if view.members.is_empty() {
         return print::line("No members: the server has not joined a cluster yet");
@@ -178,7 +186,8 @@ fn is_leaders(view: &StatusResponse) -> bool {
 }
 
 fn row(member: &MemberStatus) -> [String; 9] {
-    let contact = member.last_contact_ms.map(|ms| format!("{} ago", brief(Duration::from_millis(ms))));
+    let contact =
+        member.last_contact_ms.map(|ms| format!("{} ago", brief(Duration::from_millis(ms))));
     [
         member.name.clone(),
         member.id.to_string(),
@@ -201,8 +210,14 @@ mod tests {
         let replace = Change::Replace(ReplaceMember { old: "n3".into(), new: "4".into() });
         let view = |state: &str| {
             let (name, role, state) = ("n4".into(), "learner".into(), state.into());
-            let members =
-                vec![MemberStatus { id: 4, name, role, state, lag: Some(900), ..Default::default() }];
+            let members = vec![MemberStatus {
+                id: 4,
+                name,
+                role,
+                state,
+                lag: Some(900),
+                ..Default::default()
+            }];
             StatusResponse { ready: true, leader_name: "n1".into(), members, ..Default::default() }
         };
         assert_eq!(
@@ -210,7 +225,10 @@ mod tests {
             "n4 to catch up with the leader (900 log entries behind)"
         );
         assert_eq!(awaited(&replace, &view("dead")), "n4, which is dead");
-        assert_eq!(awaited(&Change::Voters(5), &view("alive")), "the leader, n1, to complete the change");
+        assert_eq!(
+            awaited(&Change::Voters(5), &view("alive")),
+            "the leader, n1, to complete the change"
+        );
         assert_eq!(awaited(&replace, &StatusResponse::default()), "a leader with a quorum");
     }
 }

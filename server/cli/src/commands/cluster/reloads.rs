@@ -6,8 +6,10 @@ use super::status::ServerStatus;
 
 /// What a failed reload means while the server keeps running.
 pub fn warning(failure: &ReloadFailure) -> String {
-    let problem =
-        format!("cannot load {}, and keeps using the last valid version, if any", described(failure));
+    let problem = format!(
+        "cannot load {}, and keeps using the last valid version, if any",
+        described(failure)
+    );
     if failure.prevents_start {
         format!(
             "{problem}. The server would fail to restart: see its log for the cause, and fix the file in \

@@ -23,7 +23,9 @@ const VOTERS_MIN: usize = 3;
 pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<ServerStatus> {
     tokio::time::sleep(Duration::from_secs(2)).await;
     // An endpoint that was allowed to be down would only time out again, so repeat its error.
-    let error = |(name, response): &ServerStatus| Some((name.clone(), response.as_ref().err()?.to_string()));
+    let error = |(name, response): &ServerStatus| {
+        Some((name.clone(), response.as_ref().err()?.to_string()))
+    };
     let (down, dial) = (Vec::from_iter(earlier.iter().filter_map(error)), target.environment.dial);
     target.environment.dial =
         Arc::new(move |to| match down.iter().find(|(name, _)| *name == endpoint(&to)) {
@@ -64,8 +66,9 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
     let others = voters
         .iter()
         .filter(|voter| first != Some(&voter.name) && (needs_slow || voter.disk_problem != "slow"));
-    objections
-        .extend(others.filter_map(|voter| Some(format!("voter {} {}", voter.name, disks::problem(voter)?))));
+    objections.extend(
+        others.filter_map(|voter| Some(format!("voter {} {}", voter.name, disks::problem(voter)?))),
+    );
     if voters.len() < VOTERS_MIN {
         let count = voters.len();
         objections.push(format!(
@@ -78,7 +81,10 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
 
 /// The status of the ready server with the most up-to-date view of the membership.
 pub fn newest_view(statuses: &[ServerStatus]) -> Option<&StatusResponse> {
-    let ready = statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).filter(|view| view.ready);
+    let ready = statuses
+        .iter()
+        .filter_map(|(_, response)| response.as_ref().ok())
+        .filter(|view| view.ready);
     ready.max_by_key(|view| (view.term, is_from(view, view.leader_id), view.last_log_index))
 }
 
@@ -136,8 +142,12 @@ fn objection(
     }
 
     match own {
-        Some(own) if !is_healthy(own) => Some(format!("voter {name} is not ready: {}", in_words(own))),
-        _ if state == "dead" => Some(format!("voter {name} is not ready: it is down; restart or replace it")),
+        Some(own) if !is_healthy(own) => {
+            Some(format!("voter {name} is not ready: {}", in_words(own)))
+        }
+        _ if state == "dead" => {
+            Some(format!("voter {name} is not ready: it is down; restart or replace it"))
+        }
         Some(_) => lag
             .filter(|lag| *lag > LAG_MAX)
             .map(|lag| format!("voter {name} is not ready: it is {lag} log entries behind")),
@@ -149,11 +159,16 @@ fn objection(
 
 /// Returns an objection if other voters see `voter` as dead. It is not enough that the leader reaches every voter: when the
 /// leader restarts, the others must reach each other to elect its successor.
-fn broken_links(voter: &MemberStatus, voters: &[&MemberStatus], statuses: &[ServerStatus]) -> Option<String> {
+fn broken_links(
+    voter: &MemberStatus,
+    voters: &[&MemberStatus],
+    statuses: &[ServerStatus],
+) -> Option<String> {
     let misses_voter = |other: &MemberStatus| {
         let views = statuses.iter().filter_map(|(_, response)| response.as_ref().ok());
-        let mut seen =
-            views.filter(|view| view.ready && is_from(view, other.id)).flat_map(|view| &view.members);
+        let mut seen = views
+            .filter(|view| view.ready && is_from(view, other.id))
+            .flat_map(|view| &view.members);
         seen.any(|member| member.id == voter.id && member.state == "dead")
     };
     let others: Vec<&str> =
@@ -198,7 +213,10 @@ mod tests {
         };
         let ask = |word: &str| {
             let mut status = StatusResponse {
-                node: Some(NodeStatus { id: word[..1].parse().expect("a digit"), ..Default::default() }),
+                node: Some(NodeStatus {
+                    id: word[..1].parse().expect("a digit"),
+                    ..Default::default()
+                }),
                 cluster_id: "c".to_owned(),
                 leader_id: 1,
                 ready: !word.ends_with('?'),
@@ -209,13 +227,18 @@ mod tests {
                 status.members[word[..1].parse::<usize>().expect("a digit") - 1].disk_problem =
                     "stalled".to_owned();
             }
-            for missed in
-                status.members.iter_mut().filter(|member| word.ends_with(&format!("x{}", member.id)))
+            for missed in status
+                .members
+                .iter_mut()
+                .filter(|member| word.ends_with(&format!("x{}", member.id)))
             {
                 missed.state = "dead".to_owned();
             }
-            let response =
-                if word.ends_with('!') { Err(Failure::NoLeader("refused".to_owned())) } else { Ok(status) };
+            let response = if word.ends_with('!') {
+                Err(Failure::NoLeader("refused".to_owned()))
+            } else {
+                Ok(status)
+            };
             (format!("n{0}:1 (10.0.0.{0}:1)", &word[..1]), response)
         };
         objections(&endpoints.split(' ').map(ask).collect::<Vec<_>>(), first).join("\n")
@@ -237,7 +260,10 @@ mod tests {
             ("v1 v2 v3-", "1 2 3"),
         ] {
             let text = check(members, endpoints);
-            assert!(text.starts_with("voter n3 is not ready") && !text.contains('\n'), "{members}: {text}");
+            assert!(
+                text.starts_with("voter n3 is not ready") && !text.contains('\n'),
+                "{members}: {text}"
+            );
         }
     }
 
@@ -245,7 +271,8 @@ mod tests {
     fn a_broken_link_between_voters_is_named_although_the_leader_reaches_both() {
         let text = check("v1 v2 v3", "1 2x3 3x2");
         assert!(
-            text.contains("n2 is unreachable from n3") && text.contains("n3 is unreachable from n2"),
+            text.contains("n2 is unreachable from n3")
+                && text.contains("n3 is unreachable from n2"),
             "{text}"
         );
         assert!(check("v1 v2 v3", "1 2x3 3").starts_with("voter n3 is unreachable from n2;"));
@@ -280,7 +307,8 @@ mod tests {
 
     #[test]
     fn the_view_of_a_deposed_leader_is_ignored() {
-        let status = |term| (String::new(), Ok(StatusResponse { ready: true, term, ..Default::default() }));
+        let status =
+            |term| (String::new(), Ok(StatusResponse { ready: true, term, ..Default::default() }));
         assert_eq!(newest_view(&[status(1), status(2)]).map(|view| view.term), Some(2));
     }
 

@@ -48,8 +48,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     if !args.json {
         print::facts(facts(&responses))?;
-        for (address, why) in
-            statuses.iter().filter_map(|(address, response)| Some((address, response.as_ref().err()?)))
+        for (address, why) in statuses
+            .iter()
+            .filter_map(|(address, response)| Some((address, response.as_ref().err()?)))
         {
             print::line(format_args!("{address}: unreachable: {why}"))?;
         }
@@ -61,9 +62,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 pub fn split_brain(statuses: &[ServerStatus]) -> Option<String> {
     let responses =
         statuses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
-    let bootstrapped: Vec<_> = responses.filter(|(_, status)| !status.cluster_id.is_empty()).collect();
+    let bootstrapped: Vec<_> =
+        responses.filter(|(_, status)| !status.cluster_id.is_empty()).collect();
     let (first, one) = bootstrapped.first()?;
-    if let Some((other, _)) = bootstrapped.iter().find(|(_, status)| status.cluster_id != one.cluster_id) {
+    if let Some((other, _)) =
+        bootstrapped.iter().find(|(_, status)| status.cluster_id != one.cluster_id)
+    {
         return Some(format!(
             "--endpoints: {first} and {other} belong to different clusters and can grant the same lock twice"
         ));
@@ -94,9 +98,9 @@ pub fn no_status_failure(statuses: &[ServerStatus]) -> Failure {
     if let Some(denied) = not_allowed(statuses) {
         return denied;
     }
-    let reasons = statuses
-        .iter()
-        .filter_map(|(address, response)| Some(format!("\n  {address}: {}", response.as_ref().err()?)));
+    let reasons = statuses.iter().filter_map(|(address, response)| {
+        Some(format!("\n  {address}: {}", response.as_ref().err()?))
+    });
     Failure::NoLeader(format!("no server responded{}", reasons.collect::<String>()))
 }
 
@@ -158,7 +162,11 @@ fn members(status: &StatusResponse) -> String {
 
 fn table(status: &StatusResponse) -> String {
     let max = status.limits.get("table_bytes_max").copied().unwrap_or_default();
-    if max == 0 { "-".to_owned() } else { format!("{} of {} MiB", status.table_bytes >> 20, max >> 20) }
+    if max == 0 {
+        "-".to_owned()
+    } else {
+        format!("{} of {} MiB", status.table_bytes >> 20, max >> 20)
+    }
 }
 
 /// Describes the state machine version. If an upgrade is pending, adds when it will happen, or which members delay it because
@@ -166,14 +174,17 @@ fn table(status: &StatusResponse) -> String {
 fn state_machine_version(status: &StatusResponse) -> String {
     let newest = status.members.iter().map(|member| member.rules).max().unwrap_or_default();
     let is_missing = |member: &&MemberStatus| member.rules < newest || member.state == "dead";
-    let missing: Vec<&str> = status.members.iter().filter(is_missing).map(|member| &*member.name).collect();
+    let missing: Vec<&str> =
+        status.members.iter().filter(is_missing).map(|member| &*member.name).collect();
     match newest > status.rules {
         false => status.rules.to_string(),
         true if missing.is_empty() => {
             let left = print::brief(Duration::from_millis(status.rules_next_in_ms));
             format!("{} (upgrades to {newest} in {left})", status.rules)
         }
-        true => format!("{} (upgrade to {newest} is waiting for {})", status.rules, missing.join(", ")),
+        true => {
+            format!("{} (upgrade to {newest} is waiting for {})", status.rules, missing.join(", "))
+        }
     }
 }
 

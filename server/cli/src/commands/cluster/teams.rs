@@ -41,7 +41,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let (after, busiest) = (totals(&reports), most_streams(&reports));
     let seconds = (clock.monotonic() - began).as_secs_f64();
     let mut principals: Vec<TeamUsage> = after.into_values().collect();
-    principals.sort_by(|one, other| other.bytes.cmp(&one.bytes).then_with(|| one.name.cmp(&other.name)));
+    principals
+        .sort_by(|one, other| other.bytes.cmp(&one.bytes).then_with(|| one.name.cmp(&other.name)));
     if args.json {
         return print::json(&Value::Array(
             principals.iter().map(|principal| json::as_json("TeamUsage", principal)).collect(),
@@ -49,7 +50,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     let rows = principals.iter().map(|principal| {
         let requests = principal.requests
-            - before.get(&principal.name).map_or(0, |principal| principal.requests).min(principal.requests);
+            - before
+                .get(&principal.name)
+                .map_or(0, |principal| principal.requests)
+                .min(principal.requests);
         [
             if principal.name.is_empty() { "-".to_owned() } else { principal.name.clone() },
             of(principal.locks, principal.locks_max),
@@ -65,7 +69,16 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         ]
     });
     print::table(
-        ["TEAM", "LOCKS", "WAITING", "MEMORY", "STREAMS", "REQUESTS/S", "REFUSED", "CERTIFICATE ENDS"],
+        [
+            "TEAM",
+            "LOCKS",
+            "WAITING",
+            "MEMORY",
+            "STREAMS",
+            "REQUESTS/S",
+            "REFUSED",
+            "CERTIFICATE ENDS",
+        ],
         rows,
     )
 }
@@ -87,13 +100,20 @@ fn certificate(end: i64) -> String {
 /// Returns one usage report for each principal from each server.
 pub async fn ask_each(target: &Target) -> Result<Vec<TeamUsage>, Failure> {
     let results =
-        calls::each(target, async |channel| AdminClient::new(channel).teams(TeamsRequest {}).await).await;
-    Ok(calls::successful_responses(results)?.into_iter().flat_map(|response| response.teams).collect())
+        calls::each(target, async |channel| AdminClient::new(channel).teams(TeamsRequest {}).await)
+            .await;
+    Ok(calls::successful_responses(results)?
+        .into_iter()
+        .flat_map(|response| response.teams)
+        .collect())
 }
 
 /// The STREAMS cell. The quota applies per server, so it is compared with the count on the busiest server, not with the total.
 fn streams(total: &TeamUsage, busiest: &BTreeMap<&str, u64>) -> String {
-    of(if total.streams_max > 0 { busiest[total.name.as_str()] } else { total.streams }, total.streams_max)
+    of(
+        if total.streams_max > 0 { busiest[total.name.as_str()] } else { total.streams },
+        total.streams_max,
+    )
 }
 
 /// Each principal's highest stream count on any one server.
@@ -117,7 +137,8 @@ fn totals(reports: &[TeamUsage]) -> BTreeMap<String, TeamUsage> {
         sum.streams += principal.streams;
         sum.requests += principal.requests;
         sum.refused += principal.refused;
-        if sum.certificate_end == 0 || (1..sum.certificate_end).contains(&principal.certificate_end) {
+        if sum.certificate_end == 0 || (1..sum.certificate_end).contains(&principal.certificate_end)
+        {
             sum.certificate_end = principal.certificate_end;
         }
     }

@@ -7,7 +7,8 @@ const RECOMMENDED_VOTERS: [usize; 2] = [5, 3];
 
 /// Returns a note if the cluster has spare learners, which its operator may mistake for voters.
 pub fn note(view: &StatusResponse) -> Option<String> {
-    let voters: Vec<&MemberStatus> = view.members.iter().filter(|member| member.role == "voter").collect();
+    let voters: Vec<&MemberStatus> =
+        view.members.iter().filter(|member| member.role == "voter").collect();
 
     // A learner with a voter's name is that voter on a new disk, and is about to replace it.
     let is_spare = |member: &&MemberStatus| {
@@ -24,10 +25,12 @@ pub fn note(view: &StatusResponse) -> Option<String> {
         counted(tolerated(voters.len()), "failure"),
         counted(voters.len(), "voter"),
     );
-    match RECOMMENDED_VOTERS.into_iter().find(|count| (voters.len() + 1..=servers).contains(count)) {
-        Some(count) => {
-            Some(format!("{note}; to tolerate {}, run `raftlock members voters {count}`", tolerated(count)))
-        }
+    match RECOMMENDED_VOTERS.into_iter().find(|count| (voters.len() + 1..=servers).contains(count))
+    {
+        Some(count) => Some(format!(
+            "{note}; to tolerate {}, run `raftlock members voters {count}`",
+            tolerated(count)
+        )),
         None => Some(note),
     }
 }

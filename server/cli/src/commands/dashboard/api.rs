@@ -31,13 +31,18 @@ impl DashboardApi<'_> {
     /// Handles the API method named `call`. Returns `None` if there is no such method.
     pub async fn handle(&self, call: &str, params: &Value) -> Option<Result<Value, Failure>> {
         let text = |field: &str| params[field].as_str().unwrap_or_default().to_owned();
-        let token = || params["token"].as_u64().or_else(|| text("token").parse().ok()).unwrap_or_default();
+        let token =
+            || params["token"].as_u64().or_else(|| text("token").parse().ok()).unwrap_or_default();
         let response = match call {
             "overview" => Ok(self.overview(text("prefix")).await),
             "list" => {
                 let (prefix, page_token) = (text("prefix"), text("page_token"));
-                let request =
-                    ListLocksRequest { prefix, page_token, page_size: PAGE_SIZE, ..Default::default() };
+                let request = ListLocksRequest {
+                    prefix,
+                    page_token,
+                    page_size: PAGE_SIZE,
+                    ..Default::default()
+                };
                 let page = list::page(&request, self.target).await;
                 page.map(|page| as_json("ListLocksResponse", &page))
             }
@@ -45,7 +50,9 @@ impl DashboardApi<'_> {
             "deadlocks" => self.deadlocks(text("prefix")).await,
             "history" => lock_history::of_lock(text("name"), self.target).await,
             "lost" => lock_history::lost(text("prefix"), self.target).await,
-            "quotas" => teams::ask_each(self.target).await.map(|reports| quotas::nearly_used(&reports)),
+            "quotas" => {
+                teams::ask_each(self.target).await.map(|reports| quotas::nearly_used(&reports))
+            }
             "revoke" if self.read_only => Err(Failure::NotAllowed(
                 "cannot revoke: the dashboard was started with --read-only".to_owned(),
             )),
@@ -58,7 +65,8 @@ impl DashboardApi<'_> {
                     at_once: params["at_once"].as_bool().unwrap_or_default(),
                 };
                 let revoked = call::ask(request, "", self.target).await;
-                let revoked = revoked.map_err(|reason| reason.into_failure("the lock may have been revoked"));
+                let revoked =
+                    revoked.map_err(|reason| reason.into_failure("the lock may have been revoked"));
                 revoked.map(|response| as_json("RevokeResponse", &response))
             }
             _ => return None,
@@ -71,8 +79,9 @@ impl DashboardApi<'_> {
         let request = GetLockRequest { resource_id, ..Default::default() };
         let mut lock = get::ask(request.clone(), self.target).await?;
         if lock.holders.last().is_some_and(|last| last.fencing_token < fencing_token) {
-            lock.holders
-                .extend(get::ask(GetLockRequest { fencing_token, ..request }, self.target).await?.holders);
+            lock.holders.extend(
+                get::ask(GetLockRequest { fencing_token, ..request }, self.target).await?.holders,
+            );
         }
         Ok(as_json("GetLockResponse", &lock))
     }
@@ -87,15 +96,22 @@ impl DashboardApi<'_> {
 
     /// The status of the servers, and the locks that have waiters. If either query fails, the result still contains the other.
     async fn overview(&self, prefix: String) -> Value {
-        let request =
-            ListLocksRequest { prefix, waited_for: true, page_size: WAITED_FOR_MAX, ..Default::default() };
-        let (servers, locks) = tokio::join!(status::ask_all(self.target), list::page(&request, self.target));
+        let request = ListLocksRequest {
+            prefix,
+            waited_for: true,
+            page_size: WAITED_FOR_MAX,
+            ..Default::default()
+        };
+        let (servers, locks) =
+            tokio::join!(status::ask_all(self.target), list::page(&request, self.target));
         let servers: Vec<Value> = servers
             .iter()
             .map(|(endpoint, response)| {
                 let mut server = match response {
                     Ok(status) => as_json("StatusResponse", status),
-                    Err(Failure::NotAllowed(why)) => json!({ "error": "permission_denied", "message": why }),
+                    Err(Failure::NotAllowed(why)) => {
+                        json!({ "error": "permission_denied", "message": why })
+                    }
                     Err(why) if why.to_string().contains("refused") => json!({ "error": "gone" }),
                     Err(_) => json!({ "error": "frozen" }),
                 };
@@ -132,7 +148,9 @@ impl DashboardApi<'_> {
 fn for_javascript(value: Value) -> Value {
     const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
     match value {
-        Value::Number(number) if number.as_u64() > Some(SAFE_INTEGER_MAX) => json!(number.to_string()),
+        Value::Number(number) if number.as_u64() > Some(SAFE_INTEGER_MAX) => {
+            json!(number.to_string())
+        }
         Value::Object(fields) => {
             fields.into_iter().map(|(key, value)| (key, for_javascript(value))).collect()
         }
@@ -145,8 +163,10 @@ fn for_javascript(value: Value) -> Value {
 /// seconds.
 fn row(lock: &LockSummary) -> Value {
     let owner = |owner: &str| json!({ "owner": owner });
-    let holder =
-        lock.holders.iter().find(|holder| holder.fencing_token == lock.fencing_token && !holder.done);
+    let holder = lock
+        .holders
+        .iter()
+        .find(|holder| holder.fencing_token == lock.fencing_token && !holder.done);
     json!({
         "ttl_ms": holder.map_or(0, |holder| holder.ttl_ms), "remaining_ms": lock.remaining_ms,
         "name": lock.resource_id, "owner": lock.owner, "fencing_token": lock.fencing_token, "revoked": lock.revoked,
@@ -169,7 +189,7 @@ fn deadlock(cycle: &[WaitLink<'_>]) -> Value {
         })
     };
     let locks: Value = cycle.iter().take(CYCLE_LOCKS_MAX).map(lock).collect();
-    let revoke =
-        newest_hold(cycle).map(|(name, holder)| json!({ "name": name, "token": holder.fencing_token }));
+    let revoke = newest_hold(cycle)
+        .map(|(name, holder)| json!({ "name": name, "token": holder.fencing_token }));
     json!({ "size": cycle.len(), "locks": locks, "revoke": revoke })
 }

@@ -28,7 +28,8 @@ pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
         // The servers would interpret an empty name as all locks.
         return Err(Failure::Usage("the lock name must not be empty".to_owned()));
     }
-    let request = HistoryRequest { resource_id: name, most: OF_LOCK_MAX as u32, ..Default::default() };
+    let request =
+        HistoryRequest { resource_id: name, most: OF_LOCK_MAX as u32, ..Default::default() };
     let responses = calls::successful_responses(history::ask_each(&request, target).await)?;
     let holds = history::merged(&responses, OF_LOCK_MAX);
     let responses = history::most_complete(responses);
@@ -44,8 +45,13 @@ pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
 /// The grants that expired or were revoked in the last hour.
 pub async fn lost(prefix: String, target: &Target) -> Result<Value, Failure> {
     let since_ms = print::unix_ms() - HOUR_MS;
-    let request =
-        HistoryRequest { prefix, since_ms, most: SEARCHED_MAX, only_lost: true, ..Default::default() };
+    let request = HistoryRequest {
+        prefix,
+        since_ms,
+        most: SEARCHED_MAX,
+        only_lost: true,
+        ..Default::default()
+    };
     let responses = calls::successful_responses(history::ask_each(&request, target).await)?;
     Ok(lost_among(&responses, since_ms))
 }
@@ -106,12 +112,14 @@ mod tests {
 
     #[test]
     fn partial_coverage_of_the_hour_is_reported() {
-        let busy = HistoryResponse { more: true, ..server(&[(50, End::Released), (40, End::Done)]) };
+        let busy =
+            HistoryResponse { more: true, ..server(&[(50, End::Released), (40, End::Done)]) };
         let young = HistoryResponse { reaches_back_ms: 30, ..server(&[]) };
         let both = [busy, young];
         assert_eq!(lost_among(&both[..1], 10)["only_since_ms"], 40);
         assert_eq!(lost_among(&both, 10)["only_since_ms"], 30);
-        let late = HistoryResponse { gaps: vec![TimeSpan { from_ms: 15, to_ms: 20 }], ..server(&[]) };
+        let late =
+            HistoryResponse { gaps: vec![TimeSpan { from_ms: 15, to_ms: 20 }], ..server(&[]) };
         assert_eq!(lost_among(&[late], 10)["only_since_ms"], 20);
     }
 }

@@ -106,11 +106,19 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 }
 
 /// Serves the dashboard with `addition`, until the future is dropped.
-pub async fn serve_with(addition: PageAddition<'_>, port: u16, target: &Target) -> Result<(), Failure> {
+pub async fn serve_with(
+    addition: PageAddition<'_>,
+    port: u16,
+    target: &Target,
+) -> Result<(), Failure> {
     serve(port, DashboardApi { target, read_only: false }, Some(addition)).await
 }
 
-async fn serve(port: u16, api: DashboardApi<'_>, addition: Option<PageAddition<'_>>) -> Result<(), Failure> {
+async fn serve(
+    port: u16,
+    api: DashboardApi<'_>,
+    addition: Option<PageAddition<'_>>,
+) -> Result<(), Failure> {
     let failed = |error: std::io::Error| Failure::Other(format!("--page-port {port}: {error}"));
     let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
@@ -123,7 +131,9 @@ async fn serve(port: u16, api: DashboardApi<'_>, addition: Option<PageAddition<'
     let key: String = rand::random::<[u8; 24]>().iter().map(|byte| format!("{byte:02x}")).collect();
     print::line(match addition {
         Some(_) => "Started three servers and three workers. Open this URL in your browser:",
-        None => "Open this URL in your browser. Keep it private: it grants access with your permissions.",
+        None => {
+            "Open this URL in your browser. Keep it private: it grants access with your permissions."
+        }
     })?;
     print::line(format_args!("  http://{address}/#key={key}"))?;
     print::line("Press Ctrl-C to stop.")?;
@@ -151,7 +161,10 @@ struct DashboardServer<'a> {
 }
 
 impl DashboardServer<'_> {
-    async fn handle(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+    async fn handle(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<Response<Full<Bytes>>, Infallible> {
         let (status, kind, body) = match *request.method() {
             Method::GET if is_loopback_host(request.headers()) => {
                 file(request.uri().path(), self.addition.as_ref())
@@ -169,15 +182,18 @@ impl DashboardServer<'_> {
         *response.status_mut() = status;
         let kind = [("content-type", kind)];
         for (name, value) in HEADERS.into_iter().chain(kind) {
-            response.headers_mut().insert(HeaderName::from_static(name), value.parse().expect("ASCII"));
+            response
+                .headers_mut()
+                .insert(HeaderName::from_static(name), value.parse().expect("ASCII"));
         }
         Ok(response)
     }
 
     /// Authenticates and executes one API call.
     async fn call(&self, request: Request<Incoming>) -> (StatusCode, Value) {
-        let reject =
-            |status, code: &str, message: &str| (status, json!({ "code": code, "message": message }));
+        let reject = |status, code: &str, message: &str| {
+            (status, json!({ "code": code, "message": message }))
+        };
         let headers = request.headers();
         let is_json = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
         if request.method() != Method::POST
@@ -185,7 +201,11 @@ impl DashboardServer<'_> {
             || !is_loopback_host(headers)
             || !is_same_origin(headers)
         {
-            return reject(StatusCode::FORBIDDEN, "foreign", "the request did not come from the dashboard");
+            return reject(
+                StatusCode::FORBIDDEN,
+                "foreign",
+                "the request did not come from the dashboard",
+            );
         }
         let shown = headers.get(AUTHORIZATION).map_or(&b""[..], |shown| shown.as_bytes());
         if !constant_time_eq(shown, format!("Bearer {}", self.key).as_bytes()) {
@@ -194,7 +214,11 @@ impl DashboardServer<'_> {
         let path = request.uri().path().to_owned();
         let body = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect();
         let Ok(Ok(body)) = tokio::time::timeout(REQUEST_LIMIT, body).await else {
-            return reject(StatusCode::BAD_REQUEST, "body", "the request body is too large or timed out");
+            return reject(
+                StatusCode::BAD_REQUEST,
+                "body",
+                "the request body is too large or timed out",
+            );
         };
         let Ok(params) = serde_json::from_slice(&body.to_bytes()) else {
             return reject(StatusCode::BAD_REQUEST, "body", "the request body is not valid JSON");
@@ -222,7 +246,8 @@ impl DashboardServer<'_> {
 /// so checking the name is enough, and any port is allowed.
 fn is_loopback_host(headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let is_port = |rest: &str| rest.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());
+    let is_port =
+        |rest: &str| rest.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());
     let mut rests =
         ["127.0.0.1", "[::1]", "localhost"].into_iter().filter_map(|name| host.strip_prefix(name));
     rests.any(|rest| rest.is_empty() || is_port(rest))
@@ -237,7 +262,8 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
 
 /// Compares in constant time, so that timing does not reveal how much of a key is correct.
 fn constant_time_eq(shown: &[u8], wanted: &[u8]) -> bool {
-    shown.len() == wanted.len() && shown.iter().zip(wanted).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
+    shown.len() == wanted.len()
+        && shown.iter().zip(wanted).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
 }
 
 fn file(path: &str, addition: Option<&PageAddition<'_>>) -> (StatusCode, &'static str, String) {

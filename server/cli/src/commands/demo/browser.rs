@@ -19,7 +19,11 @@ const WORKERS: [&str; 3] = ["worker-1", "worker-2", "worker-3"];
 const DOWN: Duration = Duration::from_secs(6);
 
 /// Runs the interactive demo until `stop` completes.
-pub async fn show(port: u16, directory: &Path, stop: impl Future<Output = ()>) -> Result<(), Failure> {
+pub async fn show(
+    port: u16,
+    directory: &Path,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Failure> {
     let mut servers = DemoServers::start(directory).await?;
     let outcome = tokio::select! {
         outcome = play(port, &mut servers) => outcome,
@@ -58,7 +62,8 @@ async fn kill_leaders(servers: &mut DemoServers, scene: &DemoScene) -> Result<()
         ));
         let successor = servers.leader().await?;
         scene.narrate(format!("The other two servers elected {successor}, which already had a replica of the lock and its queue."));
-        if let Some(AccountWrite { worker, token }) = scene.write_after(scene.highest_token()).await {
+        if let Some(AccountWrite { worker, token }) = scene.write_after(scene.highest_token()).await
+        {
             scene.narrate(format!(
                 "The workers continued taking turns. {worker} was next, with fencing token {}.",
                 short(token)
@@ -76,7 +81,8 @@ async fn kill_leaders(servers: &mut DemoServers, scene: &DemoScene) -> Result<()
 /// meant for another cluster.
 fn target_of(endpoints: Vec<String>) -> Target {
     let defaults = Target::augment_args(Command::new("demo")).get_matches_from(["demo"]);
-    let mut target = Target::from_arg_matches(&defaults).expect("no flag is required").with(endpoints);
+    let mut target =
+        Target::from_arg_matches(&defaults).expect("no flag is required").with(endpoints);
     target.is_named = true;
     target
 }

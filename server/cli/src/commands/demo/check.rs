@@ -63,7 +63,10 @@ mod tests {
     #[test]
     fn consecutive_holds_pass_regardless_of_recording_order() {
         let found = check(&[hold("a", 3, 5, 9), hold("a", 1, 0, 5), hold("b", 2, 1, 9)]);
-        assert_eq!(found, Ok(Findings { grants: 3, locks: 2, longest_pause: Duration::from_secs(4) }));
+        assert_eq!(
+            found,
+            Ok(Findings { grants: 3, locks: 2, longest_pause: Duration::from_secs(4) })
+        );
     }
 
     #[test]
@@ -74,8 +77,8 @@ mod tests {
 
     #[test]
     fn a_decreasing_fencing_token_fails_the_check() {
-        let error =
-            check(&[hold("a", 2, 0, 1), hold("a", 1, 2, 3)]).expect_err("the fencing token decreases");
+        let error = check(&[hold("a", 2, 0, 1), hold("a", 1, 2, 3)])
+            .expect_err("the fencing token decreases");
         assert_eq!(error, "w1 acquired a with fencing token 1 after w2 had 2");
     }
 

@@ -91,7 +91,10 @@ pub fn execute(args: Args) -> Result<(), Failure> {
 
 async fn play(args: Args, directory: &Path) -> Result<(), Failure> {
     let (workers, time) = (args.workers, Duration::from_secs(args.seconds));
-    print::line(format_args!("Starting three servers in one process, with data in {}", directory.display()))?;
+    print::line(format_args!(
+        "Starting three servers in one process, with data in {}",
+        directory.display()
+    ))?;
     let mut servers = DemoServers::start(directory).await?;
     let state = Arc::new(DemoState::default());
     state.say(format_args!("{} is the leader", servers.leader().await?))?;
@@ -119,8 +122,8 @@ async fn play(args: Args, directory: &Path) -> Result<(), Failure> {
 }
 
 fn report(holds: &[Hold]) -> Result<(), Failure> {
-    let found =
-        check::check(holds).map_err(|broken| Failure::Other(format!("verification failed: {broken}")))?;
+    let found = check::check(holds)
+        .map_err(|broken| Failure::Other(format!("verification failed: {broken}")))?;
     print::line("")?;
     print::line(format_args!(
         "{} grants across {} locks, with one leader crash.",
@@ -128,7 +131,10 @@ fn report(holds: &[Hold]) -> Result<(), Failure> {
     ))?;
     print::line(format_args!("  no lock had two holders at once  ok"))?;
     print::line(format_args!("  fencing tokens always increased  ok"))?;
-    print::line(format_args!("  longest gap between grants       {}", print::brief(found.longest_pause)))?;
+    print::line(format_args!(
+        "  longest gap between grants       {}",
+        print::brief(found.longest_pause)
+    ))?;
     print::line("")?;
     print::line("To inject failures yourself, in the browser: raftlock demo --page")
 }

@@ -104,10 +104,9 @@ impl DemoScene {
     /// Cancel safe.
     pub async fn pressed(&self, button: Button) {
         let mut changes = self.0.subscribe();
-        while !self
-            .0
-            .send_if_modified(|state| state.button == Some(button) && std::mem::take(&mut state.is_pending))
-        {
+        while !self.0.send_if_modified(|state| {
+            state.button == Some(button) && std::mem::take(&mut state.is_pending)
+        }) {
             changes.changed().await.expect("the sender is in `self`");
         }
     }

@@ -28,7 +28,8 @@ pub struct DemoServers {
 impl DemoServers {
     pub async fn start(directory: &Path) -> Result<DemoServers, Failure> {
         let ports = free_ports(2 * NAMES.len())?;
-        let mut servers = DemoServers { running: BTreeMap::new(), directory: directory.to_owned(), ports };
+        let mut servers =
+            DemoServers { running: BTreeMap::new(), directory: directory.to_owned(), ports };
         servers.start_missing().await?;
         Ok(servers)
     }
@@ -49,7 +50,8 @@ impl DemoServers {
             config.allow_volatile_data = true;
             config.ballast_bytes = 0;
             let started = Node::start(config, Environment::default()).await;
-            let server = started.map_err(|error| Failure::Other(format!("{name}: {}", chain(&error))))?;
+            let server =
+                started.map_err(|error| Failure::Other(format!("{name}: {}", chain(&error))))?;
             self.running.insert(name.to_owned(), server);
         }
         Ok(())
@@ -65,7 +67,10 @@ impl DemoServers {
             loop {
                 let leaders: Vec<String> =
                     self.running.values().map(|server| server.status().leader_name).collect();
-                if leaders.iter().all(|leader| self.running.contains_key(leader) && *leader == leaders[0]) {
+                if leaders
+                    .iter()
+                    .all(|leader| self.running.contains_key(leader) && *leader == leaders[0])
+                {
                     return leaders[0].clone();
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -73,7 +78,10 @@ impl DemoServers {
         };
         let agreed = tokio::time::timeout(ELECTION_LIMIT, agreed).await;
         agreed.map_err(|_| {
-            Failure::NoLeader(format!("no leader was elected within {}", print::brief(ELECTION_LIMIT)))
+            Failure::NoLeader(format!(
+                "no leader was elected within {}",
+                print::brief(ELECTION_LIMIT)
+            ))
         })
     }
 

@@ -89,8 +89,9 @@ impl<'a> DemoWorker<'a> {
         self.scene.narrate(format!("{name} held the lock with fencing token {token}. It checked its lease, then paused just before a write. With no renewals, the lease expired."));
         self.narrate_next_holder(guard).await;
         sleep(READING_PAUSE).await;
-        self.scene
-            .narrate(format!("{name} resumed, unaware that it had lost the lock, and wrote with {token}."));
+        self.scene.narrate(format!(
+            "{name} resumed, unaware that it had lost the lock, and wrote with {token}."
+        ));
         match self.write(guard) {
             Ok(()) => self.scene.narrate(
                 "The account accepted the write, because no other worker had written in the meantime."
@@ -137,7 +138,9 @@ impl<'a> DemoWorker<'a> {
     }
 
     async fn narrate_next_holder(&self, guard: &LockGuard) {
-        if let Some(AccountWrite { worker, token }) = self.scene.write_after(guard.token().get()).await {
+        if let Some(AccountWrite { worker, token }) =
+            self.scene.write_after(guard.token().get()).await
+        {
             let token = short(token);
             self.scene.narrate(format!(
                 "The cluster granted the lock to {worker}, which wrote with the higher fencing token {token}."
@@ -149,8 +152,9 @@ impl<'a> DemoWorker<'a> {
         self.show(Activity::Refused, guard);
         let higher = short(higher);
         // demo.js highlights the line that starts with "Rejected".
-        self.scene
-            .narrate(format!("Rejected: the account had already seen the higher fencing token {higher}."));
+        self.scene.narrate(format!(
+            "Rejected: the account had already seen the higher fencing token {higher}."
+        ));
     }
 
     fn show(&self, activity: Activity, guard: &Arc<LockGuard>) {

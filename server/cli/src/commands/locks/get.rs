@@ -46,7 +46,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let lock = shown(args.resource, target).await?;
         return if args.json { print::json(&as_json(&lock)) } else { print_lock(&lock) };
     };
-    let request = GetLockRequest { resource_id: args.resource, fencing_token, ..Default::default() };
+    let request =
+        GetLockRequest { resource_id: args.resource, fencing_token, ..Default::default() };
     let lock = ask(request, target).await?;
     let is_held = lock.holders.iter().any(|holder| !holder.done);
     match (args.json, is_held) {
@@ -54,8 +55,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         (false, true) => print_lock(&lock)?,
         (false, false) => {}
     }
-    let not_held =
-        || Failure::NotAcquired(format!("fencing token {fencing_token} does not hold {}", lock.resource_id));
+    let not_held = || {
+        Failure::NotAcquired(format!(
+            "fencing token {fencing_token} does not hold {}",
+            lock.resource_id
+        ))
+    };
     if is_held { Ok(()) } else { Err(not_held()) }
 }
 
@@ -79,7 +84,8 @@ pub async fn holders(name: &str, target: &Target) -> Result<Vec<LockHolder>, Fai
 /// Requests every holder and waiter that keeps its position throughout the call. A waiter that moves up can appear twice.
 pub async fn whole(resource_id: String, target: &Target) -> Result<GetLockResponse, Failure> {
     let mut lock = ask(GetLockRequest { resource_id, ..Default::default() }, target).await?;
-    lock.holders = with_other_holders(&lock.resource_id, lock.holders, lock.holder_count, target).await?;
+    lock.holders =
+        with_other_holders(&lock.resource_id, lock.holders, lock.holder_count, target).await?;
     if lock.waiters.len() < lock.queue_length as usize {
         lock.waiters = waiters(&lock, target).await?;
     }
@@ -114,10 +120,12 @@ async fn with_other_holders(
 
 /// Reads the queue from its tail to its head. Waiters only move toward the head, so none can slip between two pages.
 async fn waiters(first: &GetLockResponse, target: &Target) -> Result<Vec<LockWaiter>, Failure> {
-    let (mut end, mut step, mut reversed) = (first.queue_length, first.waiters.len() as u32, Vec::new());
+    let (mut end, mut step, mut reversed) =
+        (first.queue_length, first.waiters.len() as u32, Vec::new());
     while end > 0 {
         let start = end.saturating_sub(step.max(1));
-        let request = GetLockRequest { waiters_after: start, ..holders_after(&first.resource_id, u64::MAX) };
+        let request =
+            GetLockRequest { waiters_after: start, ..holders_after(&first.resource_id, u64::MAX) };
         let page = ask(request, target).await?;
         match page.waiters.last() {
             // These waiters have longer names, so fewer fit into a response.
@@ -125,7 +133,8 @@ async fn waiters(first: &GetLockResponse, target: &Target) -> Result<Vec<LockWai
                 step = last.place - start
             }
             _ => {
-                reversed.extend(page.waiters.into_iter().rev().filter(|waiter| waiter.place <= end));
+                reversed
+                    .extend(page.waiters.into_iter().rev().filter(|waiter| waiter.place <= end));
                 end = start;
             }
         }
@@ -150,8 +159,11 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
         && done.done
     {
         let (ago, left) = (print::brief_ms(done.held_ms), print::brief_ms(done.remaining_ms));
-        let metadata =
-            if done.metadata.is_empty() { String::new() } else { format!(": {}", pairs(&done.metadata)) };
+        let metadata = if done.metadata.is_empty() {
+            String::new()
+        } else {
+            format!(": {}", pairs(&done.metadata))
+        };
         return print::line(format_args!(
             "{name} was marked done by {} {ago} ago (token {}); the mark expires in {left}{metadata}",
             done.owner, done.fencing_token
@@ -163,7 +175,9 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
         (1, 0) => print::line(format_args!("{name} is held"))?,
         (1, waiting) => print::line(format_args!("{name} is held, {waiting} waiting"))?,
         (holders, 0) => print::line(format_args!("{name} has {holders} holders"))?,
-        (holders, waiting) => print::line(format_args!("{name} has {holders} holders, {waiting} waiting"))?,
+        (holders, waiting) => {
+            print::line(format_args!("{name} has {holders} holders, {waiting} waiting"))?
+        }
     }
     if !lock.holders.is_empty() {
         let rows = lock.holders.iter().map(|holder| {
@@ -183,13 +197,19 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
     }
     for holder in lock.holders.iter().filter(|holder| !holder.revoked_by.is_empty()) {
         let LockHolder { owner, revoked_by, revoked_reason, .. } = holder;
-        let reason = if revoked_reason.is_empty() { String::new() } else { format!(": {revoked_reason}") };
+        let reason =
+            if revoked_reason.is_empty() { String::new() } else { format!(": {revoked_reason}") };
         print::line(format_args!("{owner}'s lease was revoked by {revoked_by}{reason}"))?;
     }
     if !lock.waiters.is_empty() {
         let rows = lock.waiters.iter().map(|waiter| {
             let mode = print::mode(waiter.mode()).to_owned();
-            [waiter.place.to_string(), waiter.owner.clone(), print::brief_ms(waiter.waiting_ms), mode]
+            [
+                waiter.place.to_string(),
+                waiter.owner.clone(),
+                print::brief_ms(waiter.waiting_ms),
+                mode,
+            ]
         });
         print::line("")?;
         print::table(["PLACE", "WAITER", "SINCE", "MODE"], rows)?;

@@ -8,7 +8,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use raftlock_proto::v1::past_hold::End;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
-use raftlock_proto::v1::{HistoryRequest, HistoryResponse, ListLocksRequest, LockHolder, PastHold, TimeSpan};
+use raftlock_proto::v1::{
+    HistoryRequest, HistoryResponse, ListLocksRequest, LockHolder, PastHold, TimeSpan,
+};
 use serde_json::{Value, json};
 
 use super::{get, list};
@@ -83,13 +85,19 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         only_lost: false,
     };
     let asked = ask_each(&request, target).await;
-    let missing: Vec<String> =
-        asked.iter().filter(|(_, response)| response.is_err()).map(|(name, _)| name.clone()).collect();
+    let missing: Vec<String> = asked
+        .iter()
+        .filter(|(_, response)| response.is_err())
+        .map(|(name, _)| name.clone())
+        .collect();
     let is_unreadable = |response: &Result<HistoryResponse, Failure>| {
         response.as_ref().is_ok_and(|response| response.unreadable)
     };
-    let damaged: Vec<String> =
-        asked.iter().filter(|(_, response)| is_unreadable(response)).map(|(name, _)| name.clone()).collect();
+    let damaged: Vec<String> = asked
+        .iter()
+        .filter(|(_, response)| is_unreadable(response))
+        .map(|(name, _)| name.clone())
+        .collect();
     let responses = calls::successful_responses(asked)?;
     let mut holds = merged(&responses, args.limit as usize);
     let responses = most_complete(responses);
@@ -111,10 +119,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let unseen = unseen(&responses, request.since_ms, request.until_ms);
     let since = responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
     let only_lost = responses.iter().all(|response| response.only_lost);
-    let left_out: u64 = responses.iter().map(|response| response.left_out).min().unwrap_or_default();
+    let left_out: u64 =
+        responses.iter().map(|response| response.left_out).min().unwrap_or_default();
     if args.json {
         let holds: Vec<Value> = holds.iter().map(|hold| json::as_json("PastHold", hold)).collect();
-        let unseen: Vec<Value> = unseen.iter().map(|span| json::as_json("TimeSpan", span)).collect();
+        let unseen: Vec<Value> =
+            unseen.iter().map(|span| json::as_json("TimeSpan", span)).collect();
         print::json(&json!({
             "holds": holds, "reaches_back_ms": since, "only_lost": only_lost, "left_out": left_out, "unseen": unseen,
             "current_unknown": current_unknown, "timed_out": timed_out, "unreadable": unreadable, "limit_reached": limit_reached,
@@ -132,7 +142,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         true if args.at.is_some() && !unseen.is_empty() => {
             print::line("Unknown: these servers' history has a gap at that time or later")?
         }
-        true if current_unknown => print::line("No matching past grants in these servers' history")?,
+        true if current_unknown => {
+            print::line("No matching past grants in these servers' history")?
+        }
         true => print::line("No matching grants in these servers' history")?,
         false => {
             let one = args.resource.is_some();
@@ -142,9 +154,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
                     ["FROM (UTC)", "TO", "HELD", "HOLDER", "WAITED", "ENDED"],
                     rows.map(|[_, rest @ ..]| rest),
                 )?,
-                false => {
-                    print::table(["NAME", "FROM (UTC)", "TO", "HELD", "HOLDER", "WAITED", "ENDED"], rows)?
-                }
+                false => print::table(
+                    ["NAME", "FROM (UTC)", "TO", "HELD", "HOLDER", "WAITED", "ENDED"],
+                    rows,
+                )?,
             }
         }
     }
@@ -170,7 +183,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     if !damaged.is_empty() {
         let servers = damaged.join(", ");
-        print::line(format_args!("Failed to read the history file on {servers}. See the server log."))?;
+        print::line(format_args!(
+            "Failed to read the history file on {servers}. See the server log."
+        ))?;
     }
     if unreadable {
         print::line("Only recently lost and revoked grants are shown.")?;
@@ -203,7 +218,8 @@ pub async fn ask_each(
     request: &HistoryRequest,
     target: &Target,
 ) -> Vec<(String, Result<HistoryResponse, Failure>)> {
-    calls::each(target, async |channel| RaftLockClient::new(channel).history(request.clone()).await).await
+    calls::each(target, async |channel| RaftLockClient::new(channel).history(request.clone()).await)
+        .await
 }
 
 pub fn span(hold: &PastHold) -> TimeSpan {
@@ -232,7 +248,8 @@ pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
 /// Keeps only the most complete responses, for reporting which periods the history covers. A server cannot fill another server's
 /// gaps if its search timed out, or if it records only expired and revoked holds (the default without `--history`).
 pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse> {
-    let lack = |response: &HistoryResponse| (response.only_lost, !response.unreadable, response.timed_out);
+    let lack =
+        |response: &HistoryResponse| (response.only_lost, !response.unreadable, response.timed_out);
     let least = responses.iter().map(lack).min();
     responses.retain(|response| Some(lack(response)) == least);
     responses
@@ -245,7 +262,8 @@ pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Ve
         let before = TimeSpan { from_ms: i64::MIN, to_ms: response.reaches_back_ms };
         std::iter::once(before).chain(response.gaps.iter().copied()).collect()
     };
-    let reaches_back = responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
+    let reaches_back =
+        responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
     let asked = TimeSpan { from_ms: since_ms.max(reaches_back), to_ms: i64::MAX };
     let mut unseen = responses.iter().fold(vec![asked], |unseen, response| {
         let gaps = of(response);
@@ -265,7 +283,11 @@ pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Ve
 }
 
 /// The current holders of the matching locks, up to the limit `most`.
-async fn current_holds(args: &Args, most: usize, target: &Target) -> Result<Vec<PastHold>, Failure> {
+async fn current_holds(
+    args: &Args,
+    most: usize,
+    target: &Target,
+) -> Result<Vec<PastHold>, Failure> {
     let now = print::unix_ms();
     let hold = |name: &str, holder: LockHolder| PastHold {
         resource_id: name.to_owned(),
@@ -294,7 +316,9 @@ async fn current_holds(args: &Args, most: usize, target: &Target) -> Result<Vec<
                 true => get::holders(&lock.resource_id, target).await?,
                 false => vec![LockHolder { owner, fencing_token, held_ms, ..Default::default() }],
             };
-            found.extend(holders.into_iter().filter(is_match).map(|holder| hold(&lock.resource_id, holder)));
+            found.extend(
+                holders.into_iter().filter(is_match).map(|holder| hold(&lock.resource_id, holder)),
+            );
         }
         next.page_token = page.next_page_token;
         if next.page_token.is_empty() {
@@ -309,7 +333,8 @@ fn row(hold: &PastHold) -> [String; 7] {
     let TimeSpan { from_ms, to_ms } = span(hold);
     let is_over = to_ms > 0;
     let held = print::brief_ms(if is_over { to_ms } else { print::unix_ms() } - from_ms);
-    let time = |unix_ms, is_estimated| format!("{}{}", if is_estimated { "~" } else { "" }, utc(unix_ms));
+    let time =
+        |unix_ms, is_estimated| format!("{}{}", if is_estimated { "~" } else { "" }, utc(unix_ms));
     [
         print::name(&hold.resource_id),
         time(from_ms, hold.start_estimated),
@@ -372,7 +397,10 @@ mod tests {
 
         let forgetful = HistoryResponse { only_lost: true, ..server(10, &[]) };
         let hurried = HistoryResponse { timed_out: true, ..server(10, &[]) };
-        assert_eq!(spans(&most_complete(vec![forgetful, hurried, server(10, &[(20, 30)])]), 0), [(20, 30)]);
+        assert_eq!(
+            spans(&most_complete(vec![forgetful, hurried, server(10, &[(20, 30)])]), 0),
+            [(20, 30)]
+        );
     }
 
     #[test]

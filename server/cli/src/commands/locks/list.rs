@@ -105,7 +105,9 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
     loop {
         next.page_size = u32::try_from(left).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = match &source {
-            Source::Servers(target) if waiting => longest_queues(next.clone(), left, target).await?,
+            Source::Servers(target) if waiting => {
+                longest_queues(next.clone(), left, target).await?
+            }
             Source::Servers(target) => page(&next, target).await?,
             Source::Stopped(server) => server.page(&next),
         };
@@ -171,7 +173,9 @@ async fn longest_queues(
         }
         locks.sort_by_key(|lock| Reverse((lock.queue_length, lock.waiting_ms)));
         locks.truncate(limit);
-        if next.page_token.is_empty() || locks.last().is_some_and(|last| last.queue_length >= later_max) {
+        if next.page_token.is_empty()
+            || locks.last().is_some_and(|last| last.queue_length >= later_max)
+        {
             return Ok(ListLocksResponse { locks, next_page_token: String::new() });
         }
     }
@@ -179,10 +183,14 @@ async fn longest_queues(
 
 /// Requests one page, and applies the `holder` filter again, because the page can contain locks that do not match. A server of an
 /// older release ignores the filter. A current server returns every lock with over 64 holders, to avoid checking them all.
-pub async fn page(request: &ListLocksRequest, target: &Target) -> Result<ListLocksResponse, Failure> {
+pub async fn page(
+    request: &ListLocksRequest,
+    target: &Target,
+) -> Result<ListLocksResponse, Failure> {
     let mut page = ask(request, target).await?;
     let is_match = |owner: &str| owner.starts_with(&request.holder);
-    for lock in page.locks.iter_mut().filter(|lock| lock.holder_count > 1 && !is_match(&lock.owner)) {
+    for lock in page.locks.iter_mut().filter(|lock| lock.holder_count > 1 && !is_match(&lock.owner))
+    {
         let holders = get::holders(&lock.resource_id, target).await?;
         if let Some(matching) = holders.into_iter().find(|holder| is_match(&holder.owner)) {
             (lock.owner, lock.fencing_token) = (matching.owner, matching.fencing_token);

@@ -36,7 +36,8 @@ impl StoppedServer {
     /// Returns the response that a running server would give to `request`.
     pub fn page(&self, request: &ListLocksRequest) -> ListLocksResponse {
         let (after, size) = (request.page_token.as_str(), request.page_size as usize);
-        let locks = self.0.locks(&request.prefix, Some(after).filter(|after| !after.is_empty()), size);
+        let locks =
+            self.0.locks(&request.prefix, Some(after).filter(|after| !after.is_empty()), size);
         let last = locks.get(size - 1).map(|last| last.resource_id.clone());
         ListLocksResponse { locks, next_page_token: last.unwrap_or_default() }
     }
@@ -74,7 +75,8 @@ impl StoppedServer {
     pub fn print_commands(&self, prefix: &str) -> Result<(), Failure> {
         // The script must fail if the new cluster is not ready yet, or rejects a command.
         print::line("set -e")?;
-        restore_script::commands(&self.0, prefix).try_for_each(|command| print::lines(command).map(drop))
+        restore_script::commands(&self.0, prefix)
+            .try_for_each(|command| print::lines(command).map(drop))
     }
 
     /// Prints the commands of the restore script as a JSON array.

@@ -78,11 +78,15 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
         Ok(response)
     });
-    let unknown =
-        format!("{resource} may be held by {} until its lease expires; check with `raftlock get`", target.id);
+    let unknown = format!(
+        "{resource} may be held by {} until its lease expires; check with `raftlock get`",
+        target.id
+    );
     let result = result.await;
-    let is_denied =
-        matches!(result, Ok(LockResponse { success: false, .. }) | Err(calls::NoResponse::Rejected(_)));
+    let is_denied = matches!(
+        result,
+        Ok(LockResponse { success: false, .. }) | Err(calls::NoResponse::Rejected(_))
+    );
     if is_denied && is_retry.get() && !cancel(&request, target).await && result.is_ok() {
         return Err(Failure::NoLeader(format!(
             "an attempt got no response and could not be canceled: {unknown}"

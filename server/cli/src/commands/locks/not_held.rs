@@ -5,7 +5,9 @@ use crate::output::print;
 
 /// Rewords the server's `message`, whose text is protocol and so never changes.
 pub fn explain(name: &str, id: &str, message: &str) -> Failure {
-    Failure::NotAcquired(reworded(name, id, message).unwrap_or_else(|| format!("{name}: {message}")))
+    Failure::NotAcquired(
+        reworded(name, id, message).unwrap_or_else(|| format!("{name}: {message}")),
+    )
 }
 
 fn reworded(name: &str, id: &str, message: &str) -> Option<String> {
@@ -21,7 +23,8 @@ fn reworded(name: &str, id: &str, message: &str) -> Option<String> {
     let owner = state.strip_prefix("held by ")?.strip_suffix(',')?;
     let hint = match id.split_once('/') {
         _ if !rest.is_empty() => {
-            ", under a different fencing token, or through `raftlock run` or a client library".to_owned()
+            ", under a different fencing token, or through `raftlock run` or a client library"
+                .to_owned()
         }
         Some((principal, _)) if owner == id => {
             format!("; your principal is added to --id automatically, so omit \"{principal}/\"")

@@ -57,7 +57,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         true => renew(target, RenewRequest { at_least_ms: ttl_ms, ..hold }).await?,
         false => set_ttl(hold, ttl_ms, async |request| renew(target, request).await).await?,
     };
-    let (name, message, left) = (&resource, &response.message, print::brief_ms(response.remaining_ms));
+    let (name, message, left) =
+        (&resource, &response.message, print::brief_ms(response.remaining_ms));
     if response.success && args.extend_only && response.remaining_ms < ttl_ms {
         return Err(Failure::Other(format!(
             "{name} was renewed for only {left}: --extend-only requires state machine version 3 (`rules` in \
@@ -94,7 +95,8 @@ async fn renew(target: &Target, request: RenewRequest) -> Result<RenewResponse, 
         let request = attempt.request(request.clone());
         attempt.client.renew(request).await
     });
-    let unknown = format!("{} may have been renewed; check with `raftlock get`", request.resource_id);
+    let unknown =
+        format!("{} may have been renewed; check with `raftlock get`", request.resource_id);
     result.await.map_err(|reason| reason.into_failure(&unknown))
 }
 

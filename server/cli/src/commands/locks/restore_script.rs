@@ -21,13 +21,17 @@ const VOTERS_DEFAULT: u32 = 3;
 /// may not fit within the defaults. Stricter limits come after the marks, because they could block restoring a mark.
 pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item = String> + 'a {
     let limits = |stricter: bool| {
-        let chosen =
-            state.changed_limits().into_iter().filter(move |(name, _)| state.is_stricter(name) == stricter);
+        let chosen = state
+            .changed_limits()
+            .into_iter()
+            .filter(move |(name, _)| state.is_stricter(name) == stricter);
         chosen.map(|(name, value)| format!("raftlock limits {name} {value}"))
     };
-    let next_page =
-        |page: &Vec<LockSummary>| Some(state.locks(prefix, Some(&page.last()?.resource_id), PAGE_SIZE));
-    let locks = std::iter::successors(Some(state.locks(prefix, None, PAGE_SIZE)), next_page).flatten();
+    let next_page = |page: &Vec<LockSummary>| {
+        Some(state.locks(prefix, Some(&page.last()?.resource_id), PAGE_SIZE))
+    };
+    let locks =
+        std::iter::successors(Some(state.locks(prefix, None, PAGE_SIZE)), next_page).flatten();
     let marks = locks.filter(|lock| lock.done).filter_map(|lock| done_mark(state, &lock));
     let voters = state.voters().filter(|voters| *voters != VOTERS_DEFAULT);
     // The voter count comes last, because that command fails if too few servers have joined the new cluster.
@@ -40,7 +44,10 @@ pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item
 /// The `raftlock once` flags that restore a done mark's retention period. A periodic job keeps the start time of its last run, so
 /// that its next run is due on schedule however long the recovery takes.
 fn retention(state: &LastState, lock: &LockSummary) -> String {
-    match state.periodic_run(&lock.resource_id).filter(|(schedule, _)| schedule.period() >= EVERY_MIN) {
+    match state
+        .periodic_run(&lock.resource_id)
+        .filter(|(schedule, _)| schedule.period() >= EVERY_MIN)
+    {
         Some((schedule, started)) => {
             let exact = |time| humantime::format_duration(time).to_string().replace(' ', "");
             let (period, gap) = (exact(schedule.period()), exact(schedule.gap().max(KEEP_MIN)));
@@ -50,7 +57,10 @@ fn retention(state: &LastState, lock: &LockSummary) -> String {
             )
         }
         None => {
-            format!("--keep {}", brief_word(Duration::from_millis(lock.remaining_ms.max(0).cast_unsigned())))
+            format!(
+                "--keep {}",
+                brief_word(Duration::from_millis(lock.remaining_ms.max(0).cast_unsigned()))
+            )
         }
     }
 }
@@ -59,7 +69,9 @@ fn retention(state: &LastState, lock: &LockSummary) -> String {
 fn done_mark(state: &LastState, lock: &LockSummary) -> Option<String> {
     let name = &lock.resource_id;
     let omit = |what: String| {
-        print::aside(format_args!("warning: the script cannot restore {what}; use the API for that"))
+        print::aside(format_args!(
+            "warning: the script cannot restore {what}; use the API for that"
+        ))
     };
     if name.contains('\0') {
         omit(format!("the done mark of {name:?}"));

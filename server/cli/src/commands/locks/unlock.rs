@@ -75,7 +75,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if is_retry.get()
         && !response.success
         && args.keep.is_zero()
-        && !get::holders(&args.resource, target).await?.iter().any(|held| Some(held.fencing_token) == token)
+        && !get::holders(&args.resource, target)
+            .await?
+            .iter()
+            .any(|held| Some(held.fencing_token) == token)
     {
         // The retry failed, but this fencing token no longer holds the lock. An earlier attempt released it, or its lease has
         // expired, so report success. This is unnecessary with --keep: the first attempt leaves a done mark, from which the

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raftlock_proto::v1::{GetLockResponse, ListLocksRequest, LockHolder, LockSummary, LockWaiter, Mode};
+use raftlock_proto::v1::{
+    GetLockResponse, ListLocksRequest, LockHolder, LockSummary, LockWaiter, Mode,
+};
 
 use super::{get, list};
 use crate::args::target::Target;
@@ -60,8 +62,12 @@ impl WaitGraph {
     pub async fn read(prefix: String, target: &Target) -> Result<WaitGraph, Failure> {
         // Pages are ordered by queue length, so a lock whose queue shrinks can appear twice.
         let mut locks = BTreeMap::new();
-        let mut next =
-            ListLocksRequest { prefix, waited_for: true, page_size: PAGE_SIZE, ..Default::default() };
+        let mut next = ListLocksRequest {
+            prefix,
+            waited_for: true,
+            page_size: PAGE_SIZE,
+            ..Default::default()
+        };
         loop {
             let page = list::page(&next, target).await?;
             let waited_for = page.locks.into_iter().filter(|lock| lock.queue_length > 0);
@@ -71,7 +77,8 @@ impl WaitGraph {
                 break;
             }
         }
-        let locks = stream::iter(locks.into_values()).map(|lock| in_full(lock, target)).buffered(READS_MAX);
+        let locks =
+            stream::iter(locks.into_values()).map(|lock| in_full(lock, target)).buffered(READS_MAX);
         Ok(WaitGraph::of(locks.try_collect().await?))
     }
 
@@ -102,11 +109,16 @@ impl WaitGraph {
         target: &Target,
     ) -> Result<Deadlocks<'a>, Failure> {
         let found = self.cycles(locks.iter().flat_map(blockers).map(Blocker::owner));
+        let youngest = found
+            .iter()
+            .flatten()
+            .map(|link| link.waiter.waiting_ms.min(link.blocker.age_ms()))
+            .min();
         let youngest =
-            found.iter().flatten().map(|link| link.waiter.waiting_ms.min(link.blocker.age_ms())).min();
-        let youngest = youngest.map_or(CYCLE_AGE_MIN, |ms| Duration::from_millis(ms.max(0).cast_unsigned()));
+            youngest.map_or(CYCLE_AGE_MIN, |ms| Duration::from_millis(ms.max(0).cast_unsigned()));
         tokio::time::sleep(CYCLE_AGE_MIN.saturating_sub(youngest)).await;
-        let mut deadlocks = Deadlocks { cycles: Vec::new(), is_incomplete: found.len() >= CYCLES_MAX };
+        let mut deadlocks =
+            Deadlocks { cycles: Vec::new(), is_incomplete: found.len() >= CYCLES_MAX };
         for cycle in found {
             if is_still_there(&cycle, target).await? {
                 deadlocks.cycles.push(cycle);
@@ -120,10 +132,12 @@ impl WaitGraph {
     fn cycles<'a>(&'a self, from: impl Iterator<Item = &'a str>) -> Vec<Vec<WaitLink<'a>>> {
         let (mut cycles, mut visited) = (Vec::new(), BTreeSet::new());
         for start in from {
-            let mut stack = Vec::from_iter(visited.insert(start).then(|| (start, self.links(start))));
+            let mut stack =
+                Vec::from_iter(visited.insert(start).then(|| (start, self.links(start))));
             // `path[n]` leads from `stack[n]` to `stack[n + 1]`.
             let (mut path, mut depths) = (Vec::new(), BTreeMap::from([(start, 0)]));
-            while let Some((owner, links)) = stack.last_mut().filter(|_| cycles.len() < CYCLES_MAX) {
+            while let Some((owner, links)) = stack.last_mut().filter(|_| cycles.len() < CYCLES_MAX)
+            {
                 let Some(link) = links.next() else {
                     depths.remove(*owner);
                     stack.pop();
@@ -149,9 +163,11 @@ impl WaitGraph {
 /// Whom the waiters of a lock wait for. The first waiter decides, because no other can be granted the lock before it.
 pub fn blockers(lock: &GetLockResponse) -> impl Iterator<Item = Blocker<'_>> {
     let (mode, head) = (lock.holders.first().map(LockHolder::mode), lock.waiters.first());
-    let fitting = head.filter(|head| mode.is_none_or(|mode| mode == head.mode() && mode != Mode::Exclusive));
+    let fitting =
+        head.filter(|head| mode.is_none_or(|mode| mode == head.mode() && mode != Mode::Exclusive));
     // A response does not show how many permits the first waiter needs, so a semaphore's holders may block it too.
-    let holders = lock.holders.iter().filter(move |_| fitting.is_none() || mode == Some(Mode::Permits));
+    let holders =
+        lock.holders.iter().filter(move |_| fitting.is_none() || mode == Some(Mode::Permits));
     holders.map(Blocker::Holder).chain(fitting.map(Blocker::Head))
 }
 
@@ -211,8 +227,9 @@ async fn in_full(lock: LockSummary, target: &Target) -> Result<GetLockResponse, 
 
 /// Reads the locks of a cycle again, and returns whether all its holders and waiters are unchanged.
 async fn is_still_there(cycle: &[WaitLink<'_>], target: &Target) -> Result<bool, Failure> {
-    let is_same =
-        |old: &LockWaiter, new: &LockWaiter| old.owner == new.owner && old.waiting_ms <= new.waiting_ms;
+    let is_same = |old: &LockWaiter, new: &LockWaiter| {
+        old.owner == new.owner && old.waiting_ms <= new.waiting_ms
+    };
     let is_unchanged = async |link: &WaitLink<'_>| {
         let lock = get::whole(link.lock.resource_id.clone(), target).await?;
         let blocks = blockers(&lock).any(|blocker| match (link.blocker, blocker) {
@@ -235,7 +252,8 @@ mod tests {
         GetLockResponse {
             resource_id: name.to_owned(),
             holders: Vec::from_iter(
-                (!holder.is_empty()).then(|| LockHolder { owner: holder.to_owned(), ..Default::default() }),
+                (!holder.is_empty())
+                    .then(|| LockHolder { owner: holder.to_owned(), ..Default::default() }),
             ),
             waiters: waiters.iter().map(waiter).collect(),
             ..Default::default()
@@ -267,28 +285,39 @@ mod tests {
 
     #[test]
     fn a_deadlock_can_run_through_the_first_waiter_of_an_available_lock() {
-        assert_eq!(cycles(vec![lock("x", "a", &["b"]), lock("y", "", &["b", "c", "a"])], &["a"]), ["ab"]);
+        assert_eq!(
+            cycles(vec![lock("x", "a", &["b"]), lock("y", "", &["b", "c", "a"])], &["a"]),
+            ["ab"]
+        );
         let mut shared = lock("y", "r", &["b", "a"]);
-        (shared.holders[0].mode, shared.waiters[0].mode) = (Mode::Shared.into(), Mode::Shared.into());
+        (shared.holders[0].mode, shared.waiters[0].mode) =
+            (Mode::Shared.into(), Mode::Shared.into());
         assert_eq!(cycles(vec![lock("x", "a", &["b"]), shared], &["a"]), ["ab"]);
         // The tasks of two processes make atomic requests, which wait for a third process.
-        let locks =
-            vec![lock("x", "", &["a", "b"]), lock("y", "", &["b", "a"]), lock("z", "c", &["a", "b", "a"])];
+        let locks = vec![
+            lock("x", "", &["a", "b"]),
+            lock("y", "", &["b", "a"]),
+            lock("z", "c", &["a", "b", "a"]),
+        ];
         assert!(cycles(locks, &["a", "b"]).is_empty());
     }
 
     #[test]
     fn a_cycle_can_have_any_length() {
-        let ring =
-            (0..20_000).map(|at| lock(&at.to_string(), &at.to_string(), &[&((at + 1) % 20_000).to_string()]));
+        let ring = (0..20_000)
+            .map(|at| lock(&at.to_string(), &at.to_string(), &[&((at + 1) % 20_000).to_string()]));
         let graph = WaitGraph::of(ring.collect());
-        assert_eq!(graph.cycles(["0"].into_iter()).iter().map(Vec::len).collect::<Vec<_>>(), [20_000]);
+        assert_eq!(
+            graph.cycles(["0"].into_iter()).iter().map(Vec::len).collect::<Vec<_>>(),
+            [20_000]
+        );
     }
 
     #[test]
     fn queues_and_waits_within_one_owner_are_not_deadlocks() {
         assert!(
-            cycles(vec![lock("x", "a", &["b", "c"]), lock("y", "b", &["c"])], &["a", "b", "c"]).is_empty()
+            cycles(vec![lock("x", "a", &["b", "c"]), lock("y", "b", &["c"])], &["a", "b", "c"])
+                .is_empty()
         );
         assert!(cycles(vec![lock("x", "a", &["a", "a"])], &["a"]).is_empty());
     }

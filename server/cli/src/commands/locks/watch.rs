@@ -52,9 +52,11 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let now = print::in_utc(Duration::ZERO);
         let reader = match args.json {
             true => print::one_of_many(as_json(&lock, &now))?,
-            false => {
-                print::one_of_many(format_args!("{now} {}  {}", print::name(&lock.name), in_words(&lock)))?
-            }
+            false => print::one_of_many(format_args!(
+                "{now} {}  {}",
+                print::name(&lock.name),
+                in_words(&lock)
+            ))?,
         };
         if reader == print::Reader::HasLeft {
             return Ok(());

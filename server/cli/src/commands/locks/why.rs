@@ -42,10 +42,13 @@ pub struct Args {
 }
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let read =
-        async |name: String| tokio::try_join!(get::shown(name.clone(), target), get::whole(name, target));
-    let (graph, named) =
-        tokio::join!(WaitGraph::read(args.prefix, target), OptionFuture::from(args.resource.map(read)));
+    let read = async |name: String| {
+        tokio::try_join!(get::shown(name.clone(), target), get::whole(name, target))
+    };
+    let (graph, named) = tokio::join!(
+        WaitGraph::read(args.prefix, target),
+        OptionFuture::from(args.resource.map(read))
+    );
     let named = named.transpose()?;
     let graph = match graph {
         Err(Failure::NotAllowed(_)) if named.is_some() => {
@@ -89,10 +92,12 @@ fn explain<'a>(
     graph: &'a WaitGraph,
     deadlocks: &[Vec<WaitLink<'a>>],
 ) -> Result<Vec<WaitLink<'a>>, Failure> {
-    let key = |link: &WaitLink<'a>| (&link.waiter.owner, &link.lock.resource_id, link.blocker.owner());
+    let key =
+        |link: &WaitLink<'a>| (&link.waiter.owner, &link.lock.resource_id, link.blocker.owner());
     let deadlocked: BTreeSet<_> = deadlocks.iter().flatten().map(key).collect();
     let mut visited = BTreeSet::new();
-    let roots = blockers(lock).map(|blocker| blocker.owner()).filter(|owner| visited.insert(*owner));
+    let roots =
+        blockers(lock).map(|blocker| blocker.owner()).filter(|owner| visited.insert(*owner));
     let roots: Vec<&str> = roots.collect();
     let mut stack: Vec<Box<dyn Iterator<Item = WaitLink<'_>>>> =
         vec![Box::new(roots.into_iter().flat_map(|owner| graph.links(owner)))];
@@ -134,7 +139,9 @@ fn suggest(lock: &GetLockResponse) -> Result<(), Failure> {
 }
 
 fn print_deadlock(cycle: &[WaitLink<'_>]) -> Result<(), Failure> {
-    print::line("Deadlock: none of these holders can proceed until one releases a lock or stops waiting.")?;
+    print::line(
+        "Deadlock: none of these holders can proceed until one releases a lock or stops waiting.",
+    )?;
     cycle.iter().take(LINES_MAX).try_for_each(|link| print::line(format_args!("  {link}")))?;
     if cycle.len() > LINES_MAX {
         print::line(format_args!("  and {} more", cycle.len() - LINES_MAX))?;

@@ -49,14 +49,16 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     if args.file == Path::new("-") {
         return save(&mut io::stdout()).await.map(drop);
     }
-    let failed = |error: io::Error| Failure::Other(format!("cannot write {}: {error}", args.file.display()));
+    let failed =
+        |error: io::Error| Failure::Other(format!("cannot write {}: {error}", args.file.display()));
     // Write through a symbolic link, and never replace a device.
     let path = resolve(&args.file).map_err(failed)?;
     let directory = path.parent().filter(|_| path.is_file() || !path.exists());
-    let directory =
-        directory.ok_or_else(|| failed(io::Error::other("not a regular file; for stdout, use -")))?;
+    let directory = directory
+        .ok_or_else(|| failed(io::Error::other("not a regular file; for stdout, use -")))?;
     check_destination(&path, directory).map_err(failed)?;
-    let mut temporary = NamedTempFile::with_prefix_in(".raftlock-backup-", directory).map_err(failed)?;
+    let mut temporary =
+        NamedTempFile::with_prefix_in(".raftlock-backup-", directory).map_err(failed)?;
     let count = save(&mut temporary).await?;
     temporary.as_file().sync_all().map_err(failed)?;
     temporary.persist(&path).map_err(|error| failed(error.error))?;
@@ -79,7 +81,9 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 /// Keeps a mistake during a recovery from destroying the last copy of the data.
 fn check_destination(path: &Path, directory: &Path) -> io::Result<()> {
     if fs::canonicalize(directory)?.join("raft.db").exists() {
-        return Err(io::Error::other("a recovery wipes this data directory; choose a path outside it"));
+        return Err(io::Error::other(
+            "a recovery wipes this data directory; choose a path outside it",
+        ));
     }
     let has_content = fs::metadata(path).is_ok_and(|file| file.len() > 0);
     if has_content && BackupReader::open(BufReader::new(fs::File::open(path)?)).is_err() {
@@ -89,16 +93,24 @@ fn check_destination(path: &Path, directory: &Path) -> io::Result<()> {
 }
 
 async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Failure> {
-    let status =
-        super::serving_status(target, "If the quorum is lost, stop a server and use --stopped DIR.").await?;
+    let status = super::serving_status(
+        target,
+        "If the quorum is lost, stop a server and use --stopped DIR.",
+    )
+    .await?;
     let mut limits = status.limits;
     for (name, default) in Config::new("", "").limits.by_name() {
         limits.retain(|other, value| other != name || value != default);
     }
-    let header =
-        BackupHeader { raftlock_backup: FORMAT, time_ms: unix_ms(), last_token: status.last_token, limits };
+    let header = BackupHeader {
+        raftlock_backup: FORMAT,
+        time_ms: unix_ms(),
+        last_token: status.last_token,
+        limits,
+    };
     let mut listing = MarkListing::new(target);
-    write(&header, async || Ok(listing.next_page().await?.map(|page| (page, unix_ms()))), output).await
+    write(&header, async || Ok(listing.next_page().await?.map(|page| (page, unix_ms()))), output)
+        .await
 }
 
 async fn from_stopped(dir: &Path, output: &mut dyn Write) -> Result<u64, Failure> {
@@ -112,8 +124,10 @@ async fn from_stopped(dir: &Path, output: &mut dyn Write) -> Result<u64, Failure
     let StoppedServer(state) = server;
     let written = state.written.duration_since(UNIX_EPOCH).unwrap_or_default();
     let time_ms = state.as_of().unwrap_or(written).as_millis() as i64;
-    let limits = state.changed_limits().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    let header = BackupHeader { raftlock_backup: FORMAT, time_ms, last_token: state.last_token(), limits };
+    let limits =
+        state.changed_limits().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+    let header =
+        BackupHeader { raftlock_backup: FORMAT, time_ms, last_token: state.last_token(), limits };
     let mut after: Option<String> = None;
     let next_page = async || {
         let page = state.locks_with_marks(after.as_deref(), PAGE_SIZE as usize);

@@ -6,7 +6,9 @@ use std::io::{self, BufRead, Read, Write};
 use std::time::Duration;
 
 use lock_table::{Name, Owner};
-use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN, METADATA_BYTES_MAX, NAME_BYTES_MAX, OWNER_BYTES_MAX};
+use raftlock_proto::limits::{
+    KEEP_MAX, KEEP_MIN, METADATA_BYTES_MAX, NAME_BYTES_MAX, OWNER_BYTES_MAX,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -49,7 +51,8 @@ pub struct SavedSchedule {
 impl SavedMark {
     /// Why no cluster would accept this mark.
     fn problem(&self) -> Option<String> {
-        let metadata_bytes: usize = self.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let metadata_bytes: usize =
+            self.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
         let is_valid = |run: SavedSchedule| {
             (KEEP_MIN..=KEEP_MAX).contains(&Duration::from_millis(run.period_ms))
                 && run.min_gap_ms < run.period_ms
@@ -100,7 +103,8 @@ impl<R: BufRead> BackupReader<R> {
         }
         let mut reader = BackupReader { input, line: 0, last_name: String::new(), count: 0 };
         let foreign = "not a file from `raftlock backup`";
-        let header = reader.next_value().map_err(|why| format!("{foreign}: {why}"))?.unwrap_or_default();
+        let header =
+            reader.next_value().map_err(|why| format!("{foreign}: {why}"))?.unwrap_or_default();
         match header["raftlock_backup"].as_u64() {
             Some(FORMAT) => Ok((reader.parse(header)?, reader)),
             Some(format @ 1..) => Err(format!(
@@ -112,13 +116,15 @@ impl<R: BufRead> BackupReader<R> {
 
     /// Returns `None` at the end of a complete file.
     pub fn next_mark(&mut self) -> Result<Option<SavedMark>, String> {
-        let value =
-            self.next_value()?.ok_or_else(|| format!("the file is truncated after line {}", self.line))?;
+        let value = self
+            .next_value()?
+            .ok_or_else(|| format!("the file is truncated after line {}", self.line))?;
         if let Some(expected) = value.get("done_marks") {
             if *expected != self.count {
-                return Err(
-                    self.at_line(format!("done_marks is {expected}, but the file has {}", self.count))
-                );
+                return Err(self.at_line(format!(
+                    "done_marks is {expected}, but the file has {}",
+                    self.count
+                )));
             }
             return self
                 .next_value()?

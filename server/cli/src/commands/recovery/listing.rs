@@ -18,7 +18,8 @@ pub struct MarkListing<'a> {
 
 impl MarkListing<'_> {
     pub fn new(target: &Target) -> MarkListing<'_> {
-        let first = ListLocksRequest { page_size: PAGE_SIZE, with_marks: true, ..Default::default() };
+        let first =
+            ListLocksRequest { page_size: PAGE_SIZE, with_marks: true, ..Default::default() };
         MarkListing { target, next: Some(first), names: VecDeque::new() }
     }
 

@@ -9,7 +9,9 @@ use std::time::Duration;
 use raftlock_proto::limits::{BATCH_OPERATIONS_MAX, KEEP_MAX, KEEP_MIN};
 use raftlock_proto::v1::batch_operation::Operation;
 use raftlock_proto::v1::batch_result::Outcome;
-use raftlock_proto::v1::{BatchError, BatchOperation, BatchRequest, LockRequest, Schedule, UnlockRequest};
+use raftlock_proto::v1::{
+    BatchError, BatchOperation, BatchRequest, LockRequest, Schedule, UnlockRequest,
+};
 use raftlock_proto::{SESSION_REQUEST_BYTES_MAX, reason};
 use raftlock_server::protocol_json::Message;
 use tokio::time::{Instant, sleep};
@@ -162,7 +164,8 @@ impl<'a> MarkWriter<'a> {
         match holders.iter().find(|holder| holder.fencing_token == first.token) {
             Some(holder) if holder.owner != first.saved.owner => {
                 self.send(held, |mark| mark.unlock(0)).await?;
-                let change = format!("the owner {:?} would become {:?}", first.saved.owner, holder.owner);
+                let change =
+                    format!("the owner {:?} would become {:?}", first.saved.owner, holder.owner);
                 return Err(needs_certificate(&change));
             }
             holder => self.is_owner_checked = holder.is_some(),
@@ -211,19 +214,25 @@ impl<'a> MarkWriter<'a> {
         if marks.is_empty() {
             return Ok(Vec::new());
         }
-        let call = calls::idempotent(self.target, BATCH_TIME, async |mut attempt: calls::Attempt| {
-            let operations = marks.iter().map(|mark| BatchOperation { operation: Some(operation(mark)) });
-            let request = attempt.request(BatchRequest { operations: operations.collect() });
-            let (mut responses, mut outcomes) =
-                (attempt.client.batch(request).await?.into_inner(), BTreeMap::new());
-            while let Some(response) = responses.message().await? {
-                outcomes.extend(
-                    response.results.into_iter().map(|result| (result.index as usize, result.outcome)),
-                );
-            }
-            let all: Option<Vec<Outcome>> = (0..marks.len()).map(|index| outcomes.remove(&index)?).collect();
-            all.map(Response::new).ok_or_else(|| Status::unknown("the response is incomplete"))
-        });
+        let call =
+            calls::idempotent(self.target, BATCH_TIME, async |mut attempt: calls::Attempt| {
+                let operations =
+                    marks.iter().map(|mark| BatchOperation { operation: Some(operation(mark)) });
+                let request = attempt.request(BatchRequest { operations: operations.collect() });
+                let (mut responses, mut outcomes) =
+                    (attempt.client.batch(request).await?.into_inner(), BTreeMap::new());
+                while let Some(response) = responses.message().await? {
+                    outcomes.extend(
+                        response
+                            .results
+                            .into_iter()
+                            .map(|result| (result.index as usize, result.outcome)),
+                    );
+                }
+                let all: Option<Vec<Outcome>> =
+                    (0..marks.len()).map(|index| outcomes.remove(&index)?).collect();
+                all.map(Response::new).ok_or_else(|| Status::unknown("the response is incomplete"))
+            });
         call.await.map_err(|why| why.into_failure("the last batch of marks may have been restored"))
     }
 }
@@ -258,12 +267,14 @@ impl PendingMark {
     }
 
     fn keep_ms(&self) -> i64 {
-        (self.saved.expires_ms - unix_ms()).clamp(KEEP_MIN.as_millis() as i64, KEEP_MAX.as_millis() as i64)
+        (self.saved.expires_ms - unix_ms())
+            .clamp(KEEP_MIN.as_millis() as i64, KEEP_MAX.as_millis() as i64)
     }
 }
 
 fn is_transient(error: &BatchError) -> bool {
-    let is_retried = matches!(&*error.code, "unavailable" | "deadline_exceeded" | "canceled" | "unknown");
+    let is_retried =
+        matches!(&*error.code, "unavailable" | "deadline_exceeded" | "canceled" | "unknown");
     (is_retried && error.reason != reason::DISK_LOW)
         || [reason::OUTCOME_UNKNOWN, reason::RATE_LIMITED].contains(&&*error.reason)
 }

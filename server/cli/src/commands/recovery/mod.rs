@@ -29,7 +29,9 @@ async fn serving_status(target: &Target, advice: &str) -> Result<StatusResponse,
     })?;
     let status = crate::commands::cluster::members::best_view(target).await?;
     match status.limits.is_empty() {
-        true => Err(Failure::NoLeader("the cluster is still starting; try again in a moment".into())),
+        true => {
+            Err(Failure::NoLeader("the cluster is still starting; try again in a moment".into()))
+        }
         false => Ok(status),
     }
 }

@@ -44,7 +44,8 @@ pub struct Args {
 }
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let invalid = |why: String| Failure::Other(format!("cannot restore {}: {why}", args.file.display()));
+    let invalid =
+        |why: String| Failure::Other(format!("cannot restore {}: {why}", args.file.display()));
     let file = File::open(&args.file).map_err(|error| invalid(error.to_string()))?;
     let open = || {
         (&file)
@@ -56,8 +57,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     while whole.next_mark().map_err(invalid)?.is_some() {}
 
     let advice = "Wait until `raftlock health` succeeds with the same endpoints.";
-    let (status, age_ms) =
-        (super::serving_status(target, advice).await?, unix_ms().saturating_sub(header.time_ms).max(0));
+    let (status, age_ms) = (
+        super::serving_status(target, advice).await?,
+        unix_ms().saturating_sub(header.time_ms).max(0),
+    );
     check_cluster(&header, &status, age_ms).map_err(invalid)?;
     print::line(format_args!(
         "The backup is {} old. Jobs that finished since then can run again, and marks cleared since then will reappear.",
@@ -72,8 +75,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
     // The marks may need the looser limits, and may not fit within the stricter ones.
     let changed = header.limits.iter().filter(|(name, value)| status.limits[*name] != **value);
-    let (looser, stricter): (Vec<_>, Vec<_>) =
-        changed.partition(|(name, value)| (**value > status.limits[*name]) != name.ends_with("_min"));
+    let (looser, stricter): (Vec<_>, Vec<_>) = changed
+        .partition(|(name, value)| (**value > status.limits[*name]) != name.ends_with("_min"));
     set_limits(looser, target).await?;
 
     let (mut marks, mut existing) = (open()?.1, MarkListing::new(target));
@@ -110,7 +113,11 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     set_limits(stricter, target).await
 }
 
-fn check_cluster(header: &BackupHeader, status: &StatusResponse, age_ms: i64) -> Result<(), String> {
+fn check_cluster(
+    header: &BackupHeader,
+    status: &StatusResponse,
+    age_ms: i64,
+) -> Result<(), String> {
     if let Some(name) = header.limits.keys().find(|name| !status.limits.contains_key(*name)) {
         return Err(format!("the cluster has no limit {name:?}; upgrade the servers"));
     }
@@ -139,7 +146,8 @@ fn check_cluster(header: &BackupHeader, status: &StatusResponse, age_ms: i64) ->
 
 async fn set_limits(limits: Vec<(&String, &u64)>, target: &Target) -> Result<(), Failure> {
     for (name, &value) in limits {
-        members::change(Change::Limit(SetLimit { name: name.clone(), value }), false, target).await?;
+        members::change(Change::Limit(SetLimit { name: name.clone(), value }), false, target)
+            .await?;
     }
     Ok(())
 }

@@ -60,7 +60,8 @@ impl CommandLock {
         target: &Target,
     ) -> Result<CommandLock, Failure> {
         let (outages, hook) = Outages::new();
-        let client = target.client().owner(target.owner()).default_ttl(ttl).on_event(hook).lazy()?;
+        let client =
+            target.client().owner(target.owner()).default_ttl(ttl).on_event(hook).lazy()?;
         let name = args.lease.resource.clone();
         let request = client.lock(&name).lock_delay(args.lock_delay);
         let mut request = match mode {
@@ -72,7 +73,9 @@ impl CommandLock {
             request = request.metadata(key, value);
         }
         request = match at_end {
-            AtEnd::Finish(Keep::Every { schedule, backdated }) => request.scheduled(schedule, backdated),
+            AtEnd::Finish(Keep::Every { schedule, backdated }) => {
+                request.scheduled(schedule, backdated)
+            }
             AtEnd::Finish(Keep::For(_)) => request.marks_done(),
             AtEnd::Release | AtEnd::Rejoin => request,
         };
@@ -111,7 +114,8 @@ impl CommandLock {
     async fn not_acquired(&self, error: Error) -> Result<ExitCode, Failure> {
         match (&error, self.conflict_exit_code) {
             (Error::Done(done), _) if let AtEnd::Finish(keep) = self.at_end => {
-                skips::report(done, keep, self.clock.monotonic() - self.started, &self.target).await;
+                skips::report(done, keep, self.clock.monotonic() - self.started, &self.target)
+                    .await;
                 Ok(ExitCode::SUCCESS)
             }
             // A wait that ends during an outage does not show that the lock is still held.
@@ -151,7 +155,9 @@ impl CommandLock {
         match self.request_with_capacity(started).await {
             Err(error @ Error::Unavailable(_)) if self.marks_done() && self.wait.is_none() => {
                 let (failure, limit) = (Failure::from(error), print::brief(SERVERS_LIMIT));
-                print::aside(format_args!("raftlock: {failure}\nraftlock: retrying for up to {limit}"));
+                print::aside(format_args!(
+                    "raftlock: {failure}\nraftlock: retrying for up to {limit}"
+                ));
                 let _ = tokio::time::timeout(SERVERS_LIMIT, self.reach_a_server()).await;
                 self.request_with_capacity(started).await
             }
@@ -226,7 +232,8 @@ impl CommandLock {
             && let Ok(lock) = self.client.get(&self.name).await
             && let Some(holder) = lock.holders.first()
         {
-            let (owner, held, waiting) = (&holder.owner, print::brief(holder.held), lock.queue_length);
+            let (owner, held, waiting) =
+                (&holder.owner, print::brief(holder.held), lock.queue_length);
             print::aside(format_args!(
                 "raftlock: waiting for {}: held by {owner} for {held} so far; {waiting} in the queue",
                 self.name
@@ -241,7 +248,11 @@ impl CommandLock {
     /// - The command was terminated, and `--lock-delay` is set. That flag keeps the lock unavailable for a while, so that the
     ///   command's in-flight requests can drain. A release would skip the delay. A leader that was told to stop is exempt, so that
     ///   a deployment hands over leadership immediately.
-    pub fn stays_held(&self, outcome: &Result<ExitCode, Failure>, asked_to_end: Option<i32>) -> bool {
+    pub fn stays_held(
+        &self,
+        outcome: &Result<ExitCode, Failure>,
+        asked_to_end: Option<i32>,
+    ) -> bool {
         match outcome {
             // On a terminal, Ctrl-C reaches only the command.
             Ok(code)
@@ -252,7 +263,9 @@ impl CommandLock {
             }
             Ok(code) if *code == exit_code(TIMED_OUT) => self.has_delay,
             // A shell also exits with such a code if a signal has terminated its child.
-            Ok(code) => self.has_delay && (1..=SIGNAL_MAX).any(|signal| *code == exit_code(128 + signal)),
+            Ok(code) => {
+                self.has_delay && (1..=SIGNAL_MAX).any(|signal| *code == exit_code(128 + signal))
+            }
             Err(Failure::NotReleased(_)) => true,
             Err(Failure::Lost(_)) => self.has_delay,
             _ => false,

@@ -19,14 +19,16 @@ pub struct PermitsArgs {
 
 impl PermitsArgs {
     pub fn mode(&self) -> Mode {
-        self.permits.map_or(Mode::Exclusive, |(permits, capacity)| Mode::Permits { permits, capacity })
+        self.permits
+            .map_or(Mode::Exclusive, |(permits, capacity)| Mode::Permits { permits, capacity })
     }
 }
 
 /// Warns if RAFTLOCK_SHARED or RAFTLOCK_PERMITS is set although the lock will be acquired exclusively.
 pub fn warn_of_ignored_variables(mode: Mode) {
-    let is_set =
-        |name: &&str| std::env::var(name).is_ok_and(|value| !["", "0", "false", "no"].contains(&&*value));
+    let is_set = |name: &&str| {
+        std::env::var(name).is_ok_and(|value| !["", "0", "false", "no"].contains(&&*value))
+    };
     let ignored = ["RAFTLOCK_SHARED", "RAFTLOCK_PERMITS"].into_iter().filter(is_set);
     for variable in ignored.filter(|_| mode == Mode::Exclusive) {
         print::aside(format_args!(

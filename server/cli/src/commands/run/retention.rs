@@ -32,7 +32,9 @@ impl Keep {
             // The run is backdated so far that the next one is already due. Current clients can replace a mark when their run is
             // due, but clients of older releases skip the job for as long as any mark exists. So keep the mark short.
             Keep::Every { schedule, backdated } if backdated >= schedule.gap() => KEEP_MIN,
-            Keep::Every { schedule, backdated } => schedule.keep(backdated.saturating_add(since_start)),
+            Keep::Every { schedule, backdated } => {
+                schedule.keep(backdated.saturating_add(since_start))
+            }
         }
     }
 
@@ -90,7 +92,8 @@ mod tests {
     /// The start times of the invocations whose work succeeded. Invocations get the lock in the order in which they started.
     fn successes(mut invocations: Vec<OnceInvocation>, work: Duration) -> Vec<Duration> {
         invocations.sort_by_key(|invocation| invocation.start);
-        let (mut free_at, mut mark_expires_at, mut successes) = (Duration::ZERO, Duration::ZERO, Vec::new());
+        let (mut free_at, mut mark_expires_at, mut successes) =
+            (Duration::ZERO, Duration::ZERO, Vec::new());
         for OnceInvocation { start, keep, dies_after } in invocations {
             let begin = free_at.max(start);
             if begin < mark_expires_at {
@@ -118,7 +121,8 @@ mod tests {
         let keep = Keep::every(DAY);
         let mut invocations = Vec::new();
         for (day, zone) in (1..=365).flat_map(|day| zones.iter().map(move |zone| (day, *zone))) {
-            let dies_after = random.random_bool(0.1).then(|| HOUR.mul_f64(5.0 * random.random::<f64>()));
+            let dies_after =
+                random.random_bool(0.1).then(|| HOUR.mul_f64(5.0 * random.random::<f64>()));
             for dies_after in [dies_after, None] {
                 invocations.push(OnceInvocation {
                     start: at_two(zone, day) + MINUTE.mul_f64(random.random()),
@@ -135,7 +139,8 @@ mod tests {
         for seed in 0..100 {
             let mut random = StdRng::seed_from_u64(seed);
             let count = random.random_range(1..=3);
-            let zones: Vec<Zone> = (0..count).map(|_| ZONES[random.random_range(0..ZONES.len())]).collect();
+            let zones: Vec<Zone> =
+                (0..count).map(|_| ZONES[random.random_range(0..ZONES.len())]).collect();
             let work = if random.random() { HOUR * 5 } else { MINUTE };
             let successes = successes(a_year(&zones, &mut random), work);
             let what = format!("seed {seed}: {zones:?}, work of {work:?}");
@@ -143,7 +148,10 @@ mod tests {
             for pair in successes.windows(2) {
                 // Daylight saving time shifts a start by an hour, and clock skew by up to a minute.
                 let apart = pair[1] - pair[0];
-                assert!((HOUR * 23 - MINUTE..=HOUR * 25 + MINUTE).contains(&apart), "{what}: {apart:?}");
+                assert!(
+                    (HOUR * 23 - MINUTE..=HOUR * 25 + MINUTE).contains(&apart),
+                    "{what}: {apart:?}"
+                );
             }
         }
     }
@@ -163,7 +171,11 @@ mod tests {
             let by_hand = OnceInvocation { start, keep: Keep::every(HOUR * 12), dies_after: None };
             let nights = [1, 2, 4, 5].map(|day| at_two(berlin, day));
             let expected = [nights[0], nights[1], start, nights[2], nights[3]];
-            assert_eq!(successes(cron.chain([by_hand]).collect(), work), expected, "at {hour}, {work:?}");
+            assert_eq!(
+                successes(cron.chain([by_hand]).collect(), work),
+                expected,
+                "at {hour}, {work:?}"
+            );
         }
     }
 

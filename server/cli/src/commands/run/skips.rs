@@ -44,7 +44,9 @@ pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) 
 
 async fn predates_schedules(target: &Target) -> bool {
     let ask = async |mut attempt: calls::Attempt| attempt.admin.status(StatusRequest {}).await;
-    calls::idempotent(target, Duration::ZERO, ask).await.is_ok_and(|status| status.rules < RULES_OF_SCHEDULES)
+    calls::idempotent(target, Duration::ZERO, ask)
+        .await
+        .is_ok_and(|status| status.rules < RULES_OF_SCHEDULES)
 }
 
 /// In `once -- sh a.sh`, the lock name is "sh", which the next such job shares.
@@ -63,6 +65,9 @@ pub fn warn_of_forgotten_name(args: &CommandArgs) {
 /// Whether `name` is an executable file, as a path or on `PATH`.
 fn is_executable(name: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let files = std::env::split_paths(&path).map(|directory| directory.join(name)).chain([name.into()]);
-    files.flat_map(std::fs::metadata).any(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    let files =
+        std::env::split_paths(&path).map(|directory| directory.join(name)).chain([name.into()]);
+    files
+        .flat_map(std::fs::metadata)
+        .any(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }

@@ -51,9 +51,11 @@ pub async fn hold(
             .into_iter()
             .try_for_each(|signal| signals.add(signal, SignalRequest::ReturnTerminal))?;
     }
-    let lost_before =
-        || Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()));
-    let hold_limit = args.max_hold.map_or(Duration::MAX, |limit| watchdog.now().saturating_add(limit));
+    let lost_before = || {
+        Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()))
+    };
+    let hold_limit =
+        args.max_hold.map_or(Duration::MAX, |limit| watchdog.now().saturating_add(limit));
     let plan = Plan::new(ttl, args.kill_after);
     watchdog.kill_at(guard.remaining(), plan.watchdog_at());
     // This process may have been suspended (by SIGSTOP, for example) since the grant, so check the lease again.
@@ -237,9 +239,11 @@ impl Supervisor<'_> {
     /// A process that survives SIGKILL may continue its work. So the lock stays held and renewed, and this function returns
     /// `StillRunning` only when the lock is lost.
     async fn terminate_all(&mut self, patience: Duration) -> Remaining {
-        let (began, mut terminated, mut killed, mut has_warned) = (Instant::now(), None, None, false);
+        let (began, mut terminated, mut killed, mut has_warned) =
+            (Instant::now(), None, None, false);
         // After a revocation or at the maximum hold time, a service drains its own workers. They get SIGTERM when it has exited.
-        let mut spares_workers = self.args.signal_command_only && self.cause.is_some() && !self.has_exited;
+        let mut spares_workers =
+            self.args.signal_command_only && self.cause.is_some() && !self.has_exited;
         loop {
             let processes = self.watchdog.processes();
             if processes != Remaining::StillRunning {
@@ -256,7 +260,8 @@ impl Supervisor<'_> {
                     self.report_leftovers();
                 }
                 let to_command = |signal| tree::kill(self.tree.group, signal).is_ok();
-                spares_workers = spares_workers && to_command(libc::SIGTERM) && to_command(libc::SIGCONT);
+                spares_workers =
+                    spares_workers && to_command(libc::SIGTERM) && to_command(libc::SIGCONT);
                 if !spares_workers {
                     self.watchdog.terminate();
                 }
@@ -265,7 +270,8 @@ impl Supervisor<'_> {
                 spares_workers = false;
                 self.watchdog.terminate();
             }
-            let is_time = is_time || terminated.is_some_and(|at| at.elapsed() >= self.args.kill_after);
+            let is_time =
+                is_time || terminated.is_some_and(|at| at.elapsed() >= self.args.kill_after);
             if killed.is_none() && is_time {
                 self.watchdog.kill();
                 killed = Some(Instant::now());
@@ -302,7 +308,8 @@ impl Supervisor<'_> {
     fn hold_time_left(&mut self) -> Option<Duration> {
         let left = self.hold_limit.checked_sub(self.watchdog.now());
         if let (None, Some(limit)) = (left, self.args.max_hold) {
-            self.cause.get_or_insert(format!("reached its maximum hold time of {}", print::brief(limit)));
+            self.cause
+                .get_or_insert(format!("reached its maximum hold time of {}", print::brief(limit)));
         }
         left
     }
@@ -326,7 +333,8 @@ impl Supervisor<'_> {
 
     /// Sends a signal to the command's process group, as a shell does, or to the command alone.
     fn forward(&mut self, signal: i32) {
-        let to_command = |signal| if self.has_exited { Ok(()) } else { tree::kill(self.tree.group, signal) };
+        let to_command =
+            |signal| if self.has_exited { Ok(()) } else { tree::kill(self.tree.group, signal) };
         let sent = match self.args.signal_command_only {
             true => to_command(signal),
             // The listener accepts any signal for the group, so also probe the command.
@@ -353,7 +361,8 @@ impl Supervisor<'_> {
             }
             GuardState::Lost(reason) if reason != LostReason::Expired => reason.to_string(),
             _ => {
-                let failure = self.outages.last_failure(self.ttl).map(|failure| format!(" ({failure})"));
+                let failure =
+                    self.outages.last_failure(self.ttl).map(|failure| format!(" ({failure})"));
                 format!("no server confirmed a renewal in time{}", failure.unwrap_or_default())
             }
         }

@@ -91,7 +91,8 @@ pub fn names(processes: &[Process]) -> String {
     let processes = Vec::from_iter(
         processes.iter().filter(|process| process.name.as_bytes() != LISTENER_NAME.to_bytes()),
     );
-    let mut names: Vec<String> = processes.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    let mut names: Vec<String> =
+        processes.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     match processes.len() {
         0 => names.push("a process not visible to this user".to_owned()),
         count if count > NAMED_MAX => names.push(format!("{} more", count - NAMED_MAX)),
@@ -189,6 +190,9 @@ mod tests {
         let (parent, process) = read("a) S (b", "R", 1).expect("a process");
         assert_eq!((parent, process.to_string().as_str()), (4710, "4711 (a) S (b)"));
         assert!(read("sh", "Z", 1).is_none());
-        assert!(read("java", "Z", 2).is_some(), "the main thread has exited, but another thread is running");
+        assert!(
+            read("java", "Z", 2).is_some(),
+            "the main thread has exited, but another thread is running"
+        );
     }
 }

@@ -287,7 +287,9 @@ impl PendingMessages {
                 match socket.read_exact(&mut bytes).ok().and_then(|()| Message::decode(bytes)) {
                     Some(Message::Start(token)) => self.start = Some(token),
                     Some(Message::Terminate) => self.terminate = true,
-                    Some(Message::KillAt(nanos)) => self.kill_at = Some(Duration::from_nanos(nanos)),
+                    Some(Message::KillAt(nanos)) => {
+                        self.kill_at = Some(Duration::from_nanos(nanos))
+                    }
                     _ => return NextStep::RunIsGone,
                 }
             }
@@ -314,8 +316,9 @@ fn start(socket: &UnixStream, mut command: Command, signals: libc::sigset_t) -> 
         set_name(tree::LISTENER_NAME);
         kill_with_parent(watchdog)
     };
-    let report =
-        |signal| tell(socket, if signal == libc::SIGINT { Message::CtrlC } else { Message::Stopped(signal) });
+    let report = |signal| {
+        tell(socket, if signal == libc::SIGINT { Message::CtrlC } else { Message::Stopped(signal) })
+    };
     let (listener, invitation) = listener::fork(prepare, report)?.unzip();
     let group = spawn(&mut command, signals, invitation)?;
     let tree = Tree { watchdog: watchdog.cast_signed(), group };
@@ -327,7 +330,11 @@ fn start(socket: &UnixStream, mut command: Command, signals: libc::sigset_t) -> 
 }
 
 /// Starts the command as the leader of a process group, and in the foreground if `run` is in the foreground.
-fn spawn(command: &mut Command, signals: libc::sigset_t, invitation: Option<UnixStream>) -> io::Result<i32> {
+fn spawn(
+    command: &mut Command,
+    signals: libc::sigset_t,
+    invitation: Option<UnixStream>,
+) -> io::Result<i32> {
     // If `run` is in the background, the command stays there too, and is stopped when it reads from the terminal.
     let terminal = Terminal::of_stdin().filter(|terminal| terminal.is_ours());
     let parent = std::process::id();
@@ -372,7 +379,9 @@ fn reap(socket: &UnixStream, tree: Tree, mut listener: Option<i32>) {
                 let change = match (status.code(), status.signal()) {
                     (Some(code), _) => Message::Ended(code),
                     (None, Some(signal)) => Message::Ended(128 + signal),
-                    (None, None) => Message::Stopped(status.stopped_signal().unwrap_or(libc::SIGSTOP)),
+                    (None, None) => {
+                        Message::Stopped(status.stopped_signal().unwrap_or(libc::SIGSTOP))
+                    }
                 };
                 tell(socket, change);
                 if let (Message::Ended(_), Some(id)) = (change, listener) {
@@ -511,7 +520,8 @@ mod tests {
         let (socket, mut its) = UnixStream::pair().expect("a socket");
         let seconds = Arc::new(AtomicU64::new(0));
         let clock = seconds.clone();
-        let clock: LeaseClock = Arc::new(move || Duration::from_secs(clock.load(Ordering::Relaxed)));
+        let clock: LeaseClock =
+            Arc::new(move || Duration::from_secs(clock.load(Ordering::Relaxed)));
         let mut watchdog = Watchdog { id: 0, socket, clock, deadline: None };
         watchdog.kill_at(Duration::from_secs(30), Duration::from_secs(1));
         seconds.store(28, Ordering::Relaxed);

@@ -10,8 +10,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use lock_table::{
-    Batch, CallId, Command, Contention, Event, LeaseVersion, Limits, LockMode, LockTable, Metadata, Name,
-    Outcome, Output, Owner, RULES_NEWEST, Secret, SessionId, Settings, Ticket, Token, Ttl, Wait,
+    Batch, CallId, Command, Contention, Event, LeaseVersion, Limits, LockMode, LockTable, Metadata,
+    Name, Outcome, Output, Owner, RULES_NEWEST, Secret, SessionId, Settings, Ticket, Token, Ttl,
+    Wait,
 };
 use raftlock::Schedule;
 use rand::rngs::StdRng;
@@ -62,14 +63,31 @@ struct Year {
 
 impl Year {
     /// Simulates the year. Each of the `disasters` is an outage after which the cluster is restored from scratch.
-    fn run(version: u32, starts: Vec<JobStart>, outages: Vec<Range<u64>>, disasters: &[Range<u64>]) -> Year {
-        let arrivals = starts.iter().enumerate().map(|(index, start)| (start.at, YearStep::Arrive(index)));
-        let steps = arrivals.chain(disasters.iter().map(|lost| (lost.end - 1, YearStep::Restore))).collect();
+    fn run(
+        version: u32,
+        starts: Vec<JobStart>,
+        outages: Vec<Range<u64>>,
+        disasters: &[Range<u64>],
+    ) -> Year {
+        let arrivals =
+            starts.iter().enumerate().map(|(index, start)| (start.at, YearStep::Arrive(index)));
+        let steps = arrivals
+            .chain(disasters.iter().map(|lost| (lost.end - 1, YearStep::Restore)))
+            .collect();
         let mut outages = [outages.as_slice(), disasters].concat();
         outages.sort_by_key(|outage| outage.start);
         let (table, sessions) = (LockTable::new(), BTreeMap::new());
-        let mut year =
-            Year { table, version, starts, outages, steps, now: 0, sessions, ran: Vec::new(), reported: 0 };
+        let mut year = Year {
+            table,
+            version,
+            starts,
+            outages,
+            steps,
+            now: 0,
+            sessions,
+            ran: Vec::new(),
+            reported: 0,
+        };
         year.bootstrap();
         while let Some((at, step)) = year.steps.pop_first() {
             match year.outage_at(at).filter(|_| step != YearStep::Restore) {
@@ -88,7 +106,8 @@ impl Year {
     fn take(&mut self, at: u64, step: YearStep) {
         let first = self.outages.partition_point(|outage| outage.end <= self.now);
         let stalls = self.outages[first..].iter().take_while(|outage| outage.start < at);
-        let stalled: u64 = stalls.map(|outage| outage.end.min(at) - outage.start.max(self.now)).sum();
+        let stalled: u64 =
+            stalls.map(|outage| outage.end.min(at) - outage.start.max(self.now)).sum();
         let dt_ms = at - self.now - stalled;
         self.now = at;
         // Hosts renew continuously, so their leases never expire.
@@ -97,7 +116,10 @@ impl Year {
             number: Default::default(),
             ttl: None,
         };
-        self.apply(Batch { renewals: self.sessions.keys().map(renewal).collect(), ..Batch::new(dt_ms) });
+        self.apply(Batch {
+            renewals: self.sessions.keys().map(renewal).collect(),
+            ..Batch::new(dt_ms)
+        });
         match step {
             YearStep::Arrive(index) => self.arrive(index),
             YearStep::Finish(session) => self.finish(session),
@@ -108,9 +130,14 @@ impl Year {
     fn arrive(&mut self, index: usize) {
         let start = self.starts[index];
         let secret = Secret::new((index as u128).to_le_bytes());
-        let open =
-            Command::Open { secret, owner: owner(), ttl: Ttl::new(30 * SECOND), number: Default::default() };
-        let [Output::Outcome { outcome: Outcome::Opened { session, .. }, .. }] = self.execute(open)[..]
+        let open = Command::Open {
+            secret,
+            owner: owner(),
+            ttl: Ttl::new(30 * SECOND),
+            number: Default::default(),
+        };
+        let [Output::Outcome { outcome: Outcome::Opened { session, .. }, .. }] =
+            self.execute(open)[..]
         else {
             panic!("a session opens")
         };
@@ -193,9 +220,15 @@ impl Year {
                     outcome: Outcome::Granted { session, token, version: LeaseVersion::NONE, .. },
                     ..
                 }
-                | Output::Event(Event::Granted { session, token, .. }) => self.granted(*session, *token),
-                Output::Outcome { outcome: Outcome::Refused { session, contention, .. }, .. }
-                | Output::Event(Event::WaitEnded { session, contention: Some(contention), .. }) => {
+                | Output::Event(Event::Granted { session, token, .. }) => {
+                    self.granted(*session, *token)
+                }
+                Output::Outcome {
+                    outcome: Outcome::Refused { session, contention, .. }, ..
+                }
+                | Output::Event(Event::WaitEnded {
+                    session, contention: Some(contention), ..
+                }) => {
                     self.skipped(*session, contention);
                 }
                 Output::Outcome { outcome: Outcome::Rejected(why), .. } => panic!("{why}"),
@@ -213,7 +246,8 @@ impl Year {
 
     fn skipped(&mut self, session: SessionId, contention: &Contention) {
         let (start, _) = self.sessions.remove(&session).expect("the session is open");
-        let is_reported = start.keep.is_unexpected_skip(Duration::from_millis(contention.last_run_ms));
+        let is_reported =
+            start.keep.is_unexpected_skip(Duration::from_millis(contention.last_run_ms));
         self.reported += usize::from(is_reported);
         if self.version == RULES_NEWEST {
             let age = start.at.saturating_sub(self.ran.last().expect("a run set the mark").at);
@@ -251,7 +285,8 @@ fn period(keep: Keep) -> u64 {
 
 fn on_the_wire(keep: Keep, elapsed_ms: u64) -> Option<Box<lock_table::JobSchedule>> {
     let Keep::Every { schedule, .. } = keep else { return None };
-    let (period_ms, min_gap_ms) = (schedule.period().as_millis() as u64, schedule.gap().as_millis() as u64);
+    let (period_ms, min_gap_ms) =
+        (schedule.period().as_millis() as u64, schedule.gap().as_millis() as u64);
     Some(Box::new(lock_table::JobSchedule { period_ms, min_gap_ms, elapsed_ms }))
 }
 
@@ -265,7 +300,8 @@ fn on_three_hosts(times: &[u64], keep: Keep, delay: u64, random: &mut StdRng) ->
     for (run, time) in (0..).zip(times) {
         let work = random.random_range(1..=period(keep) / 10);
         for host in 0..3 {
-            let (at, fails) = (time + random.random_range(0..delay), host == 0 && random.random_bool(0.1));
+            let (at, fails) =
+                (time + random.random_range(0..delay), host == 0 && random.random_bool(0.1));
             starts.push(JobStart { run, at, keep, work, fails });
         }
     }
@@ -275,7 +311,10 @@ fn on_three_hosts(times: &[u64], keep: Keep, delay: u64, random: &mut StdRng) ->
 /// When cron starts a job in Berlin. A daily job follows daylight saving time.
 fn cron_times(period: u64) -> Vec<u64> {
     let is_summer = |at: u64| period == DAY && (87..297).contains(&(at / DAY));
-    (1..=YEAR / period).map(|run| run * period).map(|at| if is_summer(at) { at - HOUR } else { at }).collect()
+    (1..=YEAR / period)
+        .map(|run| run * period)
+        .map(|at| if is_summer(at) { at - HOUR } else { at })
+        .collect()
 }
 
 /// One outage in every tenth period, lasting up to two thirds of a period. It can begin before a job starts, or while it runs.
@@ -302,7 +341,11 @@ fn every_run_of_a_year_happens_once_despite_outages_disasters_and_daylight_savin
             let outages = outages(&times, period, &mut random);
             let year = Year::run(RULES_NEWEST, starts, outages, &disasters(&times, period));
             let first_wrong = (0..).zip(year.runs()).find(|(expected, run)| expected != run);
-            assert_eq!((first_wrong, year.ran.len()), (None, times.len()), "every {period} ms, seed {seed}");
+            assert_eq!(
+                (first_wrong, year.ran.len()),
+                (None, times.len()),
+                "every {period} ms, seed {seed}"
+            );
             assert_eq!(year.reported, 0);
         }
     }
@@ -360,7 +403,15 @@ fn a_randomly_delayed_timer_runs_daily_with_min_gap_and_otherwise_reports_skips(
 fn a_job_that_takes_longer_than_its_period_builds_no_queue() {
     let keep = every(HOUR, None);
     let start = |run| JobStart { run, at: run * HOUR, keep, work: 150 * MINUTE, fails: false };
-    let year = Year::run(RULES_NEWEST, (0..1_000).flat_map(|run| [start(run); 3]).collect(), Vec::new(), &[]);
+    let year = Year::run(
+        RULES_NEWEST,
+        (0..1_000).flat_map(|run| [start(run); 3]).collect(),
+        Vec::new(),
+        &[],
+    );
     assert!(year.ran.len() >= 1_000 * 60 / 150, "it runs back to back");
-    assert!(year.now < 1_000 * HOUR + 2 * 150 * MINUTE, "the last start waited for at most two runs");
+    assert!(
+        year.now < 1_000 * HOUR + 2 * 150 * MINUTE,
+        "the last start waited for at most two runs"
+    );
 }

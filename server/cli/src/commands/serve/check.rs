@@ -41,13 +41,21 @@ pub struct Args {
 pub fn execute(args: Args) -> Result<(), Failure> {
     let path = args.file.display();
     let wrong = |problem: String| Failure::Usage(format!("{path}: {problem}"));
-    let text = raftlock::small_file::read_to_string(&args.file).map_err(|error| wrong(error.to_string()))?;
+    let text = raftlock::small_file::read_to_string(&args.file)
+        .map_err(|error| wrong(error.to_string()))?;
     // No TOML document starts with a brace.
     if text.trim_start_matches('\u{feff}').trim_start().starts_with('{') && args.may.is_empty() {
         let keys = KeySet::parse(&text).map_err(wrong)?;
-        keys.skipped.iter().for_each(|why| print::aside(format_args!("note: {why}, so servers skip it")));
-        keys.malformed.iter().for_each(|why| print::aside(format_args!("warning: {why}; servers skip it")));
-        return print::line(format_args!("{path} is a valid JWKS file (signing keys: {})", keys.count()));
+        keys.skipped
+            .iter()
+            .for_each(|why| print::aside(format_args!("note: {why}, so servers skip it")));
+        keys.malformed
+            .iter()
+            .for_each(|why| print::aside(format_args!("warning: {why}; servers skip it")));
+        return print::line(format_args!(
+            "{path} is a valid JWKS file (signing keys: {})",
+            keys.count()
+        ));
     }
     if args.may.is_empty() && is_configuration(&text).map_err(wrong)? {
         let config = serve::settings::check(&text).map_err(wrong)?;
@@ -64,7 +72,9 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         let name = name.first().map_or("", String::as_str);
         let is_allowed = file.check(principal, permission, name).map_err(Failure::Usage)?;
         is_allowed.map_err(|denied| Failure::NotAllowed(denied.to_string()))?;
-        return print::line(format_args!("{principal} may {permission} {name}").to_string().trim_end());
+        return print::line(
+            format_args!("{principal} may {permission} {name}").to_string().trim_end(),
+        );
     }
     if file.principals().any(|principal| principal.table().has_newer_keys()) {
         print::aside(

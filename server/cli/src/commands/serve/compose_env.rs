@@ -44,8 +44,9 @@ impl ComposeEnv {
         let wrong = |why: String| Failure::Usage(format!("CLUSTER_NODES={given:?}: {why}"));
         let mut hosts: Vec<String> = Vec::new();
         for entry in given.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-            let host = host_of(entry)
-                .ok_or_else(|| wrong(format!("expected HOST:PORT, such as node1:50051, got {entry:?}")))?;
+            let host = host_of(entry).ok_or_else(|| {
+                wrong(format!("expected HOST:PORT, such as node1:50051, got {entry:?}"))
+            })?;
             if hosts.iter().any(|known| known == host) {
                 return Err(wrong(format!(
                     "{host} is listed twice, but every server uses peer port {PEER_PORT}; to use other ports, set RAFTLOCK_SEEDS"
@@ -82,20 +83,27 @@ mod tests {
 
     #[test]
     fn node_id_sets_the_server_name() {
-        let name =
-            |given: &str| ComposeEnv { node_id: Some(given.into()), ..ComposeEnv::default() }.node_name();
+        let name = |given: &str| {
+            ComposeEnv { node_id: Some(given.into()), ..ComposeEnv::default() }.node_name()
+        };
         assert_eq!(name("1").ok().flatten().as_deref(), Some("node1"));
         assert_eq!(ComposeEnv::default().node_name().ok().flatten(), None);
         for wrong in ["node1", "-1", "1.5", " 1", "99999999999999999999"] {
             let error = name(wrong).expect_err(wrong);
             assert_eq!(error.exit_code(), 2);
-            assert!(error.to_string().contains("NODE_ID") && error.to_string().contains(wrong), "{error}");
+            assert!(
+                error.to_string().contains("NODE_ID") && error.to_string().contains(wrong),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn hosts_are_extracted_from_cluster_nodes() {
-        assert_eq!(hosts("node1:50051, node2:50051,").as_deref(), Ok(&["node1".into(), "node2".into()][..]));
+        assert_eq!(
+            hosts("node1:50051, node2:50051,").as_deref(),
+            Ok(&["node1".into(), "node2".into()][..])
+        );
         assert_eq!(hosts("[fd00::1]:50051").as_deref(), Ok(&["[fd00::1]".into()][..]));
         assert_eq!(ComposeEnv::default().hosts().ok().flatten(), None);
     }
@@ -113,7 +121,10 @@ mod tests {
             "no de:1",
         ] {
             let error = hosts(&format!("node1:50051,{wrong}")).expect_err(wrong);
-            assert!(error.contains("CLUSTER_NODES") && error.contains(&format!("{wrong:?}")), "{error}");
+            assert!(
+                error.contains("CLUSTER_NODES") && error.contains(&format!("{wrong:?}")),
+                "{error}"
+            );
         }
         assert!(hosts(" , ").expect_err("no servers").contains("no servers are listed"));
     }

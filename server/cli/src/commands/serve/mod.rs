@@ -68,7 +68,8 @@ pub fn execute(args: Args, unknown: &[String]) -> Result<(), Failure> {
     let Args { config: path, settings } = args;
     let Some(path) = path else { return start(ServeSettings::default(), settings, None, unknown) };
     let wrong = |error: String| Failure::Usage(format!("--config {}: {error}", path.display()));
-    let text = raftlock::small_file::read_to_string(&path).map_err(|error| wrong(error.to_string()))?;
+    let text =
+        raftlock::small_file::read_to_string(&path).map_err(|error| wrong(error.to_string()))?;
     let file = settings::parse(&text).map_err(wrong)?;
     let empty = text.trim().is_empty().then_some(&*path);
     // An error about a setting from the file must name the file instead of the flag.
@@ -100,7 +101,8 @@ fn start(
     config.validate().and_then(|()| extra.validate(&config)).map_err(invalid)?;
     let empty = empty.map(|path| format!("--config: {} is empty", path.display()));
     let home = std::env::var("HOME").ok();
-    let odd_dir = data_dir::oddity(&config.data_dir, home.as_deref()).map(|why| format!("--data-dir: {why}"));
+    let odd_dir =
+        data_dir::oddity(&config.data_dir, home.as_deref()).map(|why| format!("--data-dir: {why}"));
     let warnings: Vec<String> = [empty, odd_dir].into_iter().flatten().collect();
     // An empty configuration file or a mangled data directory path is fatal for a server without data, which might otherwise
     // bootstrap a separate cluster by accident. A server that has data only warns, because settings that an earlier release
@@ -252,7 +254,10 @@ mod tests {
         let source = || Arc::new(std::io::Error::from(std::io::ErrorKind::PermissionDenied));
         let code = |error| exit_on_failure(&NodeError::Store(error)).exit_code();
         assert_eq!(code(StoreError::Io { file: "raft.db", doing: "commit", source: source() }), 74);
-        assert_eq!(code(StoreError::Access { what: "/x".into(), doing: "making it", source: source() }), 1);
+        assert_eq!(
+            code(StoreError::Access { what: "/x".into(), doing: "making it", source: source() }),
+            1
+        );
         let full = Arc::new(rusqlite::Error::InvalidQuery);
         assert_eq!(code(StoreError::DiskFull { file: "raft.db", source: full }), 1);
         assert_eq!(code(StoreError::InUse { file: "raft.db" }), 1);

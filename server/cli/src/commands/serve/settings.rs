@@ -177,8 +177,9 @@ impl ServeSettings {
             }
         }
         let trimmed = |address: String| address.trim().to_owned();
-        let seeds =
-            |given: Vec<String>| given.into_iter().map(trimmed).filter(|seed| !seed.is_empty()).collect();
+        let seeds = |given: Vec<String>| {
+            given.into_iter().map(trimmed).filter(|seed| !seed.is_empty()).collect()
+        };
         set(&mut config.node_name, self.node_name);
         set(&mut config.data_dir, self.data_dir);
         set(&mut config.listen, self.listen.map(trimmed));
@@ -202,7 +203,10 @@ impl ServeSettings {
         set(&mut config.election_min, self.election_min);
         set(&mut config.election_max, self.election_max);
         set(&mut config.ballast_bytes, self.ballast);
-        set(&mut config.history_bytes, self.history.map(|bytes| Some(bytes).filter(|bytes| *bytes > 0)));
+        set(
+            &mut config.history_bytes,
+            self.history.map(|bytes| Some(bytes).filter(|bytes| *bytes > 0)),
+        );
         set(&mut config.remove_dead_after, self.remove_dead_after.map(Some));
         set(&mut config.allow_volatile_data, self.allow_volatile_data);
         set(&mut config.reflection, self.reflection);
@@ -210,13 +214,19 @@ impl ServeSettings {
 }
 
 /// The settings that are not part of [`Config`]. `flags` override `file`.
-pub fn extra_config(file: &ServeSettings, flags: &ServeSettings) -> Result<ExtraConfig, ConfigError> {
+pub fn extra_config(
+    file: &ServeSettings,
+    flags: &ServeSettings,
+) -> Result<ExtraConfig, ConfigError> {
     let issuers = flags.jwks.iter().chain(&file.jwks).next().into_iter().flatten();
-    let issuers = issuers.filter(|text| !text.trim().is_empty()).map(|text| text.parse::<IssuerKeys>());
+    let issuers =
+        issuers.filter(|text| !text.trim().is_empty()).map(|text| text.parse::<IssuerKeys>());
     let mut extra = ExtraConfig::default();
-    extra.jwks =
-        issuers.collect::<Result<_, _>>().map_err(|problem| ConfigError { field: "jwks", problem })?;
-    extra.last_resort_leader = flags.last_resort_leader.or(file.last_resort_leader).unwrap_or(false);
+    extra.jwks = issuers
+        .collect::<Result<_, _>>()
+        .map_err(|problem| ConfigError { field: "jwks", problem })?;
+    extra.last_resort_leader =
+        flags.last_resort_leader.or(file.last_resort_leader).unwrap_or(false);
     // The standard library honors CPU affinity and the CPU quota of a control group.
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     extra.threads = flags.threads.or(file.threads).or(Some(default_threads(cores)));
@@ -243,13 +253,23 @@ pub fn parse(text: &str) -> Result<ServeSettings, String> {
         ));
     }
     toml::from_str(text).map_err(|error| {
-        let words =
-            error.message().split(' ').map(|word| if word.len() > WORD_BYTES_MAX { "…" } else { word });
+        let words = error
+            .message()
+            .split(' ')
+            .map(|word| if word.len() > WORD_BYTES_MAX { "…" } else { word });
         let message = words.take(WORDS_MAX).collect::<Vec<_>>().join(" ");
-        let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return message };
-        let key = before.rsplit('\n').next().and_then(|line| line.split_once('=')).map(|(key, _)| key.trim());
-        let key =
-            key.filter(|key| key.len() <= WORD_BYTES_MAX).map(|key| format!("{key}: ")).unwrap_or_default();
+        let Some(before) = error.span().and_then(|span| text.get(..span.start)) else {
+            return message;
+        };
+        let key = before
+            .rsplit('\n')
+            .next()
+            .and_then(|line| line.split_once('='))
+            .map(|(key, _)| key.trim());
+        let key = key
+            .filter(|key| key.len() <= WORD_BYTES_MAX)
+            .map(|key| format!("{key}: "))
+            .unwrap_or_default();
         format!("line {}: {key}{message}", before.matches('\n').count() + 1)
     })
 }
@@ -258,7 +278,8 @@ pub fn parse(text: &str) -> Result<ServeSettings, String> {
 pub fn check(text: &str) -> Result<Config, String> {
     let settings = parse(text)?;
     let mut config = Config::new("server", "raftlock-data");
-    let extra = extra_config(&settings, &ServeSettings::default()).map_err(|error| error.to_string())?;
+    let extra =
+        extra_config(&settings, &ServeSettings::default()).map_err(|error| error.to_string())?;
     settings.lay_over(&mut config);
     config.validate().and_then(|()| extra.validate(&config)).map_err(|error| error.to_string())?;
     Ok(config)
@@ -282,7 +303,8 @@ pub fn layered(
     // which other hosts cannot resolve and which changes when the container is recreated.
     let host = hosts.iter().find(|known| **known == config.node_name).map_or(host, String::as_str);
     config.advertise = config.advertise.or_else(|| behind_wildcard(&config.listen, host));
-    config.peer_advertise = config.peer_advertise.or_else(|| behind_wildcard(&config.peer_listen, host));
+    config.peer_advertise =
+        config.peer_advertise.or_else(|| behind_wildcard(&config.peer_listen, host));
     Ok(config)
 }
 
@@ -320,7 +342,8 @@ mod tests {
         let given = file(
             "node-name = 'from-file'\nheartbeat = '20ms'\nvoters = 5\nseeds = ['a', 'b:1']\ndefault-ttl = 12",
         );
-        let flags = ServeSettings { node_name: Some("from-flag".into()), ..ServeSettings::default() };
+        let flags =
+            ServeSettings { node_name: Some("from-flag".into()), ..ServeSettings::default() };
         let config = layered(given, &ComposeEnv::default(), flags, "host").expect("valid");
         assert_eq!(config.node_name, "from-flag");
         assert_eq!(config.heartbeat, Duration::from_millis(20));
@@ -332,7 +355,10 @@ mod tests {
     #[test]
     fn the_default_number_of_threads_follows_the_cores() {
         assert_eq!([1, 2, 4, 16, 128].map(default_threads), [1, 1, 3, 15, 16]);
-        assert_eq!(check("threads = 0").expect_err("too few"), "threads: must be between 1 and 256, got 0");
+        assert_eq!(
+            check("threads = 0").expect_err("too few"),
+            "threads: must be between 1 and 256, got 0"
+        );
     }
 
     #[derive(clap::Parser)]
@@ -361,8 +387,14 @@ mod tests {
                 .expect("valid")
                 .advertise
         };
-        assert_eq!(advertised("listen = '0.0.0.0:7000'\nnode-name = 'n1'").as_deref(), Some("h1:7000"));
-        assert_eq!(advertised("listen = '0.0.0.0:7000'\nadvertise = 'x:1'").as_deref(), Some("x:1"));
+        assert_eq!(
+            advertised("listen = '0.0.0.0:7000'\nnode-name = 'n1'").as_deref(),
+            Some("h1:7000")
+        );
+        assert_eq!(
+            advertised("listen = '0.0.0.0:7000'\nadvertise = 'x:1'").as_deref(),
+            Some("x:1")
+        );
         assert_eq!(advertised("listen = '10.0.0.1:7000'"), None);
     }
 
@@ -393,11 +425,16 @@ mod tests {
             listen: Some("0.0.0.0:50051".into()),
             ..ServeSettings::default()
         };
-        let config = layered(file(""), &compose("x", "x"), flags(), "4f1b").expect("neither is read");
+        let config =
+            layered(file(""), &compose("x", "x"), flags(), "4f1b").expect("neither is read");
         assert_eq!((config.node_name.as_str(), config.bootstrap_expect), ("ours", None));
-        assert_eq!((config.seeds, config.advertise.as_deref()), (vec!["a".into()], Some("4f1b:50051")));
+        assert_eq!(
+            (config.seeds, config.advertise.as_deref()),
+            (vec!["a".into()], Some("4f1b:50051"))
+        );
         let expect = ServeSettings { bootstrap_expect: Some(2), ..ServeSettings::default() };
-        let config = layered(file(""), &compose("1", "a:1,b:1,c:1"), expect, "host").expect("valid");
+        let config =
+            layered(file(""), &compose("1", "a:1,b:1,c:1"), expect, "host").expect("valid");
         assert_eq!(config.bootstrap_expect, Some(2));
         assert!(layered(file(""), &compose("x", "a:1"), ServeSettings::default(), "host").is_err());
         assert!(layered(file(""), &compose("1", "a"), ServeSettings::default(), "host").is_err());
@@ -415,7 +452,11 @@ mod tests {
             format!("{secret} = 1"),
             "a,".repeat(1 << 16),
         ] {
-            assert!(error(&text).len() < 1_000 && !error(&text).contains("eyJ"), "{}", error(&text));
+            assert!(
+                error(&text).len() < 1_000 && !error(&text).contains("eyJ"),
+                "{}",
+                error(&text)
+            );
         }
     }
 
@@ -423,10 +464,19 @@ mod tests {
     fn issuers_in_flags_replace_those_in_the_file() {
         let given = file("jwks = ['a=1.json', 'b=2.json']\nlast-resort-leader = true");
         let extra = |flags: &[&str]| {
-            extra_config(&given, &Line::parse_from(std::iter::once(&"raftlock").chain(flags)).settings)
+            extra_config(
+                &given,
+                &Line::parse_from(std::iter::once(&"raftlock").chain(flags)).settings,
+            )
         };
-        let issuers =
-            |flags| extra(flags).expect("valid").jwks.into_iter().map(|keys| keys.issuer).collect::<Vec<_>>();
+        let issuers = |flags| {
+            extra(flags)
+                .expect("valid")
+                .jwks
+                .into_iter()
+                .map(|keys| keys.issuer)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(issuers(&[]), ["a", "b"]);
         assert_eq!(issuers(&["--jwks", "c=3.json", "--jwks=d=4.json"]), ["c", "d"]);
         assert_eq!(extra(&["--jwks", "3.json"]).expect_err("no issuer").field, "jwks");

@@ -13,17 +13,30 @@ const AFTER: &str = "[billing]\nlock = [\"*\"]\n[reports]\nlock = [\"kept\"]\nsh
 
 fn waiting(name: &str, client_id: &str) -> v1::LockRequest {
     let (resource_id, client_id) = (name.to_owned(), client_id.to_owned());
-    v1::LockRequest { resource_id, client_id, ttl_seconds: 600, wait_ms: 600_000, ..Default::default() }
+    v1::LockRequest {
+        resource_id,
+        client_id,
+        ttl_seconds: 600,
+        wait_ms: 600_000,
+        ..Default::default()
+    }
 }
 
 impl RawClient {
     async fn queue(&mut self, session: u64, ticket: u64, name: &str) {
         let wait = Some(v1::acquire::Wait::WaitForever(true));
-        let acquire =
-            v1::Acquire { session, ticket, names: vec![name.to_owned()], wait, ..Default::default() };
+        let acquire = v1::Acquire {
+            session,
+            ticket,
+            names: vec![name.to_owned()],
+            wait,
+            ..Default::default()
+        };
         let response = self.ask(Op::Acquire(acquire)).await;
-        let Event::Outcome(v1::TicketOutcome { outcome: Some(ticket_outcome::Outcome::Queued(_)), .. }) =
-            response
+        let Event::Outcome(v1::TicketOutcome {
+            outcome: Some(ticket_outcome::Outcome::Queued(_)),
+            ..
+        }) = response
         else {
             panic!("{response:?}")
         };
@@ -33,7 +46,8 @@ impl RawClient {
     async fn is_denied(&mut self, ticket: u64) {
         let mut outcomes = Vec::new();
         while outcomes.len() < 2 {
-            let message = soon("the wait ends", self.events.message()).await.expect("open").expect("open");
+            let message =
+                soon("the wait ends", self.events.message()).await.expect("open").expect("open");
             for event in message.events.into_iter().filter_map(|event| event.event) {
                 match event {
                     Event::Outcome(it) if it.ticket == ticket => outcomes.extend(it.outcome),
@@ -55,7 +69,8 @@ impl RawClient {
 
     async fn sees_waiters(&mut self, name: &str, count: usize) {
         let what = format!("{count} wait for {name}");
-        eventually(&what, async || (self.get(name).await.waiters.len() == count).then_some(())).await;
+        eventually(&what, async || (self.get(name).await.waiters.len() == count).then_some(()))
+            .await;
     }
 }
 
@@ -76,12 +91,14 @@ async fn a_wait_on_a_session_stream_is_canceled_when_its_permission_is_removed()
         streams.push(reports);
 
         // This client is disconnected while the ACL file changes.
-        let (mut reports, secret) = (RawClient::new(&cluster, at, "reports").await, [10 + at as u8; 16]);
+        let (mut reports, secret) =
+            (RawClient::new(&cluster, at, "reports").await, [10 + at as u8; 16]);
         let session = reports.open(&secret).await;
         reports.queue(session, 1, "lost").await;
         absent.push((session, secret));
 
-        let sdk = Client::builder().endpoints(&cluster.servers[at].listen).tls(cluster.tls("reports"));
+        let sdk =
+            Client::builder().endpoints(&cluster.servers[at].listen).tls(cluster.tls("reports"));
         let sdk = sdk.connect().await.expect("it serves");
         sdks.push((tokio::spawn(sdk.lock("lost").into_future()), sdk));
     }
@@ -119,7 +136,9 @@ async fn a_waiting_unary_call_is_canceled_when_its_permission_is_removed() {
         let locks = RawClient::new(&cluster, at, "reports").await.locks;
         let whole = waiting("lost", &format!("whole{at}"));
         let poll = waiting("lost", &format!("poll{at}"));
-        for request in [whole, v1::LockRequest { request_id: "1".to_owned(), answer_ms: 300_000, ..poll }] {
+        for request in
+            [whole, v1::LockRequest { request_id: "1".to_owned(), answer_ms: 300_000, ..poll }]
+        {
             let mut locks = locks.clone();
             calls.push(async move { denied(locks.lock(request).await) });
         }
@@ -128,7 +147,9 @@ async fn a_waiting_unary_call_is_canceled_when_its_permission_is_removed() {
         let (mut locks, id) = (locks.clone(), format!("batch{at}"));
         let shared = v1::LockRequest { mode: v1::Mode::Shared.into(), ..waiting("shared", &id) };
         let operations = [waiting("lost", &id), shared].map(Operation::Lock);
-        batches.push(async move { batch::outcomes(&mut locks, operations).await.expect("a response") });
+        batches.push(
+            async move { batch::outcomes(&mut locks, operations).await.expect("a response") },
+        );
     }
     let change = async {
         billing.sees_waiters("lost", 9).await;
@@ -160,7 +181,10 @@ async fn a_wait_survives_the_rotation_of_an_auth_token() {
     let ca = cluster.ca_only();
     let token_file = ca.path().join("token");
     std::fs::write(&token_file, old.stdout.trim()).expect("written");
-    let worker = Client::builder().endpoints(cluster.endpoints()).tls(ca.path()).auth_token_file(&token_file);
+    let worker = Client::builder()
+        .endpoints(cluster.endpoints())
+        .tls(ca.path())
+        .auth_token_file(&token_file);
     let worker = worker.connect().await.expect("it has the token");
     let waiter = tokio::spawn(worker.lock("a").into_future());
     billing.sees_waiters("a", 1).await;

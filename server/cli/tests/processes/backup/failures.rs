@@ -38,7 +38,10 @@ async fn an_interruption_a_leader_kill_and_a_second_restore_end_with_the_same_ma
     assert!(resumed.wait().success(), "{}", resumed.rest());
 
     let again = run(&cluster, "restore marks").exits(0);
-    assert!(again.stdout.contains("0 restored, 2000 already done, 0 expired, 0 failed"), "{again:?}");
+    assert!(
+        again.stdout.contains("0 restored, 2000 already done, 0 expired, 0 failed"),
+        "{again:?}"
+    );
     let restored = marks_in(&run(&cluster, "backup -").exits(0).stdout);
     assert_same(&marks, restored, lost_ms(&cluster).await - lost_before);
 }
@@ -50,7 +53,9 @@ async fn a_live_hold_is_never_marked_done_and_an_abandoned_one_is_waited_for() {
     run(&cluster, "lock job:000001 --id=billing/w1 --ttl=3s").exits(0);
     let mut marks = marks(3);
     marks[2]["expires_ms"] = json!(1);
-    let done = restore(&cluster, file_of(json!({}), &marks)).exits(1).complains(&["\"job:000000\": held by"]);
+    let done = restore(&cluster, file_of(json!({}), &marks))
+        .exits(1)
+        .complains(&["\"job:000000\": held by"]);
     assert!(done.stdout.contains("1 restored, 0 already done, 1 expired, 1 failed"), "{done:?}");
     run(&cluster, "renew job:000000 --id=billing/w1").exits(0);
 }
@@ -62,7 +67,10 @@ async fn looser_limits_are_restored_before_the_marks_and_stricter_ones_after_the
     run(&cluster, "limits sessions_max 12").exits(0);
     restore(&cluster, file_of(json!({}), &marks)).exits(1).complains(&["done marks"]);
     let locks = run(&cluster, "list --json").json();
-    assert_eq!(Vec::from_iter(locks.as_array().unwrap().iter().map(|lock| lock["done"] == true)), [true; 6]);
+    assert_eq!(
+        Vec::from_iter(locks.as_array().unwrap().iter().map(|lock| lock["done"] == true)),
+        [true; 6]
+    );
 
     let limits = json!({ "name_bytes_max": 3, "sessions_max": 100 });
     for _ in 0..2 {
@@ -78,7 +86,9 @@ async fn a_backup_never_replaces_a_dangling_symbolic_link() {
     let cluster = Processes::start(1, &[]).await;
     let links = directory(&cluster).join("links");
     fs::create_dir(&links).unwrap();
-    for (name, target, code) in [("new", "marks", 0), ("unmounted", "disk/marks", 1), ("cycle", "cycle", 1)] {
+    for (name, target, code) in
+        [("new", "marks", 0), ("unmounted", "disk/marks", 1), ("cycle", "cycle", 1)]
+    {
         symlink(target, links.join(name)).unwrap();
         run(&cluster, &format!("backup links/{name}")).exits(code);
         assert!(links.join(name).is_symlink(), "{name}");

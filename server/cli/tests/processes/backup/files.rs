@@ -15,7 +15,8 @@ use crate::support::Processes;
 async fn an_invalid_file_is_rejected_before_anything_changes() {
     let cluster = Processes::start(1, &[]).await;
     let good = file_of(json!({ "sessions_max": 123_456_789 }), &marks(300));
-    let without_line = |text| good.split_inclusive('\n').filter(|line| !line.contains(text)).collect();
+    let without_line =
+        |text| good.split_inclusive('\n').filter(|line| !line.contains(text)).collect();
     for (file, cause) in [
         (String::new(), "the file is empty"),
         (without_line("done_marks"), "truncated after line 301"),
@@ -26,7 +27,10 @@ async fn an_invalid_file_is_rejected_before_anything_changes() {
         (good.replace("job:000299", &"z".repeat(513)), "1 to 512 bytes"),
         (good.replace("\"raftlock_backup\":1", "\"raftlock_backup\":2"), "use a newer raftlock"),
         (good.replace("sessions_max", "future_max"), "no limit \"future_max\""),
-        (good.replace("\"last_token\":7", "\"last_token\":4000000000000000000"), "--token-floor 40000000"),
+        (
+            good.replace("\"last_token\":7", "\"last_token\":4000000000000000000"),
+            "--token-floor 40000000",
+        ),
         ("set -e\n".to_owned(), "not a file from `raftlock backup`"),
         ("[]".to_owned(), "not a file from `raftlock backup`"),
         ("x".repeat(1 << 20), "longer than"),
@@ -79,11 +83,15 @@ async fn servers_of_two_versions_give_a_whole_live_backup_or_an_error() {
     let mut cluster = Processes::start_released(1, &[]).await;
     run(&cluster, "lock job --metadata k=v").exits(0);
     run(&cluster, "unlock job --keep 1h").exits(0);
-    let help = Command::new(cluster.servers[0].binary()).args(["backup", "--help"]).output().unwrap();
+    let help =
+        Command::new(cluster.servers[0].binary()).args(["backup", "--help"]).output().unwrap();
     if !help.status.success() {
         run(&cluster, "backup marks").exits(1).complains(&["0.1.4 or later", "--stopped"]);
         assert!(!directory(&cluster).join("marks").exists());
         cluster.restart_with(0, None).await;
     }
-    assert_eq!(marks_in(&run(&cluster, "backup -").exits(0).stdout)[0]["metadata"], json!({ "k": "v" }));
+    assert_eq!(
+        marks_in(&run(&cluster, "backup -").exits(0).stdout)[0]["metadata"],
+        json!({ "k": "v" })
+    );
 }

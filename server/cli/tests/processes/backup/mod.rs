@@ -25,8 +25,7 @@ pub fn marks(count: usize) -> Vec<Value> {
         let name = format!("job:{number:06}");
         let mut mark = json!({ "name": name, "owner": "billing/w1", "expires_ms": now + HOUR_MS, "metadata": { "=": "é\n" } });
         if number % 2 == 1 {
-            mark["schedule"] =
-                json!({ "period_ms": 3 * HOUR_MS, "min_gap_ms": 2 * HOUR_MS, "started_ms": now - HOUR_MS });
+            mark["schedule"] = json!({ "period_ms": 3 * HOUR_MS, "min_gap_ms": 2 * HOUR_MS, "started_ms": now - HOUR_MS });
         }
         mark
     };
@@ -35,7 +34,8 @@ pub fn marks(count: usize) -> Vec<Value> {
 
 /// A file in format 1, which every later version must accept.
 pub fn file_of(limits: Value, marks: &[Value]) -> String {
-    let header = json!({ "raftlock_backup": 1, "time_ms": unix_ms(), "last_token": 7, "limits": limits });
+    let header =
+        json!({ "raftlock_backup": 1, "time_ms": unix_ms(), "last_token": 7, "limits": limits });
     let lines: String = marks.iter().map(|mark| format!("{mark}\n")).collect();
     format!("{header}\n{lines}{}\n", json!({ "done_marks": marks.len() }))
 }
@@ -80,8 +80,11 @@ async fn lost_ms(cluster: &Processes) -> i64 {
 fn assert_same(expected: &[Value], actual: Vec<Value>, paused_ms: i64) {
     assert_eq!(expected.len(), actual.len());
     for (expected, mut actual) in expected.iter().zip(actual) {
-        for (pointer, paused_ms) in [("/expires_ms", paused_ms.max(0)), ("/schedule/started_ms", 0)] {
-            if let Some((before, after)) = expected.pointer(pointer).zip(actual.pointer_mut(pointer)) {
+        for (pointer, paused_ms) in [("/expires_ms", paused_ms.max(0)), ("/schedule/started_ms", 0)]
+        {
+            if let Some((before, after)) =
+                expected.pointer(pointer).zip(actual.pointer_mut(pointer))
+            {
                 let shift_ms = after.as_i64().unwrap() - before.as_i64().unwrap();
                 assert!(
                     (-2_000..=2_000 + paused_ms).contains(&shift_ms),

@@ -25,8 +25,9 @@ async fn the_backup_of_every_release_can_be_restored() {
         let cluster = Processes::start(1, &[]).await;
         run(&cluster, "lock clock --ttl 1h").exits(0);
         let lost_before = lost_ms(&cluster).await;
-        let file =
-            as_if_written_now(&fs::read_to_string(compat_dir().join(commit).join("backup.jsonl")).unwrap());
+        let file = as_if_written_now(
+            &fs::read_to_string(compat_dir().join(commit).join("backup.jsonl")).unwrap(),
+        );
         assert!(restore(&cluster, &file).exits(0).stdout.contains("2 restored"));
         let restored = marks_in(&run(&cluster, "backup -").exits(0).stdout);
         assert_same(&marks_in(&file), restored, lost_ms(&cluster).await - lost_before);
@@ -36,7 +37,8 @@ async fn the_backup_of_every_release_can_be_restored() {
 
 /// Shifts everything that derives from the wall clock, so that the marks never expire.
 fn as_if_written_now(file: &str) -> String {
-    let mut lines = Vec::from_iter(file.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()));
+    let mut lines =
+        Vec::from_iter(file.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()));
     let age_ms = unix_ms() - lines[0]["time_ms"].as_i64().unwrap();
     lines[0]["last_token"] = 7.into();
     for pointer in ["/time_ms", "/expires_ms", "/schedule/started_ms"] {

@@ -16,8 +16,10 @@ async fn jobs_that_wait_through_the_recovery_are_not_repeated() {
     let mut cluster = Processes::start_with_tls(3, &flags).await;
     let jobs = ["daily --every=1d", "invoice --keep=1h", "new --keep=1h"];
     let job = |cluster: &Processes, job: &str| {
-        let mut once =
-            command(cluster, &format!("once {job} --tls=tls/client --id=w1 --metadata=k=v -- sh -c"));
+        let mut once = command(
+            cluster,
+            &format!("once {job} --tls=tls/client --id=w1 --metadata=k=v -- sh -c"),
+        );
         once.arg("echo $RAFTLOCK_NAME >> runs");
         once
     };
@@ -38,7 +40,9 @@ async fn jobs_that_wait_through_the_recovery_are_not_repeated() {
         fs::File::open(file.unwrap().path()).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     }
     run(&cluster, &format!("backup marks --stopped {}", cluster.servers[survivor].name)).exits(0);
-    let listed = run(&cluster, &format!("list --stopped {}", cluster.servers[survivor].name)).exits(0).stderr;
+    let listed = run(&cluster, &format!("list --stopped {}", cluster.servers[survivor].name))
+        .exits(0)
+        .stderr;
     let (_, floor) = listed.trim_end().rsplit_once("--token-floor ").expect("a suggested floor");
 
     let private = FreePorts::take(3);
@@ -51,8 +55,9 @@ async fn jobs_that_wait_through_the_recovery_are_not_repeated() {
     }
     cluster.ready().await;
     let follower = &private.addresses[(cluster.leader().await + 1) % 3];
-    let restore =
-        |certificate| run(&cluster, &format!("restore marks --endpoints={follower} --tls=tls/{certificate}"));
+    let restore = |certificate| {
+        run(&cluster, &format!("restore marks --endpoints={follower} --tls=tls/{certificate}"))
+    };
     restore("client").exits(77).complains(&["would become \"client/client/w1\"", "--tls"]);
     run(&cluster, "lock held --ttl=1h --tls=tls/n1").exits(0);
     let lost_before = lost_ms(&cluster).await;
@@ -67,5 +72,8 @@ async fn jobs_that_wait_through_the_recovery_are_not_repeated() {
     for once in &mut waiting {
         assert!(once.wait().success(), "{}", once.rest());
     }
-    assert_eq!(fs::read_to_string(directory(&cluster).join("runs")).unwrap(), "daily\ninvoice\nnew\n");
+    assert_eq!(
+        fs::read_to_string(directory(&cluster).join("runs")).unwrap(),
+        "daily\ninvoice\nnew\n"
+    );
 }

@@ -7,7 +7,9 @@ use futures_util::future::join_all;
 use futures_util::stream;
 use raftlock::Client;
 use raftlock_harness::cluster::{eventually, soon};
-use raftlock_harness::issuer::{ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now};
+use raftlock_harness::issuer::{
+    ISSUER, SigningKey, claims, replace_file, sleep_until_unix, unix_now,
+};
 use raftlock_proto::v1::watch_request::What;
 use raftlock_proto::v1::{LockRequest, SessionRequest, WatchRequest};
 use tonic::{Code, Status, Streaming};
@@ -76,7 +78,8 @@ async fn verifications_of_a_reconnect() -> u64 {
     let (cluster, token_file) = (files.start(3).await, files.path("token"));
     let (leader, exp) = (cluster.leader().await, unix_now() + LIFETIME_SECONDS);
     replace_file(&token_file, &key.sign(&claims(ISSUER, exp)));
-    let endpoints = [leader, (leader + 1) % 3].map(|at| cluster.servers[at].listen.clone()).join(",");
+    let endpoints =
+        [leader, (leader + 1) % 3].map(|at| cluster.servers[at].listen.clone()).join(",");
     let sdk = Client::builder()
         .endpoints(endpoints)
         .auth_token_file(&token_file)
@@ -88,7 +91,10 @@ async fn verifications_of_a_reconnect() -> u64 {
     replace_file(&token_file, &lasting_token(&key));
     let before = verifications(&cluster).await;
 
-    eventually("the SDK reconnects", async || (verifications(&cluster).await > before).then_some(())).await;
+    eventually("the SDK reconnects", async || {
+        (verifications(&cluster).await > before).then_some(())
+    })
+    .await;
     assert!(sdk.holds("job", held.token()).await.expect("it serves"));
     verifications(&cluster).await - before
 }
@@ -112,19 +118,23 @@ async fn a_waiting_call_keeps_its_queue_position_for_a_retry_with_a_new_token() 
             answer_ms,
             ..Default::default()
         };
-        let mut client = connect(address, &key.sign(&claims(ISSUER, unix_now() + LIFETIME_SECONDS))).await;
+        let mut client =
+            connect(address, &key.sign(&claims(ISSUER, unix_now() + LIFETIME_SECONDS))).await;
         let first_attempt = request.clone();
         let first = tokio::spawn(async move { client.lock(first_attempt).await });
         has_waiters(&sdk, &name, 1).await;
         let second = tokio::spawn(sdk.lock(&name).into_future());
         has_waiters(&sdk, &name, 2).await;
 
-        assert_expired(&soon("the call ends", first).await.expect("no panic").expect_err("expired"));
+        assert_expired(
+            &soon("the call ends", first).await.expect("no panic").expect_err("expired"),
+        );
         tokio::time::sleep(AWAY).await;
         let mut client = connect(address, &lasting_token(&key)).await;
         let waiters = get(&mut client, &name).await.expect("accepted").waiters;
         assert_eq!(waiters[0].owner, "payments/first", "{name}");
-        let (granted, released) = tokio::join!(soon("the retry", client.lock(request)), held.release());
+        let (granted, released) =
+            tokio::join!(soon("the retry", client.lock(request)), held.release());
         released.expect("released");
         assert!(granted.expect("accepted").into_inner().success && !second.is_finished(), "{name}");
         second.abort();

@@ -27,19 +27,25 @@ async fn a_server_starts_without_a_jwks_file_and_keeps_its_keys_if_the_file_beco
 
     publish(&files.jwks(), &[&key]);
     let mut client = connect(&address, &lasting_token(&key)).await;
-    reloading(async || get(&mut client, "job").await).await.expect("the unknown key causes a reload");
+    reloading(async || get(&mut client, "job").await)
+        .await
+        .expect("the unknown key causes a reload");
     assert_eq!(metric(&cluster, 0, RELOAD_FAILED).await, 0);
 
     replace_file(&files.jwks(), "{\"keys\": [");
-    eventually("the alert fires", async || (metric(&cluster, 0, RELOAD_FAILED).await == 1).then_some(()))
-        .await;
+    eventually("the alert fires", async || {
+        (metric(&cluster, 0, RELOAD_FAILED).await == 1).then_some(())
+    })
+    .await;
     eventually("it is logged", async || {
         cluster.log(0).contains("the previous keys stay in use").then_some(())
     })
     .await;
     get(&mut client, "job").await.expect("a cached token");
     let uncached = key.sign(&claims(ISSUER, u32::MAX.into()));
-    get(&mut connect(&address, &uncached).await, "job").await.expect("a new token of the previous key");
+    get(&mut connect(&address, &uncached).await, "job")
+        .await
+        .expect("a new token of the previous key");
 
     publish(&files.jwks(), &[&key, &next]);
     let mut client = connect(&address, &lasting_token(&next)).await;
@@ -68,7 +74,10 @@ fn check_validates_jwks_files_and_names_the_issuers_of_an_acl_file() {
     check("auth.toml").exits(0).complains(&[&format!("--jwks {ISSUER}=FILE")]);
 
     let symmetric = json!({ "kty": "oct", "k": "c2VjcmV0" });
-    replace_file(&files.jwks(), &format!("\u{feff}{}\r\n", json!({ "keys": [key.jwk(), symmetric] })));
+    replace_file(
+        &files.jwks(),
+        &format!("\u{feff}{}\r\n", json!({ "keys": [key.jwk(), symmetric] })),
+    );
     let checked = check("jwks.json").exits(0).complains(&["key 2 is a symmetric key"]);
     assert!(checked.stdout.contains("valid JWKS file (signing keys: 1)"), "{}", checked.stdout);
     replace_file(&files.jwks(), &json!({ "keys": [{ "kid": 1 }, key.jwk()] }).to_string());
@@ -92,7 +101,8 @@ async fn a_wildcard_subject_grants_nothing_and_gets_a_warning() {
         .complains(&["[all] subject", warning]);
     let cluster = files.start(1).await;
     eventually("the server warns", async || cluster.log(0).contains(warning).then_some(())).await;
-    let rejection = get(&mut connect(&cluster.endpoints(), &lasting_token(&key)).await, "job").await;
+    let rejection =
+        get(&mut connect(&cluster.endpoints(), &lasting_token(&key)).await, "job").await;
     assert_eq!(rejection.expect_err("no principal matches").code(), Code::Unauthenticated);
 }
 
@@ -101,7 +111,8 @@ async fn elect_waits_for_a_key_that_is_not_in_the_file_yet() {
     let (old, new) = (SigningKey::p256(), SigningKey::p256());
     let files = IssuerFiles::new(ISSUER, &[&old]);
     let cluster = files.start(1).await;
-    let mut elect = raftlock(["elect", "job", "--endpoints", &cluster.endpoints(), "--", "echo", "elected"]);
+    let mut elect =
+        raftlock(["elect", "job", "--endpoints", &cluster.endpoints(), "--", "echo", "elected"]);
     elect.env("RAFTLOCK_AUTH_TOKEN", lasting_token(&new));
     let elect = Running::printing(elect);
     // Wait longer than any timeout for a client's first connection, to prove that `elect` keeps retrying.

@@ -16,7 +16,9 @@ use raftlock::auth_token::{AuthToken, TokenSource};
 use raftlock::environment::{ClientEnvironment, ConnectTarget};
 use raftlock_harness::cluster::eventually;
 use raftlock_harness::http;
-use raftlock_harness::issuer::{ISSUER, SigningKey, acl_rule, claims, publish, replace_file, unix_now};
+use raftlock_harness::issuer::{
+    ISSUER, SigningKey, acl_rule, claims, publish, replace_file, unix_now,
+};
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{GetLockRequest, GetLockResponse};
 use tempfile::TempDir;
@@ -34,8 +36,10 @@ pub struct IssuerFiles {
 
 impl IssuerFiles {
     pub fn new(issuer: &str, keys: &[&SigningKey]) -> IssuerFiles {
-        let files =
-            IssuerFiles { issuer: issuer.to_owned(), directory: tempfile::tempdir().expect("a directory") };
+        let files = IssuerFiles {
+            issuer: issuer.to_owned(),
+            directory: tempfile::tempdir().expect("a directory"),
+        };
         let acl = format!(
             "[anonymous]\nlock = ['*']\nobserve = true\n[payments]\nlock = ['*']\n{}\n",
             acl_rule(issuer)
@@ -77,12 +81,17 @@ fn lasting_token(key: &SigningKey) -> String {
 async fn connect(address: &str, token: &str) -> RaftLockClient<ServerChannel> {
     let (target, token) =
         (ConnectTarget::named(address), AuthToken::new(TokenSource::Text(token.into()), false));
-    let connection = (ClientEnvironment::production().dial)(target.clone()).await.expect("it listens");
-    let channel = raftlock::channel(connection, &target, Some(&token), Duration::from_secs(60)).await;
+    let connection =
+        (ClientEnvironment::production().dial)(target.clone()).await.expect("it listens");
+    let channel =
+        raftlock::channel(connection, &target, Some(&token), Duration::from_secs(60)).await;
     RaftLockClient::new(channel.expect("it serves"))
 }
 
-async fn get(client: &mut RaftLockClient<ServerChannel>, name: &str) -> Result<GetLockResponse, Status> {
+async fn get(
+    client: &mut RaftLockClient<ServerChannel>,
+    name: &str,
+) -> Result<GetLockResponse, Status> {
     let request = GetLockRequest { resource_id: name.to_owned(), ..Default::default() };
     Ok(client.get_lock(request).await?.into_inner())
 }
@@ -105,6 +114,7 @@ async fn metric(cluster: &Processes, at: usize, name: &str) -> u64 {
 
 /// How many signatures all servers have checked.
 async fn verifications(cluster: &Processes) -> u64 {
-    let each = (0..cluster.servers.len()).map(|at| metric(cluster, at, "raftlock_jwt_verifications_total"));
+    let each = (0..cluster.servers.len())
+        .map(|at| metric(cluster, at, "raftlock_jwt_verifications_total"));
     join_all(each).await.into_iter().sum()
 }

@@ -19,7 +19,11 @@ const OTHER_ISSUER: &str = "https://other.example.com";
 
 /// Invalid JWTs, each with a substring of the expected error. The server trusts `key` for [`ISSUER`], and `foreign` for
 /// [`OTHER_ISSUER`].
-fn invalid_tokens(key: &SigningKey, foreign: &SigningKey, url: &str) -> Vec<(String, &'static str)> {
+fn invalid_tokens(
+    key: &SigningKey,
+    foreign: &SigningKey,
+    url: &str,
+) -> Vec<(String, &'static str)> {
     let (valid, untrusted) = (claims(ISSUER, unix_now() + 3_600), SigningKey::rsa());
     let with = |claim: &str, value: Value| {
         let mut claims = valid.clone();
@@ -32,8 +36,11 @@ fn invalid_tokens(key: &SigningKey, foreign: &SigningKey, url: &str) -> Vec<(Str
         untrusted.sign_with(&json!({ "alg": "RS256", "kid": untrusted.id(), field: value }), &valid)
     };
     let (good, other) = (key.sign(&valid), with("sub", json!("nobody")));
-    let spliced =
-        format!("{}.{}", good.rsplit_once('.').expect("a JWT").0, other.rsplit_once('.').expect("a JWT").1);
+    let spliced = format!(
+        "{}.{}",
+        good.rsplit_once('.').expect("a JWT").0,
+        other.rsplit_once('.').expect("a JWT").1
+    );
     vec![
         (with("exp", Value::Null), "no `exp` claim"),
         (with("exp", json!(unix_now() - 60)), "the auth token expired"),
@@ -73,7 +80,8 @@ async fn get_as_json(address: &str, token: &str) -> String {
          content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let (mut stream, mut response) = (TcpStream::connect(address).await.expect("it listens"), String::new());
+    let (mut stream, mut response) =
+        (TcpStream::connect(address).await.expect("it listens"), String::new());
     stream.write_all(request.as_bytes()).await.expect("it reads");
     stream.read_to_string(&mut response).await.expect("it responds");
     response
@@ -99,15 +107,21 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
     });
     cluster.ready().await;
 
-    let (address, bait) = (cluster.endpoints(), TcpListener::bind("127.0.0.1:0").expect("a free port"));
-    let invalid =
-        invalid_tokens(&key, &foreign, &format!("http://{}/keys", bait.local_addr().expect("bound")));
+    let (address, bait) =
+        (cluster.endpoints(), TcpListener::bind("127.0.0.1:0").expect("a free port"));
+    let invalid = invalid_tokens(
+        &key,
+        &foreign,
+        &format!("http://{}/keys", bait.local_addr().expect("bound")),
+    );
     for (token, cause) in &invalid {
-        let rejection =
-            reloading(async || get(&mut connect(&address, token).await, "job").await).await.expect_err(cause);
+        let rejection = reloading(async || get(&mut connect(&address, token).await, "job").await)
+            .await
+            .expect_err(cause);
         // An unknown key ID may belong to a key that has not reached the JWKS file yet, so that error is retryable.
         let may_be_new = *cause == "is not in the JWKS file";
-        let (code, status) = if may_be_new { (Code::Unavailable, 503) } else { (Code::Unauthenticated, 401) };
+        let (code, status) =
+            if may_be_new { (Code::Unavailable, 503) } else { (Code::Unauthenticated, 401) };
         assert_eq!(rejection.code(), code, "{cause}: {rejection}");
         assert!(rejection.message().contains(cause), "{cause}: {rejection}");
         let response = reloading(async || get_as_json(&address, token).await).await;
@@ -125,7 +139,9 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
         key.sign(&claims)
     };
     let (with_200_groups, oversized) = (padded(10_500), padded(11_300));
-    get(&mut connect(&address, &with_200_groups).await, "job").await.expect("as large as Entra ID's tokens");
+    get(&mut connect(&address, &with_200_groups).await, "job")
+        .await
+        .expect("as large as Entra ID's tokens");
     assert!(get_as_json(&address, &with_200_groups).await.starts_with("HTTP/1.1 200"));
     assert!(get_as_json(&address, &oversized).await.contains("the limit is 15360"));
     // Go and Node.js clients do not mark the `authorization` header as sensitive. It must not appear in the log even then.
@@ -138,7 +154,13 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
     assert_not_logged(&finish(run).exits(0).stderr, &valid);
 
     assert_eq!(cluster.terminate(0).await, Some(0));
-    let has_all = |log: &String| log.contains("TRACE") && log.contains("h2::") && log.contains("refused");
-    let log = eventually("the log has trace lines", async || Some(cluster.log(0)).filter(has_all)).await;
-    invalid.iter().map(|(token, _)| token).chain([&valid]).for_each(|token| assert_not_logged(&log, token));
+    let has_all =
+        |log: &String| log.contains("TRACE") && log.contains("h2::") && log.contains("refused");
+    let log =
+        eventually("the log has trace lines", async || Some(cluster.log(0)).filter(has_all)).await;
+    invalid
+        .iter()
+        .map(|(token, _)| token)
+        .chain([&valid])
+        .for_each(|token| assert_not_logged(&log, token));
 }

@@ -28,7 +28,10 @@ async fn a_released_sdk_keeps_its_lock_queue_position_and_watch() {
     let sdk = Client::connect(rotation.cluster.endpoints()).await.expect("it serves");
     let has = async |name: &str, holders: usize, waiters: usize| {
         let state = async || {
-            sdk.get(name).await.ok().filter(|it| (it.holders.len(), it.waiters.len()) == (holders, waiters))
+            sdk.get(name)
+                .await
+                .ok()
+                .filter(|it| (it.holders.len(), it.waiters.len()) == (holders, waiters))
         };
         eventually(&format!("{name} has {holders} holders and {waiters} waiters"), state).await
     };
@@ -69,7 +72,10 @@ async fn a_released_sdk_keeps_its_lock_queue_position_and_watch() {
             assert!(!second.is_finished(), "{name}: the waiter lost its queue position");
             let granted: Value = serde_json::from_str(&granted).expect("JSON");
             line_with(watch, granted["token"].as_str().expect("a fencing token").to_owned()).await;
-            assert!(spawn_blocking(move || holder.wait()).await.expect("it exits").success(), "{name}");
+            assert!(
+                spawn_blocking(move || holder.wait()).await.expect("it exits").success(),
+                "{name}"
+            );
         }
     };
     rotation.refreshing(check).await;

@@ -33,10 +33,14 @@ pub struct TokenRotation {
 impl TokenRotation {
     pub async fn start() -> TokenRotation {
         let key = std::env::var_os("JWT_SIGNING_KEY").map_or_else(SigningKey::rsa, |path| {
-            SigningKey::rsa_from_pem(&std::fs::read_to_string(path).expect("JWT_SIGNING_KEY names a file"))
+            SigningKey::rsa_from_pem(
+                &std::fs::read_to_string(path).expect("JWT_SIGNING_KEY names a file"),
+            )
         });
-        let files =
-            IssuerFiles::new(&std::env::var("JWT_ISSUER").unwrap_or_else(|_| ISSUER.to_owned()), &[&key]);
+        let files = IssuerFiles::new(
+            &std::env::var("JWT_ISSUER").unwrap_or_else(|_| ISSUER.to_owned()),
+            &[&key],
+        );
         let (cluster, token_file) = (files.start(3).await, files.path("token"));
         TokenRotation { cluster, token_file, files, key, exp: Cell::new(0) }
     }
@@ -100,7 +104,8 @@ impl TokenRotation {
     async fn wait_for_loads(&self, count: usize) {
         for at in 0..3 {
             let loads = || self.cluster.log(at).matches("loaded the JWKS file").count();
-            eventually("the server loads the keys", async || (loads() == count).then_some(())).await;
+            eventually("the server loads the keys", async || (loads() == count).then_some(()))
+                .await;
         }
     }
 }

@@ -70,7 +70,8 @@ const CONTRACT: &[(Event, &str, &str, After)] = &[
 async fn check(events: &[Event], ttl_ms: u32) {
     let (_cluster, mut driver, sdk) = start(1).await;
     let rows = CONTRACT.iter().filter(|(event, ..)| events.contains(event));
-    let rows: Vec<_> = rows.map(|row| (format!("{:?}:{}", row.0, row.1.replace(' ', ":")), *row)).collect();
+    let rows: Vec<_> =
+        rows.map(|row| (format!("{:?}:{}", row.0, row.1.replace(' ', ":")), *row)).collect();
     for (name, (_, how, ..)) in &rows {
         let (command, options) = how.split_once(' ').unwrap_or((how, ""));
         let (job, word) = match command {
@@ -111,7 +112,11 @@ async fn check(events: &[Event], ttl_ms: u32) {
     }
     end(driver, events.contains(&Exit)).await;
     for (name, (.., after)) in rows.iter().filter(|(_, row)| row.3 != Free) {
-        assert_eq!(holder(&sdk, name).await.map(|holder| holder.done), Some(*after == Marked), "{name}");
+        assert_eq!(
+            holder(&sdk, name).await.map(|holder| holder.done),
+            Some(*after == Marked),
+            "{name}"
+        );
     }
     for (name, _) in rows.iter().filter(|(_, row)| row.3 == Free) {
         if events.contains(&Revoke) {
@@ -137,7 +142,8 @@ async fn holder(sdk: &Client, name: &str) -> Option<Holder> {
 async fn is_renewed(sdk: &Client, name: &str) {
     let mut before = Duration::MAX;
     let grows = async || {
-        let holder = holder(sdk, name).await.unwrap_or_else(|| panic!("{name} is free under running work"));
+        let holder =
+            holder(sdk, name).await.unwrap_or_else(|| panic!("{name} is free under running work"));
         (std::mem::replace(&mut before, holder.remaining) < holder.remaining).then_some(())
     };
     eventually(&format!("{name} is renewed"), grows).await;
@@ -174,7 +180,15 @@ async fn the_lock_of_canceled_work_is_free_after_the_lock_delay() {
     driver.ask("job", "block charge,receipt ttl=600000 delay=2000", "working").await;
     // Outdates a unary client's lease version, as a renewal in flight does. A session's lock rejects this call.
     let owner = holder(&sdk, "receipt").await.expect("held").owner;
-    finish(raftlock(["renew", "receipt", "--id", &owner, "--ttl=10m", "--endpoints", &cluster.endpoints()]));
+    finish(raftlock([
+        "renew",
+        "receipt",
+        "--id",
+        &owner,
+        "--ttl=10m",
+        "--endpoints",
+        &cluster.endpoints(),
+    ]));
     let canceled = Instant::now();
     driver.ask("job", "cancel", "cancelled").await;
     let _next = soon("the lock is free", sdk.lock("charge").acquire()).await.expect("granted");

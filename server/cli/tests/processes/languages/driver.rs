@@ -28,30 +28,45 @@ impl Driver {
 
     /// Starts the driver with environment variables from `README.md`, such as `DRIVER_TTL`.
     pub async fn configured(endpoints: &str, variables: &[(&str, &str)]) -> Driver {
-        let variables: Vec<_> = variables.iter().map(|(name, value)| (*name, value.as_ref())).collect();
+        let variables: Vec<_> =
+            variables.iter().map(|(name, value)| (*name, value.as_ref())).collect();
         Driver::with(endpoints, &variables).await
     }
 
     pub async fn with(endpoints: &str, variables: &[(&str, &std::path::Path)]) -> Driver {
-        let driver = std::env::var("DRIVER").expect("DRIVER names a program: see tests/conformance/run");
+        let driver =
+            std::env::var("DRIVER").expect("DRIVER names a program: see tests/conformance/run");
         Driver::run(&driver, endpoints, variables).await
     }
 
     /// `driver` is a command line.
-    pub async fn run(driver: &str, endpoints: &str, variables: &[(&str, &std::path::Path)]) -> Driver {
+    pub async fn run(
+        driver: &str,
+        endpoints: &str,
+        variables: &[(&str, &std::path::Path)],
+    ) -> Driver {
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("exec {driver}")]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .args(["-c", &format!("exec {driver}")])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         command.env("RAFTLOCK_ENDPOINTS", endpoints).envs(variables.iter().copied());
         let mut child = command.spawn().expect("it starts");
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
         let (said, lines) = mpsc::unbounded_channel();
         std::thread::spawn(move || {
-            stdout.lines().map_while(Result::ok).try_for_each(|line| said.send((line, Instant::now())))
+            stdout
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| said.send((line, Instant::now())))
         });
         let mut driver = Driver { child, lines, unread: HashMap::new() };
         let (version, _) = driver.says("-", "ready").await;
         if let Ok(expected) = std::env::var("RUNTIME_VERSION") {
-            assert_eq!(version, expected, "the driver runs on another version than RUNTIME_VERSION");
+            assert_eq!(
+                version, expected,
+                "the driver runs on another version than RUNTIME_VERSION"
+            );
         }
         driver
     }
@@ -69,8 +84,9 @@ impl Driver {
     pub async fn says(&mut self, id: &str, words: &str) -> (String, Instant) {
         loop {
             if let Some((line, at)) = self.unread.get_mut(id).and_then(VecDeque::pop_front) {
-                let rest =
-                    line.strip_prefix(words).unwrap_or_else(|| panic!("{id}: {line:?}, not {words:?}"));
+                let rest = line
+                    .strip_prefix(words)
+                    .unwrap_or_else(|| panic!("{id}: {line:?}, not {words:?}"));
                 return (rest.trim().to_owned(), at);
             }
             let next = soon(&format!("{id} says {words:?}"), self.lines.recv()).await;
@@ -135,7 +151,8 @@ impl Driver {
 
     /// Lets concurrent tasks share the driver, until the test's runtime shuts down.
     pub fn share(mut self) -> SharedDriver {
-        let (commands, mut received) = mpsc::unbounded_channel::<(String, String, oneshot::Sender<String>)>();
+        let (commands, mut received) =
+            mpsc::unbounded_channel::<(String, String, oneshot::Sender<String>)>();
         tokio::spawn(async move {
             let mut waiting = HashMap::new();
             loop {
@@ -164,7 +181,8 @@ impl Driver {
 
     /// Asserts that the driver exits successfully.
     pub async fn exits(mut self) {
-        let status = eventually("the driver ends", async || self.child.try_wait().expect("ours")).await;
+        let status =
+            eventually("the driver ends", async || self.child.try_wait().expect("ours")).await;
         assert!(status.success(), "{status}");
     }
 }

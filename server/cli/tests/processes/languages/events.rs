@@ -52,7 +52,9 @@ async fn a_loss_is_reported_once_and_logged_with_its_cause() {
     let mut driver = observed(&cluster.endpoints()).await;
     for (cause, options) in [("revoked", ""), ("max_hold", "max=300"), ("expired", "renew=0")] {
         let name = format!("job-{cause}");
-        let token = driver.number(cause, format!("lock {name} ttl=3000 {options}").trim_end(), "held").await;
+        let token = driver
+            .number(cause, format!("lock {name} ttl=3000 {options}").trim_end(), "held")
+            .await;
         if cause == "revoked" {
             finish(raftlock(["revoke", &name, "--endpoints", &cluster.endpoints()])).exits(0);
         }

@@ -63,8 +63,10 @@ async fn locks_and_queue_positions_survive_a_killed_leader() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn locks_and_queue_positions_survive_a_frozen_leader() {
-    survives(Processes::start(3, &[]).await, async |cluster, leader| cluster.signal(leader, libc::SIGSTOP))
-        .await;
+    survives(Processes::start(3, &[]).await, async |cluster, leader| {
+        cluster.signal(leader, libc::SIGSTOP)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,7 +105,8 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn locks_and_queue_positions_survive_a_failover_of_released_servers() {
-    survives(Processes::start_released(3, &[]).await, async |cluster, leader| cluster.kill(leader)).await;
+    survives(Processes::start_released(3, &[]).await, async |cluster, leader| cluster.kill(leader))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,8 +117,10 @@ async fn sixteen_workers_keep_mutual_exclusion_through_ten_leader_crashes() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let written = || std::fs::read_to_string(file.path()).expect("it is there");
     for worker in 0..16 {
-        drivers[worker % 2]
-            .tell(&worker.to_string(), &format!("work account {} ttl=10000", file.path().display()));
+        drivers[worker % 2].tell(
+            &worker.to_string(),
+            &format!("work account {} ttl=10000", file.path().display()),
+        );
     }
     let await_progress = async || {
         let before = written().lines().count();
@@ -154,13 +159,18 @@ async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     let held = driver.hold(10_000, "ttl=30000").await;
     // Warm up: JIT compilers are still busy during the first rounds of renewals.
     sleep(TTL).await;
-    let cpu_times = || [driver.pid(), cluster.pid(0)].map(|pid| Duration::from_secs_f64(cpu_seconds(pid)));
+    let cpu_times =
+        || [driver.pid(), cluster.pid(0)].map(|pid| Duration::from_secs_f64(cpu_seconds(pid)));
     let (began, before) = (Instant::now(), cpu_times());
     sleep(TTL).await;
     let (took, after) = (began.elapsed(), cpu_times());
     let (used, server) = (after[0] - before[0], after[1] - before[1]);
     let percent = |time: Duration| 100.0 * time.div_duration_f64(took);
-    println!("10,000 locks: {:.1} % of a core, and {:.1} % in the server", percent(used), percent(server));
+    println!(
+        "10,000 locks: {:.1} % of a core, and {:.1} % in the server",
+        percent(used),
+        percent(server)
+    );
     driver.still_holds(&held).await;
     assert_eq!(eventually("it responds", async || cluster.status(0).await).await.locks, 10_000);
     // On a slow machine, a client needs more than a fifth of a core even without a regression. The server is slower there too, so

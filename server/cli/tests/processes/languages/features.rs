@@ -20,7 +20,8 @@ async fn lease(sdk: &Client, name: &str) -> Duration {
 
 /// Waits for the lock, and returns the time of the grant.
 async fn acquired_at(sdk: &Client, name: &str) -> Instant {
-    let _guard = soon("the next holder gets the lock", sdk.lock(name).acquire()).await.expect("granted");
+    let _guard =
+        soon("the next holder gets the lock", sdk.lock(name).acquire()).await.expect("granted");
     Instant::now()
 }
 
@@ -30,9 +31,11 @@ async fn locks_are_listed_checked_and_revoked() {
     let (_cluster, mut driver, sdk) = start(1).await;
     // More locks than fit in one page of `ListLocks`.
     let names: Vec<_> = (0..1_100).map(|number| format!("job/{number:04}")).collect();
-    let guards = futures_util::future::try_join_all(names.iter().map(|name| sdk.lock(name).acquire()));
+    let guards =
+        futures_util::future::try_join_all(names.iter().map(|name| sdk.lock(name).acquire()));
     let (guards, _other) = (guards.await.expect("free"), sdk.lock("other").await.expect("free"));
-    let expected: Vec<_> = guards.iter().map(|guard| format!("{}={}", guard.name(), guard.token())).collect();
+    let expected: Vec<_> =
+        guards.iter().map(|guard| format!("{}={}", guard.name(), guard.token())).collect();
     assert_eq!(driver.ask("1", "list job/", "locks").await, expected.join(","));
     driver.ask("2", "list nothing/", "locks -").await;
 
@@ -54,7 +57,8 @@ async fn a_prefix_watch_reports_a_release_that_it_missed() {
     let mut driver = Driver::start(&endpoints).await;
     let a = sdk.lock("job/a").await.expect("free");
     driver.ask("w", "watchall job/", &format!("change job/a {}", a.token())).await;
-    let (_other, b) = (sdk.lock("other").await.expect("free"), sdk.lock("job/b").await.expect("free"));
+    let (_other, b) =
+        (sdk.lock("other").await.expect("free"), sdk.lock("job/b").await.expect("free"));
     driver.says("w", &format!("change job/b {}", b.token())).await;
 
     cluster.signal(watched, libc::SIGSTOP);
@@ -138,7 +142,8 @@ async fn a_lock_delay_follows_a_loss_but_not_a_release() {
 async fn client_wide_defaults_apply() {
     let cluster = Processes::start(1, &[]).await;
     let defaults = [("DRIVER_TTL", "600000"), ("DRIVER_MAX_HOLD", "1000")];
-    let (mut driver, sdk) = (Driver::configured(&cluster.endpoints(), &defaults).await, sdk(&cluster).await);
+    let (mut driver, sdk) =
+        (Driver::configured(&cluster.endpoints(), &defaults).await, sdk(&cluster).await);
     driver.ask("own", "lock own ttl=60000 max=600000", "held").await;
     driver.ask("default", "lock default", "held").await;
     assert!(lease(&sdk, "default").await > Duration::from_secs(500));
@@ -146,7 +151,8 @@ async fn client_wide_defaults_apply() {
     driver.says("default", "lost max_hold").await;
     driver.ask("own", "check", "valid").await;
 
-    let mut driver = Driver::configured(&dead_endpoint(), &[("DRIVER_CONNECT_TIMEOUT", "500")]).await;
+    let mut driver =
+        Driver::configured(&dead_endpoint(), &[("DRIVER_CONNECT_TIMEOUT", "500")]).await;
     eventually("a call fails sooner than the default timeout of 5 s allows", async || {
         let began = Instant::now();
         driver.ask("1", "get job", "error unavailable").await;
@@ -159,11 +165,14 @@ async fn client_wide_defaults_apply() {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn certificates_come_from_memory_or_from_the_system() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (acl, (token, hash)) = (directory.path().join("auth.toml"), raftlock_server::auth::new_token());
-    let principals = format!("[client]\nlock = [\"a\"]\n[script]\ntokens = [\"{hash}\"]\nlock = [\"b\"]\n");
+    let (acl, (token, hash)) =
+        (directory.path().join("auth.toml"), raftlock_server::auth::new_token());
+    let principals =
+        format!("[client]\nlock = [\"a\"]\n[script]\ntokens = [\"{hash}\"]\nlock = [\"b\"]\n");
     std::fs::write(&acl, principals).expect("written");
     let cluster = Processes::start_with_tls(1, &[&format!("--auth={}", acl.display())]).await;
-    let mut driver = Driver::with(&cluster.endpoints(), &[("DRIVER_TLS_PEM", &cluster.tls("client"))]).await;
+    let mut driver =
+        Driver::with(&cluster.endpoints(), &[("DRIVER_TLS_PEM", &cluster.tls("client"))]).await;
     driver.ask("1", "lock a", "held").await;
 
     cluster.certify("other");
@@ -176,7 +185,10 @@ async fn certificates_come_from_memory_or_from_the_system() {
             ("NODE_EXTRA_CA_CERTS", &ca),
             ("RAFTLOCK_AUTH_TOKEN", &token),
         ];
-        Driver::configured(&cluster.endpoints(), &variables).await.ask("1", "lock b", response).await;
+        Driver::configured(&cluster.endpoints(), &variables)
+            .await
+            .ask("1", "lock b", response)
+            .await;
     }
 }
 
@@ -208,7 +220,12 @@ async fn a_release_after_the_maximum_hold_time_frees_the_lock() {
     let next = tokio::spawn(sdk.lock("job").acquire());
     waiters(&cluster, 1).await;
     driver.ask("1", "release", "released").await;
-    drop(soon("the next holder does not wait for the TTL", next).await.expect("no panic").expect("granted"));
+    drop(
+        soon("the next holder does not wait for the TTL", next)
+            .await
+            .expect("no panic")
+            .expect("granted"),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

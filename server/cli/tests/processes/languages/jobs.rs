@@ -51,7 +51,8 @@ async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
     let (_, started) = driver.says("1", "working").await;
     driver.ask("1", "finish", "ran").await;
     sleep_until(started + Duration::from_secs(1)).await;
-    let since_ms: u64 = driver.ask("2", "every report period=3600000", "done").await.parse().expect("ms");
+    let since_ms: u64 =
+        driver.ask("2", "every report period=3600000", "done").await.parse().expect("ms");
     assert!((900..600_000).contains(&since_ms), "{since_ms}");
     driver.ask("3", "every report period=1000", "working").await;
     driver.ask("3", "finish", "ran").await;
@@ -80,7 +81,8 @@ async fn released_servers_run_jobs_with_or_without_their_schedule() {
 async fn a_candidate_keeps_campaigning_while_its_quota_is_full() {
     let dir = tempfile::tempdir().expect("a directory");
     let acl = dir.path().join("auth.toml");
-    std::fs::write(&acl, "[anonymous]\nlock = [\"*\"]\nobserve = true\nlocks = 1\n").expect("written");
+    std::fs::write(&acl, "[anonymous]\nlock = [\"*\"]\nobserve = true\nlocks = 1\n")
+        .expect("written");
     let cluster = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;
     let mut driver = Driver::start(&cluster.endpoints()).await;
     driver.ask("other", "lock other", "held").await;
@@ -96,7 +98,8 @@ async fn a_candidate_keeps_campaigning_while_its_quota_is_full() {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn at_the_done_mark_limit_a_job_fails_before_it_starts() {
     let (cluster, mut driver, sdk) = start(1).await;
-    finish(raftlock(["limits", "sessions_max", "20", "--endpoints", &cluster.endpoints()])).exits(0);
+    finish(raftlock(["limits", "sessions_max", "20", "--endpoints", &cluster.endpoints()]))
+        .exits(0);
     driver.tell("first", "every report period=3600000");
     let (_, started) = driver.says("first", "working").await;
     driver.ask("first", "finish", "ran").await;

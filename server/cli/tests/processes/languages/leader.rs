@@ -76,7 +76,11 @@ async fn has_no_connections(cluster: &Processes, at: usize) {
     let are_closed = async || (metric(cluster, at, CONNECTIONS).await == 0).then_some(());
     let began = Instant::now();
     eventually("the client closes its connections", are_closed).await;
-    at_most("the time until they close, which must not be an idle timeout", began.elapsed(), FIRST_MOVE * 2);
+    at_most(
+        "the time until they close, which must not be an idle timeout",
+        began.elapsed(),
+        FIRST_MOVE * 2,
+    );
 }
 
 async fn has_reported_no_problem(driver: &mut Driver) {
@@ -160,7 +164,8 @@ async fn a_principal_with_one_prefix_follows_a_transfer_over_mtls() {
 
     cluster.hand_over(leader).await;
     let successor = async || Some(cluster.leader().await).filter(|at| *at != leader);
-    moves(&mut driver, &cluster, eventually("another server leads", successor).await, LATER_MOVE).await;
+    moves(&mut driver, &cluster, eventually("another server leads", successor).await, LATER_MOVE)
+        .await;
     driver.still_holds(&held).await;
     driver.end().await;
 }
@@ -173,7 +178,8 @@ async fn a_client_stays_while_it_is_quiet_or_cannot_reach_its_leader() {
     let unreachable = Proxy::to(&cluster.servers[leader].listen);
     unreachable.cut();
     let [first_address, last_address] = [first, second].map(|at| endpoints(&cluster, &[at]));
-    let endpoints = [first_address, unreachable.address.clone(), foreign.endpoints(), last_address].join(",");
+    let endpoints =
+        [first_address, unreachable.address.clone(), foreign.endpoints(), last_address].join(",");
     let mut driver = Driver::configured(&endpoints, &[("DRIVER_EVENTS", "print")]).await;
     for _ in 0..9 {
         round(&mut driver).await;
@@ -187,7 +193,10 @@ async fn a_client_stays_while_it_is_quiet_or_cannot_reach_its_leader() {
     eventually("the search reaches the last server", has_searched).await;
     round(&mut driver).await;
     assert!(unreachable.connections() > 0);
-    assert_eq!((metric(&cluster, second, UNLOCKS).await, metric(&foreign, 0, UNLOCKS).await), (0, 0));
+    assert_eq!(
+        (metric(&cluster, second, UNLOCKS).await, metric(&foreign, 0, UNLOCKS).await),
+        (0, 0)
+    );
     has_no_connections(&foreign, 0).await;
     has_no_connections(&cluster, second).await;
 
@@ -213,9 +222,11 @@ async fn one_dns_name_is_enough() {
     }
     cluster.ready().await;
     let (driver, hosts) = (std::env::var("DRIVER").expect("set"), hosts.path().display());
-    let mount =
-        format!("unshare --map-root-user --mount sh -c 'mount --bind {hosts} /etc/hosts && exec \"$@\"' -");
-    let mut driver = Driver::run(&format!("{mount} {driver}"), &format!("servers.test:{port}"), &[]).await;
+    let mount = format!(
+        "unshare --map-root-user --mount sh -c 'mount --bind {hosts} /etc/hosts && exec \"$@\"' -"
+    );
+    let mut driver =
+        Driver::run(&format!("{mount} {driver}"), &format!("servers.test:{port}"), &[]).await;
     // The resolver chooses the first server.
     round(&mut driver).await;
     let before = cluster.leader().await;
@@ -265,12 +276,14 @@ mod long {
     /// Compares a client that has moved to the leader with one that is still on a follower, during the same failure.
     /// `BASELINE_DRIVER` can name a released client for the second role.
     async fn pauses_little_longer_than_through_a_follower(signal: i32) {
-        let baseline = std::env::var("BASELINE_DRIVER").or_else(|_| std::env::var("DRIVER")).expect("set");
+        let baseline =
+            std::env::var("BASELINE_DRIVER").or_else(|_| std::env::var("DRIVER")).expect("set");
         let mut longest = [Duration::ZERO; 2];
         for _ in 0..5 {
             let cluster = Processes::start(3, &[]).await;
             let [leader, first, second] = roles(&cluster).await;
-            let sdk = Client::connect(endpoints(&cluster, &[first, second])).await.expect("it serves");
+            let sdk =
+                Client::connect(endpoints(&cluster, &[first, second])).await.expect("it serves");
             let mut moved = Driver::start(&endpoints(&cluster, &[first, second, leader])).await;
             let mut stayed =
                 Driver::run(&baseline, &endpoints(&cluster, &[first, second, leader]), &[]).await;
@@ -302,7 +315,11 @@ mod long {
             assert!(!later.is_finished(), "the waiter lost its queue position");
             moved.still_holds(&held).await;
         }
-        at_most("the longest pause on the leader", longest[0], longest[1] + Duration::from_millis(300));
+        at_most(
+            "the longest pause on the leader",
+            longest[0],
+            longest[1] + Duration::from_millis(300),
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]

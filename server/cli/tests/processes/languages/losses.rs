@@ -27,7 +27,9 @@ pub async fn successors(
     let wait = |(name, token): (String, u64)| {
         let sdk = sdk.clone();
         tokio::spawn(async move {
-            let guard = soon("the next one gets the lock", sdk.lock(name).acquire()).await.expect("granted");
+            let guard = soon("the next one gets the lock", sdk.lock(name).acquire())
+                .await
+                .expect("granted");
             assert!(guard.token().get() > token);
             Instant::now()
         })
@@ -99,8 +101,10 @@ async fn a_revoked_holder_learns_the_reason_and_is_notified_in_time() {
     let (cluster, mut driver, sdk) = start(1).await;
     let held = driver.hold(50, TTL).await;
     let next = successors(&cluster, &sdk, &held).await;
-    let revoke =
-        format!("revoke --prefix lock- --yes --id ann --reason stuck --endpoints {}", cluster.endpoints());
+    let revoke = format!(
+        "revoke --prefix lock- --yes --id ann --reason stuck --endpoints {}",
+        cluster.endpoints()
+    );
     finish(raftlock(revoke.split(' '))).exits(0);
     for (name, _) in &held {
         driver.says(name, "revoked ann stuck").await;

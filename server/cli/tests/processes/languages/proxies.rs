@@ -39,7 +39,11 @@ async fn a_busy_client_reads_revokes_and_watches_after_a_proxy_reload() {
         for (id, command, expected) in [
             ("get", "get ours".to_owned(), format!("state 0 {token}")),
             ("holds", format!("holds ours {token}"), "holds true".to_owned()),
-            ("revoke", format!("revoke theirs {} stuck", theirs.token()), "revocation true".to_owned()),
+            (
+                "revoke",
+                format!("revoke theirs {} stuck", theirs.token()),
+                "revocation true".to_owned(),
+            ),
             ("watch", "watch watched".to_owned(), format!("state 0 {}", watched.token())),
         ] {
             proxy.reload();

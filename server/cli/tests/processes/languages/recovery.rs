@@ -44,7 +44,10 @@ async fn applications_work_again_after_a_recovery_at_new_addresses() {
     unchanged.says("old", "lost expired").await;
     for command in ["lock account wait=0", "get account"] {
         let error = outdated.ask("refused", command, "error unavailable").await;
-        assert!(error.contains("update the endpoints and restart this client"), "{command}: {error}");
+        assert!(
+            error.contains("update the endpoints and restart this client"),
+            "{command}: {error}"
+        );
     }
     outdated.end().await;
     for mut driver in [unchanged, Driver::start(&new.endpoints()).await] {

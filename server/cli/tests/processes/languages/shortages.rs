@@ -40,10 +40,12 @@ impl Shortage {
     /// For a thread shortage, the endpoints use `localhost`, so that the test covers DNS lookups, which need a thread. For a
     /// descriptor shortage, they use an IP address: the resolver could not open `/etc/hosts`, and would query a real name server.
     async fn start_driver(resource: Resource, endpoints: &str) -> (Shortage, Driver) {
-        let mut shortage = Shortage { resource, pid: 0, directory: TempDir::new().expect("a directory") };
+        let mut shortage =
+            Shortage { resource, pid: 0, directory: TempDir::new().expect("a directory") };
         let (source, library) = (shortage.file("no_threads.c"), shortage.file("no_threads.so"));
         std::fs::write(&source, include_str!("no_threads.c")).expect("written");
-        let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+        let compiled =
+            Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
         assert!(compiled.expect("cc starts").success());
         let marker = shortage.file("marker");
         let variables = [("LD_PRELOAD", library.as_path()), ("NO_THREADS", marker.as_path())];
@@ -70,7 +72,9 @@ impl Shortage {
 
     fn limit_descriptors(&self, count: u32) {
         let arguments = [format!("--pid={}", self.pid), format!("--nofile={count}:")];
-        assert!(Command::new("prlimit").args(arguments).status().expect("prlimit starts").success());
+        assert!(
+            Command::new("prlimit").args(arguments).status().expect("prlimit starts").success()
+        );
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -80,7 +84,8 @@ impl Shortage {
 
 /// Retries until an acquire succeeds, because the client may still be backing off after its last failure.
 async fn works_again(driver: &mut Driver) {
-    let acquired = async { while !driver.ask("again", "lock again", "").await.starts_with("held") {} };
+    let acquired =
+        async { while !driver.ask("again", "lock again", "").await.starts_with("held") {} };
     soon("the client works again", acquired).await;
     driver.ask("again", "release", "released").await;
     driver.ask("watch", "watch again", "state").await;
@@ -92,7 +97,10 @@ async fn holders_are_notified_in_time(resource: Resource) {
     let (shortage, mut driver) = Shortage::start_driver(resource, &proxy.address).await;
     let _busy = sdk.lock("busy").await.expect("free");
     let mut held = driver.hold(1, LEASE).await;
-    held.push(("leader".into(), driver.number("leader", &format!("lead leader {LEASE}"), "working").await));
+    held.push((
+        "leader".into(),
+        driver.number("leader", &format!("lead leader {LEASE}"), "working").await,
+    ));
     let next = successors(&cluster, &sdk, &held).await;
 
     shortage.begin();

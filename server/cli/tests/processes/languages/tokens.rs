@@ -22,10 +22,13 @@ async fn expiry_and_key_rotation_interrupt_no_lock_wait_or_watch() {
         let mut clients = Vec::new();
         for (number, endpoints) in rotation.endpoint_choices().await.iter().enumerate() {
             let mut driver =
-                Driver::with(endpoints, &[("RAFTLOCK_AUTH_TOKEN_FILE", &rotation.token_file)]).await;
+                Driver::with(endpoints, &[("RAFTLOCK_AUTH_TOKEN_FILE", &rotation.token_file)])
+                    .await;
             let (own, busy) = (format!("own-{number}"), format!("busy-{number}"));
             let token = driver.number(&own, &format!("lock {own} ttl=10000"), "held").await;
-            assert!(sdk.get(&own).await.expect("it serves").holders[0].owner.starts_with("payments/"));
+            assert!(
+                sdk.get(&own).await.expect("it serves").holders[0].owner.starts_with("payments/")
+            );
             let blocker = sdk.lock(&busy).await.expect("free");
             driver.tell("wait", &format!("lock {busy}"));
             waiters(&rotation.cluster, 2 * number + 1).await;
@@ -70,10 +73,14 @@ async fn invalid_tokens_are_denied_with_their_cause() {
     for (token, cause) in [
         (key.sign(&claims(ISSUER, unix_now() - 60)), "expired"),
         (untrusted.sign_with(&header, &claims(ISSUER, exp)), "signature is not valid"),
-        (key.sign(&claims("https://other.example.com", exp)), "no keys for the auth token's issuer"),
+        (
+            key.sign(&claims("https://other.example.com", exp)),
+            "no keys for the auth token's issuer",
+        ),
         (key.sign(&large), "matches no principal"),
     ] {
-        let mut driver = Driver::configured(&cluster.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
+        let mut driver =
+            Driver::configured(&cluster.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
         let error = driver.ask("1", "lock job", "error denied").await;
         assert!(error.contains(cause) && !error.contains(&token), "{error}");
     }
@@ -85,7 +92,8 @@ async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
     let (old, new) = (SigningKey::p256(), SigningKey::p256());
     let files = IssuerFiles::new(ISSUER, &[&old]);
     let (cluster, token) = (files.start(1).await, new.sign(&claims(ISSUER, unix_now() + 3_600)));
-    let mut driver = Driver::configured(&cluster.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
+    let mut driver =
+        Driver::configured(&cluster.endpoints(), &[("RAFTLOCK_AUTH_TOKEN", &token)]).await;
     let publish_late = async {
         eventually("the client has tried", async || {
             cluster.log(0).contains("not in the JWKS file").then_some(())
@@ -103,7 +111,8 @@ async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_client_rejects_a_token_that_exceeds_the_header_limit() {
-    let output = output_with("RAFTLOCK_AUTH_TOKEN", &"x".repeat(20_000), "is too long: 20000 bytes").await;
+    let output =
+        output_with("RAFTLOCK_AUTH_TOKEN", &"x".repeat(20_000), "is too long: 20000 bytes").await;
     assert!(!output.contains("xxxxxxxx"), "{output}");
 }
 

@@ -74,8 +74,9 @@ async fn a_deadlock_with_reverse_nesting_or_an_atomic_request_resolves_itself() 
         // In its second round, the driver keeps `a` while it waits for `b`.
         let (a, b) = spoil_round(&sdk, a).await;
         let b = (!is_atomic).then_some(b);
-        let rival =
-            tokio::spawn(sdk.lock_all(["a", "b"].into_iter().take(1 + usize::from(is_atomic))).acquire());
+        let rival = tokio::spawn(
+            sdk.lock_all(["a", "b"].into_iter().take(1 + usize::from(is_atomic))).acquire(),
+        );
         queue_has(&sdk, "a", 2).await;
         a.release().await.expect("it was held");
         let rival = soon("the deadlock resolves", rival).await.expect("no panic").expect("granted");
@@ -113,7 +114,8 @@ mod long {
             workers.spawn(async move {
                 let (mut rng, mut done) = (StdRng::seed_from_u64(worker), 0);
                 for attempt in (0..).take_while(|_| Instant::now() < end) {
-                    let mut names = two_accounts(4, &mut rng).map(|account| format!("{round}/{account}"));
+                    let mut names =
+                        two_accounts(4, &mut rng).map(|account| format!("{round}/{account}"));
                     names.sort();
                     let calls = if nests { names.to_vec() } else { vec![names.join(",")] };
                     let mut held = Vec::new();
@@ -164,7 +166,12 @@ mod long {
     }
 
     /// Reads both balances, works, and writes them. Overlapping transfers would lose an update.
-    async fn transfer(ledger: &Mutex<[Account; 100]>, accounts: [usize; 2], token: u64, cents: i64) {
+    async fn transfer(
+        ledger: &Mutex<[Account; 100]>,
+        accounts: [usize; 2],
+        token: u64,
+        cents: i64,
+    ) {
         let balances = accounts.map(|at| {
             let account = &mut ledger.lock().expect("not poisoned")[at];
             assert!(!account.is_in_use, "account {at} has two holders");
@@ -186,18 +193,22 @@ mod long {
             (Arc::new(Mutex::new([Account::default(); 100])), raftlock::CancellationToken::new());
         let (mut workers, mut counts) = (JoinSet::new(), Vec::new());
         for command in std::env::var("DRIVERS").expect("DRIVERS has one command per line").lines() {
-            let (driver, count) =
-                (Driver::run(command, &cluster.endpoints(), &[]).await.share(), Arc::new(AtomicU64::new(0)));
+            let (driver, count) = (
+                Driver::run(command, &cluster.endpoints(), &[]).await.share(),
+                Arc::new(AtomicU64::new(0)),
+            );
             for worker in 0..8 {
                 let (driver, ledger, stop, count) =
                     (driver.clone(), ledger.clone(), stop.clone(), count.clone());
                 let mut rng = StdRng::seed_from_u64(8 * counts.len() as u64 + worker);
                 workers.spawn(async move {
-                    for id in
-                        (0..).take_while(|_| !stop.is_cancelled()).map(|number| format!("{worker}-{number}"))
+                    for id in (0..)
+                        .take_while(|_| !stop.is_cancelled())
+                        .map(|number| format!("{worker}-{number}"))
                     {
                         let [from, to] = two_accounts(100, &mut rng);
-                        let line = driver.ask(&id, &format!("lock account:{from},account:{to}")).await;
+                        let line =
+                            driver.ask(&id, &format!("lock account:{from},account:{to}")).await;
                         let token = line.strip_prefix("held ").unwrap_or_else(|| panic!("{line}"));
                         transfer(
                             &ledger,
@@ -217,8 +228,9 @@ mod long {
         let done = || counts.iter().map(|count| count.load(Ordering::Relaxed)).collect::<Vec<_>>();
         let await_progress = async || {
             let before = done();
-            let all_progress =
-                async || done().iter().zip(&before).all(|(now, before)| *now >= before + 100).then_some(());
+            let all_progress = async || {
+                done().iter().zip(&before).all(|(now, before)| *now >= before + 100).then_some(())
+            };
             eventually("every language makes progress", all_progress).await;
         };
         for _ in 0..10 {

@@ -59,7 +59,9 @@ async fn a_waiter_for_several_locks_holds_none_of_them() {
     // Rust and Python queue for both locks in one request. The other clients queue for one, and leave the other free.
     let a = sdk.get("a").await.expect("it serves");
     let a = match a.queue_length {
-        0 => Some(sdk.lock("a").wait(Duration::from_secs(20)).await.expect("it is not kept meanwhile")),
+        0 => Some(
+            sdk.lock("a").wait(Duration::from_secs(20)).await.expect("it is not kept meanwhile"),
+        ),
         _ => a.holder().map(|holder| panic!("{} holds a lock while it waits", holder.owner)),
     };
     let before = a.as_ref().unwrap_or(&b).token().get();
@@ -95,7 +97,8 @@ async fn a_leader_that_has_lost_its_lock_leads_again() {
     let (cluster, mut driver, sdk) = start(1).await;
     driver.tell("1", "lead scheduler ttl=3000");
     let first = driver.token("1", "working").await;
-    finish(raftlock(["revoke", "scheduler", "--now", "--endpoints", &cluster.endpoints()])).exits(0);
+    finish(raftlock(["revoke", "scheduler", "--now", "--endpoints", &cluster.endpoints()]))
+        .exits(0);
     driver.says("1", "lost").await;
     assert!(driver.token("1", "working").await > first);
     driver.ask("1", "finish", "ran").await;
@@ -132,7 +135,10 @@ async fn certificates_and_auth_tokens_get_their_permissions_and_rate_limits() {
         driver.ask("1", "lock foreign", "error denied").await;
         driver.end().await;
     }
-    Driver::with(&cluster.endpoints(), &by_token[..1]).await.ask("1", "lock lock-1", "error denied").await;
+    Driver::with(&cluster.endpoints(), &by_token[..1])
+        .await
+        .ask("1", "lock lock-1", "error denied")
+        .await;
 
     // The client must not send its auth token to a server whose certificate is signed by an untrusted CA.
     cluster.certify("other");

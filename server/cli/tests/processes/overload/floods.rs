@@ -79,8 +79,10 @@ impl Flood {
         let (stop, address) = (CancellationToken::new(), address.to_owned());
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("a runtime");
             let (requests, rejections) = (AtomicU64::new(0), AtomicU64::new(0));
             let load = Arc::new(Load { kind, address, error_codes, requests, rejections });
             runtime.block_on(stopped.run_until_cancelled(load.clone().run()));
@@ -123,25 +125,35 @@ impl Load {
 
     async fn connection(&self, address: &str) -> io::Result<()> {
         let acquire = |at, more: &str| {
-            format!(r#"{{"lock":{{"resourceId":"{UNIQUE}-{at}","clientId":"{OWNER}","ttlMs":1000{more}}}}}"#)
+            format!(
+                r#"{{"lock":{{"resourceId":"{UNIQUE}-{at}","clientId":"{OWNER}","ttlMs":1000{more}}}}}"#
+            )
         };
         let operations: Vec<String> = match self.kind {
-            FloodKind::StreamAcquires => return self.stream(address).await.map_err(io::Error::other),
+            FloodKind::StreamAcquires => {
+                return self.stream(address).await.map_err(io::Error::other);
+            }
             FloodKind::RedisAcquires => return self.redis(address).await,
             FloodKind::LargeAcquires => (0..15)
                 .map(|at| acquire(at, &format!(r#","metadata":{{"k":"{}"}}"#, "v".repeat(4_000))))
                 .collect(),
             FloodKind::SmallAcquires => (0..64).map(|at| acquire(at, "")).collect(),
             FloodKind::FullBatches => (0..256).map(|at| acquire(at, "")).collect(),
-            FloodKind::Reads => return self.calls(address, "ListLocks", r#"{"holder":"nobody"}"#).await,
+            FloodKind::Reads => {
+                return self.calls(address, "ListLocks", r#"{"holder":"nobody"}"#).await;
+            }
             FloodKind::Renewals => {
-                vec![format!(r#"{{"renew":{{"resourceId":"{RENEWED}","clientId":"{OWNER}"}}}}"#); 64]
+                vec![
+                    format!(r#"{{"renew":{{"resourceId":"{RENEWED}","clientId":"{OWNER}"}}}}"#);
+                    64
+                ]
             }
             FloodKind::LargeResponses => {
                 vec![format!(r#"{{"lock":{{"resourceId":"{DONE}","clientId":"{OWNER}"}}}}"#); 256]
             }
         };
-        self.calls(address, "Batch", &format!(r#"{{"operations":[{}]}}"#, operations.join(","))).await
+        self.calls(address, "Batch", &format!(r#"{{"operations":[{}]}}"#, operations.join(",")))
+            .await
     }
 
     fn unique(&self) -> String {
@@ -166,7 +178,9 @@ impl Load {
         let mut stream = BufReader::new(TcpStream::connect(address).await?);
         loop {
             let unique = self.unique();
-            unique_at.iter().for_each(|at| request[*at..][..UNIQUE.len()].copy_from_slice(unique.as_bytes()));
+            unique_at
+                .iter()
+                .for_each(|at| request[*at..][..UNIQUE.len()].copy_from_slice(unique.as_bytes()));
             stream.write_all(&request).await?;
             if is_rejected(&mut stream, self.error_codes).await? {
                 self.back_off().await;
@@ -192,7 +206,9 @@ impl Load {
         let (requests, receiver) = mpsc::channel(1);
         let send = async |ops: Vec<Op>| {
             requests
-                .send(SessionRequest { ops: ops.into_iter().map(|op| SessionOp { op: Some(op) }).collect() })
+                .send(SessionRequest {
+                    ops: ops.into_iter().map(|op| SessionOp { op: Some(op) }).collect(),
+                })
                 .await
         };
         let mut client = RaftLockClient::connect(format!("http://{address}")).await?;
@@ -281,7 +297,10 @@ async fn is_rejected(stream: &mut BufReader<TcpStream>, error_codes: &[&str]) ->
         }
         let start = String::from_utf8_lossy(&chunk[..size.min(80)]);
         if start.contains(r#""error""#) {
-            assert!(error_codes.iter().any(|code| start.contains(&format!(r#""code":"{code}""#))), "{start}");
+            assert!(
+                error_codes.iter().any(|code| start.contains(&format!(r#""code":"{code}""#))),
+                "{start}"
+            );
             is_rejected = true;
         }
     }

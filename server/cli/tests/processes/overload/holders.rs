@@ -47,7 +47,9 @@ pub async fn acquire(deployment: &Deployment) -> Holders {
     let (mut manual, mut guards) = (Vec::new(), Vec::new());
     for at in 0..3 {
         let role = ["leader", "follower", "other-follower"][at];
-        for (kind, transport) in [("unary", Transport::Unary as fn(_) -> _), ("batch", Transport::Batch)] {
+        for (kind, transport) in
+            [("unary", Transport::Unary as fn(_) -> _), ("batch", Transport::Batch)]
+        {
             let channel = deployment.cluster.channel((deployment.leader + at) % 3).await;
             let (mut client, name) =
                 (RaftLockClient::new(channel.expect("it serves")), name(&format!("{kind}-{role}")));
@@ -68,7 +70,10 @@ pub async fn acquire(deployment: &Deployment) -> Holders {
     let (mut redis, name) =
         (RedisConnection::open(&deployment.gateway).await.expect("it listens"), name("redis"));
     let renewed = Instant::now();
-    assert_eq!(redis.call(&["SET", &name, &name, "NX", "PX", "5000"]).await.expect("a reply"), Reply::Okay);
+    assert_eq!(
+        redis.call(&["SET", &name, &name, "NX", "PX", "5000"]).await.expect("a reply"),
+        Reply::Okay
+    );
     manual.push(ManualHolder { name, transport: Transport::Redis(redis), renewed });
     Holders { manual, guards }
 }
@@ -111,8 +116,11 @@ impl ManualHolder {
 
     async fn renew(&mut self) -> Result<(), String> {
         let name = &self.name;
-        let request =
-            RenewRequest { resource_id: name.clone(), client_id: name.clone(), ..Default::default() };
+        let request = RenewRequest {
+            resource_id: name.clone(),
+            client_id: name.clone(),
+            ..Default::default()
+        };
         let outcome = match &mut self.transport {
             Transport::Redis(redis) => {
                 return match redis.call(&["EVAL", EXTEND, "1", name, name, "5000"]).await {

@@ -78,7 +78,8 @@ impl Deployment {
 
     /// Opens a watch on a follower. The task returns the status that ends the watch.
     async fn watch(&self, after_leader: usize) -> JoinHandle<Status> {
-        let channel = self.cluster.channel((self.leader + after_leader) % 3).await.expect("it serves");
+        let channel =
+            self.cluster.channel((self.leader + after_leader) % 3).await.expect("it serves");
         let request = WatchRequest { what: Some(What::Prefix("idle/".to_owned())) };
         let opened = RaftLockClient::new(channel).watch(request).await;
         let mut messages = opened.expect("the watch opens").into_inner();
@@ -105,7 +106,8 @@ impl Deployment {
         let slowest = holders.keep_until(Instant::now() + duration).await;
         let rejected = flood.stop();
         let after = self.status().await;
-        let memory = (0..3).map(|at| peak_memory(self.cluster.pid(at))).max().expect("three servers");
+        let memory =
+            (0..3).map(|at| peak_memory(self.cluster.pid(at))).max().expect("three servers");
         let grants = (after.last_token - before) / duration.as_secs();
         println!(
             "{kind:?}: {grants} grants/s, {rejected} rejections, slowest renewal {slowest:.0?}, peak memory {} MiB",
@@ -186,9 +188,10 @@ async fn flood_each_way(kind: FloodKind) {
     for flooded in [&[0][..], &[1], &[0, 1, 2]] {
         let deployment = Deployment::start(chosen_binary()).await;
         let scanned = raftlock::Client::connect(deployment.address(0)).await.expect("it serves");
-        let _scanned = try_join_all((0..5_000).map(|at| scanned.lock(format!("scanned-{at}")).acquire()))
-            .await
-            .expect("granted");
+        let _scanned =
+            try_join_all((0..5_000).map(|at| scanned.lock(format!("scanned-{at}")).acquire()))
+                .await
+                .expect("granted");
         let mut driver = Driver::start(deployment.address(1)).await;
         let held = driver.hold(200, "ttl=5000").await;
         let addresses: Vec<_> = flooded.iter().map(|at| deployment.address(*at)).collect();
@@ -214,7 +217,8 @@ async fn reads_with_a_go_client() {
 #[ignore = "saturates the machine: .ci/run overload"]
 async fn small_requests_with_large_responses() {
     let deployment = Deployment::start(chosen_binary()).await;
-    let (mut client, resource_id, client_id) = (deployment.client().await, DONE.to_owned(), "job".to_owned());
+    let (mut client, resource_id, client_id) =
+        (deployment.client().await, DONE.to_owned(), "job".to_owned());
     let lock = LockRequest {
         resource_id: resource_id.clone(),
         client_id: client_id.clone(),
@@ -256,7 +260,8 @@ async fn during_a_flood_of_renewals_a_dead_holders_lock_expires_and_is_acquired(
         }
         began.elapsed()
     };
-    let (took, _) = tokio::join!(successor, deployment.survives(FloodKind::Renewals, deployment.address(0)));
+    let (took, _) =
+        tokio::join!(successor, deployment.survives(FloodKind::Renewals, deployment.address(0)));
     println!("the lock with a 3 s TTL was acquired again after {took:.1?}");
     assert!(took < DURATION, "only after the flood");
 }
@@ -271,8 +276,10 @@ async fn benchmark_throughput_is_at_least_half_of_the_release() {
             let binaries = [released::program(), chosen_binary()];
             for ((rates, binary), start_flood) in rates.iter_mut().zip(binaries).zip(floods) {
                 let deployment = Deployment::start(binary).await;
-                let (before, flood) =
-                    (deployment.status().await.last_token, start_flood(kind, deployment.address(0)));
+                let (before, flood) = (
+                    deployment.status().await.last_token,
+                    start_flood(kind, deployment.address(0)),
+                );
                 let began = Instant::now();
                 sleep(DURATION).await;
                 flood.stop();

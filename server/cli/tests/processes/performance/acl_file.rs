@@ -10,8 +10,10 @@ use raftlock_testing::wait::at_most;
 use crate::support::{Processes, chosen_binary, cpu_seconds, peak_memory};
 
 async fn server_with(principals: usize) -> (Processes, tempfile::NamedTempFile) {
-    let named = (0..principals).map(|number| format!("[team-{number}]\nlock = [\"team-{number}:*\"]\n"));
-    let text = named.collect::<String>() + "[anonymous]\nlock = [\"*\"]\nobserve = true\nlocks = 1000\n";
+    let named =
+        (0..principals).map(|number| format!("[team-{number}]\nlock = [\"team-{number}:*\"]\n"));
+    let text =
+        named.collect::<String>() + "[anonymous]\nlock = [\"*\"]\nobserve = true\nlocks = 1000\n";
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&file, text).expect("written");
     let flag = format!("--auth={}", file.path().display());
@@ -22,11 +24,17 @@ async fn server_with(principals: usize) -> (Processes, tempfile::NamedTempFile) 
 async fn cost(server: &Processes) -> Duration {
     const CALLERS: u32 = 64;
     const PAIRS: u32 = 100;
-    let (channel, before) = (server.channel(0).await.expect("it serves"), cpu_seconds(server.pid(0)));
+    let (channel, before) =
+        (server.channel(0).await.expect("it serves"), cpu_seconds(server.pid(0)));
     let pairs = async |caller| {
         let (mut client, name) = (RaftLockClient::new(channel.clone()), format!("host/{caller}"));
-        let lock = LockRequest { resource_id: name.clone(), client_id: name.clone(), ..Default::default() };
-        let unlock = UnlockRequest { resource_id: name.clone(), client_id: name, ..Default::default() };
+        let lock = LockRequest {
+            resource_id: name.clone(),
+            client_id: name.clone(),
+            ..Default::default()
+        };
+        let unlock =
+            UnlockRequest { resource_id: name.clone(), client_id: name, ..Default::default() };
         for _ in 0..PAIRS {
             assert!(client.lock(lock.clone()).await.expect("a response").into_inner().success);
             assert!(client.unlock(unlock.clone()).await.expect("a response").into_inner().success);

@@ -30,7 +30,11 @@ async fn after_an_outage_elect_does_not_wait_for_its_own_old_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
 async fn a_waiting_command_leaves_a_frozen_follower_within_three_seconds() {
-    at_most("the retry", cli_network::wait_through_a_frozen_follower().await, Duration::from_secs(3));
+    at_most(
+        "the retry",
+        cli_network::wait_through_a_frozen_follower().await,
+        Duration::from_secs(3),
+    );
 }
 
 #[test]
@@ -62,7 +66,8 @@ async fn a_release_or_an_exit_frees_a_lock_within_100_ms() {
     let (released, ()) = tokio::join!(guard.release(), next_grant("a release", Instant::now()));
     released.expect("released");
 
-    finish(raftlock(["run", "k", "--ttl=10m", "--endpoints", &cluster.endpoints(), "--", "true"])).exits(0);
+    finish(raftlock(["run", "k", "--ttl=10m", "--endpoints", &cluster.endpoints(), "--", "true"]))
+        .exits(0);
     next_grant("an exit", Instant::now()).await;
     cluster.end().await;
 }

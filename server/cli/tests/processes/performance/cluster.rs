@@ -72,7 +72,8 @@ async fn a_dead_peer_costs_the_leader_almost_no_cpu_time() {
 #[ignore = "performance suite"]
 async fn a_peer_connection_with_a_one_way_partition_is_replaced_within_nine_seconds() {
     let cluster = TestCluster::start(3).await;
-    let (leader, follower, peers) = (cluster.leader().await, cluster.follower().await, cluster.peers());
+    let (leader, follower, peers) =
+        (cluster.leader().await, cluster.follower().await, cluster.peers());
     let dials = || cluster.switchboard.dials(&peers[leader], &peers[follower]);
     let client = Client::connect(cluster.address(leader)).await.expect("it serves");
     for (from, to) in [(leader, follower), (follower, leader)] {
@@ -84,7 +85,8 @@ async fn a_peer_connection_with_a_one_way_partition_is_replaced_within_nine_seco
         client.lock("k").await.expect("granted").release().await.expect("released");
         let (applied, healed) = (cluster.status(leader).applied_index, Instant::now());
         cluster.heal();
-        let has_caught_up = async || (cluster.status(follower).applied_index >= applied).then_some(());
+        let has_caught_up =
+            async || (cluster.status(follower).applied_index >= applied).then_some(());
         eventually("the follower catches up", has_caught_up).await;
         at_most("catching up", healed.elapsed(), Duration::from_secs(9));
     }
@@ -140,11 +142,14 @@ pub async fn hold_many(processes: &Processes, locks: usize) -> (Vec<LockGuard>, 
         let asked = (0..locks / HOLDERS).map(|number| {
             let holder = holder.clone();
             async move {
-                let lock = holder.lock(format!("held-{at}-{number}")).ttl(Duration::from_secs(3600));
+                let lock =
+                    holder.lock(format!("held-{at}-{number}")).ttl(Duration::from_secs(3600));
                 lock.await.expect("granted")
             }
         });
-        guards.extend(futures_util::stream::iter(asked).buffer_unordered(1_024).collect::<Vec<_>>().await);
+        guards.extend(
+            futures_util::stream::iter(asked).buffer_unordered(1_024).collect::<Vec<_>>().await,
+        );
         holders.push(holder);
     }
     println!("{locks} locks held after {:?}", begun.elapsed());
@@ -165,7 +170,9 @@ async fn a_server_joins_a_cluster_with_a_million_locks_under_load() {
     let took = begun.elapsed();
     processes.ready().await;
     let longest = load.end().await;
-    println!("a voter {took:?} after its start; longest gap between two grants of a client {longest:?}");
+    println!(
+        "a voter {took:?} after its start; longest gap between two grants of a client {longest:?}"
+    );
     at_most("joining", took, Duration::from_secs(15));
     at_most("the longest gap while the snapshot is sent", longest, Duration::from_secs(3));
     assert!(guards.iter().all(LockGuard::is_held), "no lease was lost");

@@ -17,7 +17,11 @@ use crate::{floods, http};
 #[ignore = "performance suite"]
 async fn dead_and_slow_connections_are_closed_in_time() {
     at_most("a client that ignores pings", floods::ignore_pings().await, Duration::from_secs(25));
-    at_most("a slow client of the HTTP port", http::send_too_slowly().await, Duration::from_secs(15));
+    at_most(
+        "a slow client of the HTTP port",
+        http::send_too_slowly().await,
+        Duration::from_secs(15),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -41,8 +45,12 @@ async fn a_burst_of_handshakes_causes_no_election() {
     let cluster = Processes::start_with_tls(3, &[]).await;
     let leader = cluster.leader().await;
     let term = cluster.status(leader).await.expect("it serves").term;
-    let guard =
-        client(&cluster, &cluster.tls("client")).await.expect("accepted").lock("a").await.expect("granted");
+    let guard = client(&cluster, &cluster.tls("client"))
+        .await
+        .expect("accepted")
+        .lock("a")
+        .await
+        .expect("granted");
     let dialer = Dialer::new(&cluster.tls("client"), &cluster.servers[leader].listen);
     let connected = join_all((0..CROWD).map(|_| dialer.secure())).await;
     assert!(connected.iter().any(Result::is_ok));

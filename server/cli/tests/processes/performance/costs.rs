@@ -17,11 +17,18 @@ use crate::support::{CALM, Processes, cpu_seconds};
 const GRPC: &str = "application/grpc";
 
 /// Makes a call, and asserts that the response contains `word`.
-async fn call(server: &SendRequest<Bytes>, method: &str, kind: &str, mut body: Vec<u8>, word: &[u8]) {
+async fn call(
+    server: &SendRequest<Bytes>,
+    method: &str,
+    kind: &str,
+    mut body: Vec<u8>,
+    word: &[u8],
+) {
     if kind == GRPC {
         body = [&[0], &(body.len() as u32).to_be_bytes()[..], &body].concat();
     }
-    let request = http::Request::post(format!("http://localhost/{method}")).header("content-type", kind);
+    let request =
+        http::Request::post(format!("http://localhost/{method}")).header("content-type", kind);
     let mut server = server.clone().ready().await.expect("it is up");
     let (response, mut sending) =
         server.send_request(request.body(()).expect("a request"), false).expect("sent");
@@ -31,7 +38,11 @@ async fn call(server: &SendRequest<Bytes>, method: &str, kind: &str, mut body: V
         response.flow_control().release_capacity(data.len()).expect("it was received");
         all.extend_from_slice(&data);
     }
-    assert!(all.windows(word.len()).any(|it| it == word), "{method}: {}", String::from_utf8_lossy(&all));
+    assert!(
+        all.windows(word.len()).any(|it| it == word),
+        "{method}: {}",
+        String::from_utf8_lossy(&all)
+    );
 }
 
 /// The CPU time that all servers together spend on one call of `pair`, in microseconds.
@@ -65,15 +76,21 @@ async fn unary_calls_have_a_bounded_cpu_overhead_compared_to_the_sdk() {
         call(&server, "raftlock.v1.RaftLock/Lock", kind, lock, b"Lock acquired").await;
         call(&server, "raftlock.v1.RaftLock/Unlock", kind, unlock, b"Lock released").await;
     };
-    let sdk = async |name: &str| client.lock(name).await.expect("free").release().await.expect("held");
+    let sdk =
+        async |name: &str| client.lock(name).await.expect("free").release().await.expect("held");
     let empty = async |_: &str| {
         for _ in 0..2 {
             call(&server, "grpc.health.v1.Health/Check", GRPC, Vec::new(), &[8, 1]).await;
         }
     };
     let grpc = async |name: &str| {
-        let lock = LockRequest { resource_id: name.into(), client_id: "me".into(), ..Default::default() };
-        let unlock = UnlockRequest { resource_id: name.into(), client_id: "me".into(), ..Default::default() };
+        let lock =
+            LockRequest { resource_id: name.into(), client_id: "me".into(), ..Default::default() };
+        let unlock = UnlockRequest {
+            resource_id: name.into(),
+            client_id: "me".into(),
+            ..Default::default()
+        };
         pair(GRPC, lock.encode_to_vec(), unlock.encode_to_vec()).await;
     };
     let json = async |name: &str| {
@@ -92,7 +109,9 @@ async fn unary_calls_have_a_bounded_cpu_overhead_compared_to_the_sdk() {
     };
     let [sdk, empty, grpc, _] = middle(|[sdk, empty, grpc, _]| grpc / (sdk + 3.0 * empty));
     let [.., beside_json, json] = middle(|[.., grpc, json]| json / grpc);
-    println!("SDK {sdk:?}, two empty calls {empty:?}, gRPC {grpc:?}; JSON {json:?}, beside {beside_json:?}");
+    println!(
+        "SDK {sdk:?}, two empty calls {empty:?}, gRPC {grpc:?}; JSON {json:?}, beside {beside_json:?}"
+    );
     // An "empty" call is a health check, which measures the overhead of gRPC itself. A unary pair costs as much as an SDK pair,
     // plus up to 2.6 times the cost of two empty calls, depending on the machine.
     at_most("gRPC", grpc, sdk + 3 * empty);

@@ -20,8 +20,10 @@ async fn the_longest_quiet_log_starts_within_a_second_and_40_mib() {
     let mut cluster = Processes::start(1, &[]).await;
     finish(raftlock(["lock", "held", "--ttl=24h", "--endpoints", &cluster.endpoints()])).exits(0);
     let granted = cluster.status(0).await.expect("a status").last_log_index;
-    eventually("a tick", async || cluster.status(0).await.filter(|status| status.last_log_index > granted))
-        .await;
+    eventually("a tick", async || {
+        cluster.status(0).await.filter(|status| status.last_log_index > granted)
+    })
+    .await;
     cluster.terminate(0).await;
 
     let db = Connection::open(cluster.servers[0].data.join("raft.db")).expect("a SQLite file");
@@ -37,9 +39,11 @@ async fn the_longest_quiet_log_starts_within_a_second_and_40_mib() {
         db.execute("INSERT INTO log VALUES(?1, ?2, ?3)", (index, crc, data)).expect("inserted");
     }
     // A server saves its commit index every 64 entries.
-    let committed = tick.id.map(|id| LogId { index: id.index - 64, ..id }).expect("an ID").encode_to_vec();
+    let committed =
+        tick.id.map(|id| LogId { index: id.index - 64, ..id }).expect("an ID").encode_to_vec();
     let crc = crc32c::crc32c_append(crc32c::crc32c(b"raft/committed"), &committed);
-    db.execute("REPLACE INTO value VALUES('raft/committed', ?1, ?2)", (crc, committed)).expect("replaced");
+    db.execute("REPLACE INTO value VALUES('raft/committed', ?1, ?2)", (crc, committed))
+        .expect("replaced");
     db.execute_batch("COMMIT").expect("committed");
     drop(db);
 

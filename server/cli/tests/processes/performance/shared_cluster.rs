@@ -95,15 +95,19 @@ impl PrincipalLoad {
                 }
                 count.fetch_add(1, Ordering::Relaxed);
                 let (client, held) = (client.clone(), held.clone());
-                let keep =
-                    move |guard: Result<LockGuard, _>| held.lock().expect("not poisoned").extend(guard.ok());
+                let keep = move |guard: Result<LockGuard, _>| {
+                    held.lock().expect("not poisoned").extend(guard.ok())
+                };
                 match (greedy, number % 20) {
                     (false, _) => {
-                        tokio::spawn(async move { client.lock(format!("tame-{number}")).await.map(drop) });
+                        tokio::spawn(async move {
+                            client.lock(format!("tame-{number}")).await.map(drop)
+                        });
                     }
                     (true, 0) => {
                         let mut watch = client.watch_all("");
-                        watches.push(tokio::spawn(async move { while watch.next().await.is_ok() {} }));
+                        watches
+                            .push(tokio::spawn(async move { while watch.next().await.is_ok() {} }));
                     }
                     (true, 1) => {
                         clients.push_back(connect().await);
@@ -117,11 +121,14 @@ impl PrincipalLoad {
                         });
                     }
                     (true, 8..12) => {
-                        let large = client.lock(format!("large-{number}")).metadata("k", "x".repeat(4_000));
+                        let large =
+                            client.lock(format!("large-{number}")).metadata("k", "x".repeat(4_000));
                         tokio::spawn(async move { keep(large.await) });
                     }
                     (true, _) => {
-                        tokio::spawn(async move { keep(client.lock(format!("wild-{number}")).await) });
+                        tokio::spawn(
+                            async move { keep(client.lock(format!("wild-{number}")).await) },
+                        );
                     }
                 }
             }
@@ -156,8 +163,12 @@ async fn quotas_keep_a_greedy_principal_from_slowing_down_others() {
     for principal in ["billing", "wild", "tame"] {
         let made = finish(raftlock(["token", principal])).exits(0);
         std::fs::write(files.path().join(principal), &made.stdout).expect("written");
-        let entry =
-            made.stderr.lines().find(|line| line.starts_with("tokens")).expect("its entry").to_owned();
+        let entry = made
+            .stderr
+            .lines()
+            .find(|line| line.starts_with("tokens"))
+            .expect("its entry")
+            .to_owned();
         let quota = "locks = 1000\nmemory = \"1MiB\"\nstreams = 30";
         acl += &format!("[{principal}]\n{entry}\nlock = [\"*\"]\nobserve = true\n{quota}\n");
     }
@@ -170,7 +181,8 @@ async fn quotas_keep_a_greedy_principal_from_slowing_down_others() {
     let mut times = [Vec::new(), Vec::new()];
     for round in 0..10 {
         let greedy = round % 2 == 1;
-        let principal = PrincipalLoad::start(&endpoints, token(if greedy { "wild" } else { "tame" }), greedy);
+        let principal =
+            PrincipalLoad::start(&endpoints, token(if greedy { "wild" } else { "tame" }), greedy);
         let p99 = percentile(&endpoints, &token("billing")).await;
         let calls = principal.end().await;
         println!("greedy: {greedy}, {calls} calls, p99 of the other principal: {p99} us");
@@ -196,8 +208,15 @@ async fn quotas_keep_a_greedy_principal_from_slowing_down_others() {
 
 /// The 99th percentile latency of an acquire/release pair, in microseconds.
 async fn percentile(endpoints: &str, token: &Path) -> u64 {
-    let mut bench =
-        raftlock(["bench", "pairs", "--clients=16", "--secs=3", "--json", "--endpoints", endpoints]);
+    let mut bench = raftlock([
+        "bench",
+        "pairs",
+        "--clients=16",
+        "--secs=3",
+        "--json",
+        "--endpoints",
+        endpoints,
+    ]);
     bench.arg("--auth-token-file").arg(token);
     let done = tokio::task::spawn_blocking(move || finish(bench)).await.expect("it ends").exits(0);
     done.json()["p99_us"].as_u64().expect("a number")

@@ -25,7 +25,8 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::support::{Processes, chosen_binary, cpu_seconds, peak_memory};
 
-const TEST: &str = "performance::storm::a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart";
+const TEST: &str =
+    "performance::storm::a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart";
 const FLEET_PROCESSES: usize = 4;
 
 /// The interval at which each process starts clients. A new client needs up to three handshakes.
@@ -49,8 +50,12 @@ impl FleetProcess {
         let tls = cluster.tls("client");
         let mut command = Command::new(std::env::current_exe().expect("the test binary"));
         command.args(["--ignored", "--exact", "--nocapture", TEST]);
-        command.env("STORM_FLEET", format!("{number} {clients} {} {}", cluster.endpoints(), tls.display()));
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
+        command.env(
+            "STORM_FLEET",
+            format!("{number} {clients} {} {}", cluster.endpoints(), tls.display()),
+        );
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
         let reports = BufReader::new(child.stdout.take().expect("a pipe")).lines();
         FleetProcess { child, reports }
     }
@@ -58,7 +63,9 @@ impl FleetProcess {
     /// Reads the process's next report: the number of its clients that hold their lock.
     fn report(&mut self) -> usize {
         let mut lines = self.reports.by_ref().map_while(Result::ok);
-        lines.find_map(|line| line.split_once("holders: ")?.1.parse().ok()).expect("the fleet is running")
+        lines
+            .find_map(|line| line.split_once("holders: ")?.1.parse().ok())
+            .expect("the fleet is running")
     }
 }
 
@@ -102,15 +109,18 @@ async fn run_fleet(settings: &str) {
     }
     loop {
         println!("holders: {}", holders.iter().filter(|(_, guard)| guard.is_held()).count());
-        let Ok(Some(_)) = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await else {
+        let Ok(Some(_)) = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await
+        else {
             return;
         };
         // A lease that expires more than one TTL after this moment must come from a renewal that was sent after this moment.
         let asked = Instant::now();
-        let is_renewed = |guard: &LockGuard| guard.remaining() + asked.elapsed() > Duration::from_secs(30);
+        let is_renewed =
+            |guard: &LockGuard| guard.remaining() + asked.elapsed() > Duration::from_secs(30);
         let mut shortest = Duration::MAX;
         while holders.iter().any(|(_, guard)| guard.is_held() && !is_renewed(guard)) {
-            shortest = holders.iter().map(|(_, guard)| guard.remaining()).fold(shortest, Duration::min);
+            shortest =
+                holders.iter().map(|(_, guard)| guard.remaining()).fold(shortest, Duration::min);
             sleep(Duration::from_millis(250)).await;
         }
         let dials = DIALS.swap(0, Ordering::Relaxed);
@@ -138,7 +148,9 @@ async fn settle(fleet: &[FleetProcess], size: usize) {
 }
 
 async fn term(cluster: &Processes) -> u64 {
-    eventually("the leader's status", async || cluster.status(cluster.leader().await).await).await.term
+    eventually("the leader's status", async || cluster.status(cluster.leader().await).await)
+        .await
+        .term
 }
 
 #[tokio::test]
@@ -147,7 +159,8 @@ async fn a_fleet_keeps_its_locks_through_a_leader_crash_and_a_rolling_restart() 
     if let Ok(settings) = std::env::var("STORM_FLEET") {
         return run_fleet(&settings).await;
     }
-    let size: usize = std::env::var("STORM_CLIENTS").map_or(10_000, |size| size.parse().expect("a number"));
+    let size: usize =
+        std::env::var("STORM_CLIENTS").map_or(10_000, |size| size.parse().expect("a number"));
     let mut cluster = Processes::of(3, &[]);
     cluster.certify("");
     for at in 0..3 {

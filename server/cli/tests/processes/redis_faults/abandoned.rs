@@ -33,7 +33,10 @@ pub(super) async fn hang_up(connection: &mut RedisConnection, rig: &Rig) {
 
 #[track_caller]
 pub(super) fn assert_too_late(reply: Reply) {
-    assert!(matches!(&reply, Reply::Error(error) if error.contains("was not released")), "{reply:?}");
+    assert!(
+        matches!(&reply, Reply::Error(error) if error.contains("was not released")),
+        "{reply:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -92,7 +95,9 @@ async fn releases_that_waited_for_a_frozen_gateway_do_not_free_the_reacquired_lo
     assert_eq!(rig.ann(SLOW_READ).await, Reply::Nil);
     rig.gateways[0].process().signal(libc::SIGSTOP);
     for _ in 0..20 {
-        clients.push(RedisConnection::open(rig.gateways[0].address()).await.expect("the kernel accepts"));
+        clients.push(
+            RedisConnection::open(rig.gateways[0].address()).await.expect("the kernel accepts"),
+        );
     }
     for impatient in &mut clients {
         send(impatient, &[RELEASES[0]]).await;
@@ -117,7 +122,9 @@ async fn a_slow_release_frees_locks_acquired_before_it_or_in_the_same_pipeline()
     sleep(TIMEOUT).await;
     drop(trap);
     read.fail();
-    for expected in [Reply::Integer(1), Reply::Okay, Reply::Integer(1), Reply::Okay, Reply::Integer(1)] {
+    for expected in
+        [Reply::Integer(1), Reply::Okay, Reply::Integer(1), Reply::Okay, Reply::Integer(1)]
+    {
         assert_eq!(receive(&mut rig.ann).await, expected);
     }
 }
@@ -141,7 +148,10 @@ async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
         // the shortening rightly succeeded.
         let reply = receive(&mut impatient).await;
         let remaining = rig.holder().await.expect("held").remaining;
-        assert!(remaining > Duration::from_secs(3_000), "{slow}: {reply:?}, and {remaining:?} is left");
+        assert!(
+            remaining > Duration::from_secs(3_000),
+            "{slow}: {reply:?}, and {remaining:?} is left"
+        );
         assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
     }
 }
@@ -183,5 +193,9 @@ async fn a_closed_connections_release_is_executed_and_its_acquires_are_not() {
     read.fail();
     eventually("the lock is released", async || rig.holder().await.is_none().then_some(())).await;
     assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
-    assert_eq!(rig.holder().await.expect("held").token.get(), token + 1, "another lock was granted");
+    assert_eq!(
+        rig.holder().await.expect("held").token.get(),
+        token + 1,
+        "another lock was granted"
+    );
 }

@@ -41,7 +41,8 @@ impl Rig {
     pub async fn start() -> Rig {
         let server = Server::start();
         let interceptor = Interceptor::start(&server.address).await;
-        let mut gateways = [&interceptor.address, &server.address].map(|to| GatewayProcess::new(to));
+        let mut gateways =
+            [&interceptor.address, &server.address].map(|to| GatewayProcess::new(to));
         gateways.iter_mut().for_each(GatewayProcess::spawn);
         gateways.iter().for_each(GatewayProcess::wait_until_listening);
         let observer = Client::connect(server.address.as_str()).await.expect("the server is up");
@@ -87,8 +88,10 @@ impl Rig {
 
     /// Waits until the lock is free, and lets Bob acquire it.
     async fn bob_acquires(&mut self) {
-        eventually("Bob acquires the lock", async || (self.bob(SET_NX).await == Reply::Okay).then_some(()))
-            .await;
+        eventually("Bob acquires the lock", async || {
+            (self.bob(SET_NX).await == Reply::Okay).then_some(())
+        })
+        .await;
     }
 
     /// Releases Ann's hold, and gives Bob a new one with the same value.
@@ -106,7 +109,8 @@ impl Rig {
 }
 
 pub(super) async fn connect(gateway: &GatewayProcess) -> RedisConnection {
-    let mut connection = RedisConnection::open(gateway.address()).await.expect("the gateway listens");
+    let mut connection =
+        RedisConnection::open(gateway.address()).await.expect("the gateway listens");
     assert_eq!(call(&mut connection, &["CLIENT", "SETNAME", "worker"]).await, Reply::Okay);
     connection
 }
@@ -142,7 +146,9 @@ async fn a_lost_unlock_response_never_frees_the_next_holders_lock() {
     let mut rig = Rig::start().await;
     // Cover both paths of a release. If the same connection acquired the lock, the gateway knows the fencing token. Otherwise it
     // reads the lock first.
-    for (release, is_own) in RELEASES.into_iter().flat_map(|release| [(release, true), (release, false)]) {
+    for (release, is_own) in
+        RELEASES.into_iter().flat_map(|release| [(release, true), (release, false)])
+    {
         let acquirer = if is_own { &mut rig.ann } else { &mut rig.bob };
         assert_eq!(call(acquirer, SET_NX).await, Reply::Okay);
         let hand_over = async |rig: &mut Rig, unlock: &mut CaughtCall| {
@@ -207,8 +213,10 @@ async fn a_retried_release_frees_a_lock_that_was_reacquired_through_another_gate
     assert_eq!(rig.ann(SET_NX).await, Reply::Okay);
     rig.bob_takes_over().await;
     let is_old = |holder: &Holder| holder.held > Duration::from_secs(2);
-    eventually("the hold is clearly older than the release", async || rig.holder().await.filter(is_old))
-        .await;
+    eventually("the hold is clearly older than the release", async || {
+        rig.holder().await.filter(is_old)
+    })
+    .await;
     let (reply, _) = rig.intercept(RELEASES[1], "Unlock", async |_, _| {}).await;
     assert_eq!((reply, rig.holder().await), (Reply::Integer(1), None));
 }
@@ -218,7 +226,10 @@ async fn a_release_does_not_report_success_if_the_lock_expired_during_a_lost_att
     let mut rig = Rig::start().await;
     assert_eq!(rig.ann(&["SET", "job", "2", "NX", "PX", "3000"]).await, Reply::Okay);
     let expire = async |rig: &mut Rig, _: &mut CaughtCall| rig.bob_acquires().await;
-    assert_eq!(rig.intercept(&["DELEX", "job", "IFEQ", "2"], "Unlock", expire).await.0, Reply::Integer(0));
+    assert_eq!(
+        rig.intercept(&["DELEX", "job", "IFEQ", "2"], "Unlock", expire).await.0,
+        Reply::Integer(0)
+    );
     rig.assert_held().await;
 }
 
@@ -306,7 +317,10 @@ async fn a_release_or_renewal_that_arrives_after_a_handover_leaves_the_next_hold
         let (reply, _) = rig.intercept(command, method, deliver_late).await;
         // The reply should be 0, because the hold is gone. But on a slow machine, the gateway may have retried the `Unlock`. It
         // then assumes that its first attempt released the lock, and replies 1.
-        assert!(reply == Reply::Integer(0) || method == "Unlock" && reply == Reply::Integer(1), "{reply:?}");
+        assert!(
+            reply == Reply::Integer(0) || method == "Unlock" && reply == Reply::Integer(1),
+            "{reply:?}"
+        );
         rig.assert_held().await;
         assert!(rig.holder().await.expect("held").remaining < 11 * MINUTE);
         assert_eq!(rig.bob(DEL).await, Reply::Integer(1));

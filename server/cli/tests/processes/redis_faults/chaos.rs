@@ -21,7 +21,9 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::contenders::{Contender, HONEST, NATIVE_GRANTS, Observations, RedisContender, grants_of_gateway};
+use super::contenders::{
+    Contender, HONEST, NATIVE_GRANTS, Observations, RedisContender, grants_of_gateway,
+};
 use super::deployment::{Deployment, GATEWAYS, SERVERS, TIMEOUTS, clients_host, gateway_host};
 use crate::support::CALM;
 
@@ -44,7 +46,8 @@ enum Fault {
     LoseResponses,
 }
 
-const FAULTS: [Fault; 5] = [Fault::Kill, Fault::Freeze, Fault::Partition, Fault::Delay, Fault::LoseResponses];
+const FAULTS: [Fault; 5] =
+    [Fault::Kill, Fault::Freeze, Fault::Partition, Fault::Delay, Fault::LoseResponses];
 
 struct Workload {
     locks: usize,
@@ -75,7 +78,8 @@ impl Run {
         };
         for at in 0..redis_clients {
             let contender = run.contender(format!("redis{at}"), locks);
-            let client = RedisContender::new(contender, &run.deployment.gateway_addresses, reliance);
+            let client =
+                RedisContender::new(contender, &run.deployment.gateway_addresses, reliance);
             run.clients.spawn(client.run(at % GATEWAYS));
         }
         for at in 0..native_clients {
@@ -87,7 +91,13 @@ impl Run {
 
     fn contender(&mut self, name: String, locks: usize) -> Contender {
         let rng = StdRng::seed_from_u64(self.rng.random());
-        Contender { name, locks, rng, observations: self.observations.clone(), stop: self.stop.clone() }
+        Contender {
+            name,
+            locks,
+            rng,
+            observations: self.observations.clone(),
+            stop: self.stop.clone(),
+        }
     }
 
     fn observations(&self) -> MutexGuard<'_, Observations> {
@@ -101,7 +111,11 @@ impl Run {
         for (of_gateway, of_leader) in of_gateways.into_iter().zip(of_leaders) {
             let (gateway, leader) =
                 (self.rng.random_range(0..GATEWAYS), self.deployment.cluster.leader().await);
-            println!("gateway {}: {of_gateway:?}; leader n{}: {of_leader:?}", gateway + 1, leader + 1);
+            println!(
+                "gateway {}: {of_gateway:?}; leader n{}: {of_leader:?}",
+                gateway + 1,
+                leader + 1
+            );
             self.break_gateway(gateway, of_gateway);
             sleep(Duration::from_millis(self.rng.random_range(GATEWAY_ALONE_MS))).await;
             self.break_server(leader, of_leader);
@@ -133,13 +147,16 @@ impl Run {
                     links.set_both(gateway, other, &delays());
                 }
             }
-            Fault::LoseResponses => servers.iter().for_each(|server| links.set(*server, gateway, &cuts())),
+            Fault::LoseResponses => {
+                servers.iter().for_each(|server| links.set(*server, gateway, &cuts()))
+            }
         }
     }
 
     fn break_server(&mut self, at: usize, fault: Fault) {
         let (links, server) = (&self.deployment.links, Host::server(at));
-        let peers: Vec<Host> = (0..SERVERS).map(Host::server).filter(|peer| *peer != server).collect();
+        let peers: Vec<Host> =
+            (0..SERVERS).map(Host::server).filter(|peer| *peer != server).collect();
         match fault {
             Fault::Kill => self.deployment.cluster.kill(at),
             Fault::Freeze => self.deployment.cluster.signal(at, libc::SIGSTOP),
@@ -155,8 +172,10 @@ impl Run {
         let before = self.observations().tally.clone();
         for count in counts {
             let wanted = before.get(&count) + PROGRESS;
-            self.observe(&format!("more {count}"), |seen| (seen.tally.get(&count) >= wanted).then_some(()))
-                .await;
+            self.observe(&format!("more {count}"), |seen| {
+                (seen.tally.get(&count) >= wanted).then_some(())
+            })
+            .await;
         }
     }
 
@@ -182,8 +201,9 @@ impl Run {
         }
         self.check_observations();
         let servers = &self.deployment.cluster;
-        let is_empty =
-            async || servers.status(servers.leader().await).await.filter(|status| status.locks == 0);
+        let is_empty = async || {
+            servers.status(servers.leader().await).await.filter(|status| status.locks == 0)
+        };
         eventually("H9: no lock is left", is_empty).await;
         for gateway in &self.deployment.gateways {
             assert!(!gateway.log().contains("panicked"), "a gateway panicked");
@@ -203,9 +223,11 @@ impl Run {
         for what in ["Redis clients excluded", "commands without a reply", "extensions"] {
             assert!(seen.tally.get(what) > 0, "no {what}");
         }
-        for what in
-            ["pieces delayed", "pieces and connections held up", "connections cut with data in flight"]
-        {
+        for what in [
+            "pieces delayed",
+            "pieces and connections held up",
+            "connections cut with data in flight",
+        ] {
             assert!(links.get(what) > 0, "no {what}");
         }
     }
@@ -220,7 +242,9 @@ fn cuts() -> LinkFaults {
 }
 
 fn setting(name: &str) -> u64 {
-    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name} must be a number, got {text}"));
+    let parse = |text: String| {
+        text.parse().unwrap_or_else(|_| panic!("{name} must be a number, got {text}"))
+    };
     std::env::var(name).map_or(1, parse)
 }
 
@@ -242,6 +266,7 @@ async fn the_checks_catch_redis_clients_that_overstay_their_leases() {
     // Two clients on one lock overlap as soon as the first lease expires, and put little load on the cluster.
     let workload = Workload { locks: 1, redis_clients: 2, native_clients: 0, reliance: 2.0 };
     let run = Run::start(setting("CHAOS_SEED"), CALM, workload).await;
-    let two_holders = |seen: &Observations| seen.history().check().err().filter(|found| found.check == "H1");
+    let two_holders =
+        |seen: &Observations| seen.history().check().err().filter(|found| found.check == "H1");
     println!("{}", run.observe("the checks find two holders", two_holders).await);
 }

@@ -51,7 +51,8 @@ impl Observations {
     pub fn new() -> Observations {
         let clock = Arc::new(AtomicU64::new(0));
         let read = clock.clone();
-        let history = History::with_clock(move || Duration::from_nanos(read.load(Ordering::Relaxed)));
+        let history =
+            History::with_clock(move || Duration::from_nanos(read.load(Ordering::Relaxed)));
         Observations {
             history,
             began: Instant::now(),
@@ -131,9 +132,15 @@ impl Contender {
     }
 
     /// Records the start of an acquire, whose outcome stays unknown unless the returned function is called.
-    fn asks(&self, lock: &str, asked: Instant) -> impl FnOnce(&Contender, Instant, AcquireOutcome) + use<> {
+    fn asks(
+        &self,
+        lock: &str,
+        asked: Instant,
+    ) -> impl FnOnce(&Contender, Instant, AcquireOutcome) + use<> {
         let acquire = self.observations().at(asked).asks(&self.name, &[lock.to_owned()]);
-        move |contender, time, outcome| contender.observations().at(time).responded(acquire, outcome)
+        move |contender, time, outcome| {
+            contender.observations().at(time).responded(acquire, outcome)
+        }
     }
 
     fn record(&self, tenure: &Tenure) {
@@ -158,7 +165,11 @@ impl Contender {
 
     /// Runs as a client of the Rust SDK until it is stopped.
     pub async fn run_native(mut self, endpoints: String) {
-        let client = Client::builder().endpoints(endpoints.as_str()).owner(&self.name).lazy().expect("valid");
+        let client = Client::builder()
+            .endpoints(endpoints.as_str())
+            .owner(&self.name)
+            .lazy()
+            .expect("valid");
         while self.pause().await {
             let lock = self.any_lock();
             if self.rng.random_ratio(1, 4) {
@@ -190,8 +201,15 @@ impl Contender {
             return;
         }
         responded(self, granted, AcquireOutcome::Granted(token));
-        let mut tenure =
-            Tenure { lock, token, asked, granted, deadline, believed: granted, ending: Ending::Expired };
+        let mut tenure = Tenure {
+            lock,
+            token,
+            asked,
+            granted,
+            deadline,
+            believed: granted,
+            ending: Ending::Expired,
+        };
         sleep(self.any_duration(WORK_MS)).await;
         let checked = Instant::now();
         tenure.believed = if guard.is_held() { checked } else { granted };
@@ -228,8 +246,10 @@ impl RedisContender {
     async fn hold(&mut self, home: usize, value: &str) {
         let (lock, ttl) = (self.contender.any_lock(), self.contender.any_ttl());
         let ttl_ms = ttl.as_millis().to_string();
-        let forms =
-            [["SET", &lock, value, "NX", "PX", &ttl_ms], ["EVAL", ACQUIRE, "1", &lock, value, &ttl_ms]];
+        let forms = [
+            ["SET", &lock, value, "NX", "PX", &ttl_ms],
+            ["EVAL", ACQUIRE, "1", &lock, value, &ttl_ms],
+        ];
         let (asked, form) = (Instant::now(), self.contender.rng.random_range(0..forms.len()));
         let responded = self.contender.asks(&lock, asked);
         match self.call(home, &forms[form]).await {
@@ -245,8 +265,15 @@ impl RedisContender {
             return;
         };
         responded(&self.contender, granted, AcquireOutcome::Granted(token));
-        let mut tenure =
-            Tenure { lock, token, asked, granted, deadline, believed: granted, ending: Ending::Expired };
+        let mut tenure = Tenure {
+            lock,
+            token,
+            asked,
+            granted,
+            deadline,
+            believed: granted,
+            ending: Ending::Expired,
+        };
         self.work(home, &mut tenure, value).await;
         let now = Instant::now();
         tenure.believed = now.min(tenure.deadline);
@@ -262,7 +289,13 @@ impl RedisContender {
     }
 
     /// The hold's fencing token, which the history needs. `None` if no gateway returns it before the lease expires.
-    async fn token(&mut self, home: usize, lock: &str, value: &str, deadline: Instant) -> Option<u64> {
+    async fn token(
+        &mut self,
+        home: usize,
+        lock: &str,
+        value: &str,
+        deadline: Instant,
+    ) -> Option<u64> {
         let mut gateway = home;
         while Instant::now() < deadline {
             match self.call(gateway, &["FENCINGTOKEN", lock, value]).await {
@@ -313,8 +346,10 @@ impl RedisContender {
 
     /// Returns the time of the reply, after which the hold is certainly over.
     async fn release(&mut self, home: usize, lock: &str, value: &str) -> Option<Instant> {
-        let forms: [&[&str]; 2] = [&["EVAL", RELEASE, "1", lock, value], &["DELEX", lock, "IFEQ", value]];
-        let (gateway, form) = (self.any_gateway(home), self.contender.rng.random_range(0..forms.len()));
+        let forms: [&[&str]; 2] =
+            [&["EVAL", RELEASE, "1", lock, value], &["DELEX", lock, "IFEQ", value]];
+        let (gateway, form) =
+            (self.any_gateway(home), self.contender.rng.random_range(0..forms.len()));
         self.call(gateway, forms[form]).await.map(|_| Instant::now())
     }
 
@@ -355,7 +390,9 @@ impl RedisContender {
             {
                 self.contender.count("commands that were too late")
             }
-            Some(reply @ Reply::Error(_)) => self.wrong(command[0], &command[1..].join(" "), &reply),
+            Some(reply @ Reply::Error(_)) => {
+                self.wrong(command[0], &command[1..].join(" "), &reply)
+            }
             Some(reply) => return Some(reply),
             None => self.contender.count("commands without a reply"),
         }

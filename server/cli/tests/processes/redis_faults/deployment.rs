@@ -47,23 +47,29 @@ impl Deployment {
         let mut cluster = Processes::of(SERVERS, timeouts);
         let mut seeds = Vec::new();
         for (at, server) in cluster.servers.iter_mut().enumerate() {
-            seeds.push(open_proxy(&links, Sender::Peer(pids.clone()), Host::server(at), &server.peer).await);
+            seeds.push(
+                open_proxy(&links, Sender::Peer(pids.clone()), Host::server(at), &server.peer)
+                    .await,
+            );
             server.args.push(format!("--peer-advertise={}", seeds[at]));
         }
         for server in &mut cluster.servers {
-            let flag = server.args.iter().position(|arg| arg == "--seeds").expect("servers have seeds");
+            let flag =
+                server.args.iter().position(|arg| arg == "--seeds").expect("servers have seeds");
             server.args[flag + 1] = seeds.join(",");
         }
         let (mut gateways, mut gateway_addresses) = (Vec::new(), Vec::new());
         for at in 0..GATEWAYS {
             let (host, mut endpoints) = (gateway_host(at), Vec::new());
             for (to, server) in cluster.servers.iter().enumerate() {
-                endpoints
-                    .push(open_proxy(&links, Sender::Known(host), Host::server(to), &server.listen).await);
+                endpoints.push(
+                    open_proxy(&links, Sender::Known(host), Host::server(to), &server.listen).await,
+                );
             }
             let gateway = GatewayProcess::new(&endpoints.join(","));
-            gateway_addresses
-                .push(open_proxy(&links, Sender::Known(clients_host()), host, gateway.address()).await);
+            gateway_addresses.push(
+                open_proxy(&links, Sender::Known(clients_host()), host, gateway.address()).await,
+            );
             gateways.push(gateway);
         }
         let mut deployment = Deployment { cluster, gateways, gateway_addresses, links, pids };
@@ -127,12 +133,14 @@ impl Pids {
         // The second and third columns are the local and the remote address, and the tenth is the inode.
         let inode = sockets.lines().find_map(|line| {
             let mut columns = line.split_whitespace().skip(1);
-            let is_match = columns.next()?.ends_with(&source) && columns.next()?.ends_with(&destination);
+            let is_match =
+                columns.next()?.ends_with(&source) && columns.next()?.ends_with(&destination);
             columns.nth(6).filter(|_| is_match)
         })?;
         let socket = PathBuf::from(format!("socket:[{inode}]"));
         let owns = |pid: u32| {
-            let mut files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            let mut files =
+                std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
             files.any(|file| std::fs::read_link(file.path()).is_ok_and(|link| link == socket))
         };
         let pids = self.0.lock().expect("not poisoned").clone();

@@ -135,7 +135,8 @@ impl CaughtCall {
         let Some(mut caller) = self.caller.take() else { return };
         let sent = caller.send_response(Response::from_parts(head, ()), trailers.is_none());
         if let (Ok(mut stream), Some(trailers)) = (sent, trailers) {
-            let _ = stream.send_data(body.into(), false).and_then(|()| stream.send_trailers(trailers));
+            let _ =
+                stream.send_data(body.into(), false).and_then(|()| stream.send_trailers(trailers));
         }
     }
 
@@ -151,7 +152,11 @@ impl CaughtCall {
             client.ready().await?.send_request(Request::from_parts(head, ()), false)?;
         stream.send_data(self.body.clone().into(), true)?;
         let (head, mut stream) = response.await?.into_parts();
-        Ok(Executed { head, body: read_body(&mut stream).await?, trailers: stream.trailers().await? })
+        Ok(Executed {
+            head,
+            body: read_body(&mut stream).await?,
+            trailers: stream.trailers().await?,
+        })
     }
 
     fn is(&self, methods: &str) -> bool {
@@ -167,22 +172,26 @@ impl Executed {
         let mut message = M::decode(bytes).expect("the method's response type");
         change(&mut message);
         self.body =
-            [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat();
+            [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()]
+                .concat();
         self
     }
 }
 
 async fn serve(socket: TcpStream, server: String, rule: Rule) {
     let _ = socket.set_nodelay(true);
-    let handshake =
-        h2::server::Builder::new().initial_connection_window_size(CONNECTION_WINDOW_BYTES).handshake(socket);
+    let handshake = h2::server::Builder::new()
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .handshake(socket);
     let Ok(mut connection) = handshake.await else { return };
     while let Some(Ok((request, caller))) = connection.accept().await {
         let (server, rule) = (server.clone(), rule.clone());
         tokio::spawn(async move {
             let (head, mut stream) = request.into_parts();
             let Ok(body) = read_body(&mut stream).await else { return };
-            let Some(mut call) = offer(CaughtCall { server, head, body, caller: Some(caller) }, &rule) else {
+            let Some(mut call) =
+                offer(CaughtCall { server, head, body, caller: Some(caller) }, &rule)
+            else {
                 return;
             };
             match call.forward().await {
@@ -196,7 +205,9 @@ async fn serve(socket: TcpStream, server: String, rule: Rule) {
 /// Returns the call unless a trap has taken it.
 fn offer(call: CaughtCall, rule: &Rule) -> Option<CaughtCall> {
     match &*rule.lock().expect("not poisoned") {
-        Some((method, trap)) if call.is(method) => trap.try_send(call).err().map(|error| error.into_inner()),
+        Some((method, trap)) if call.is(method) => {
+            trap.try_send(call).err().map(|error| error.into_inner())
+        }
         _ => Some(call),
     }
 }

@@ -29,7 +29,8 @@ async fn a_command_does_not_overtake_an_earlier_release_or_shorter_ttl() {
     ] {
         assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
         sleep(TIMEOUT).await;
-        let (mut impatient, mut trap) = (connect(&rig.gateways[0]).await, rig.interceptor.trap(slow));
+        let (mut impatient, mut trap) =
+            (connect(&rig.gateways[0]).await, rig.interceptor.trap(slow));
         send(&mut impatient, &[abandoned]).await;
         let mut call = trap.next().await;
         drop(trap);
@@ -40,7 +41,8 @@ async fn a_command_does_not_overtake_an_earlier_release_or_shorter_ttl() {
         call.respond(response);
         assert_eq!(receive(&mut rig.ann).await, expected, "{next:?} after {abandoned:?}");
         assert_eq!(receive(&mut impatient).await, Reply::Integer(1));
-        let is_held = rig.holder().await.is_some_and(|holder| holder.remaining > Duration::from_secs(60));
+        let is_held =
+            rig.holder().await.is_some_and(|holder| holder.remaining > Duration::from_secs(60));
         assert_eq!(
             is_held,
             matches!(expected, Reply::Okay | Reply::Integer(1)),
@@ -61,7 +63,10 @@ async fn a_read_that_waited_for_another_command_does_not_report_an_expired_hold(
     let mut read = trap.next().await;
     read.respond(read.execute().await);
     let acquire: &[&str] = &["SET", "job", "2", "NX", "EX", "600"];
-    eventually("Bob acquires the lock", async || (rig.bob(acquire).await == Reply::Okay).then_some(())).await;
+    eventually("Bob acquires the lock", async || {
+        (rig.bob(acquire).await == Reply::Okay).then_some(())
+    })
+    .await;
     drop(trap);
     slow.fail();
     assert_ne!(
@@ -95,8 +100,12 @@ async fn an_unanswered_release_is_resent_before_later_commands_unless_the_lease_
         let token = rig.holder().await.expect("held").token;
         let trap = rig.interceptor.trap("Unlock GetLock");
         send(&mut rig.ann, &[RELEASES[0]]).await;
-        let reply = soon("the gateway gives up", rig.ann.receive()).await.expect("the gateway is up");
-        assert!(matches!(&reply, Reply::Error(error) if error.starts_with("NOLEADER")), "{reply:?}");
+        let reply =
+            soon("the gateway gives up", rig.ann.receive()).await.expect("the gateway is up");
+        assert!(
+            matches!(&reply, Reply::Error(error) if error.starts_with("NOLEADER")),
+            "{reply:?}"
+        );
         if is_renewed {
             assert_eq!(rig.bob(EXTEND_TO_ONE_HOUR).await, Reply::Integer(1));
         }
@@ -112,7 +121,8 @@ async fn an_unanswered_release_is_resent_before_later_commands_unless_the_lease_
 async fn a_release_frees_the_late_grant_of_a_closed_connection_unless_the_acquire_is_reentrant() {
     let mut rig = Rig::start().await;
     for acquire in [SET_NX, REENTER_JOB] {
-        let (mut impatient, mut trap) = (connect(&rig.gateways[0]).await, rig.interceptor.trap("Lock"));
+        let (mut impatient, mut trap) =
+            (connect(&rig.gateways[0]).await, rig.interceptor.trap("Lock"));
         send(&mut impatient, &[acquire]).await;
         let mut lock = trap.next().await;
         hang_up(&mut impatient, &rig).await;
@@ -154,13 +164,24 @@ async fn the_leader_undoes_a_canceled_acquire_unless_it_comes_from_a_gateway() {
         let request = GetLockRequest { resource_id: name.to_owned(), ..Default::default() };
         Some(client.get_lock(request).await.ok()?.into_inner().holder_count)
     };
-    eventually("the gateway's acquire is applied", async || (holders("redis").await? == 1).then_some(()))
-        .await;
-    eventually("the other acquire is undone", async || (holders("other").await? == 0).then_some(())).await;
+    eventually("the gateway's acquire is applied", async || {
+        (holders("redis").await? == 1).then_some(())
+    })
+    .await;
+    eventually("the other acquire is undone", async || {
+        (holders("other").await? == 0).then_some(())
+    })
+    .await;
     // This write follows any undo in the log.
-    let write =
-        LockRequest { resource_id: "last".to_owned(), client_id: "ann".to_owned(), ..Default::default() };
+    let write = LockRequest {
+        resource_id: "last".to_owned(),
+        client_id: "ann".to_owned(),
+        ..Default::default()
+    };
     client.lock(write).await.expect("there is a quorum");
     let request = GetLockRequest { resource_id: "redis".to_owned(), ..Default::default() };
-    assert_eq!(client.get_lock(request).await.expect("there is a quorum").into_inner().holder_count, 1);
+    assert_eq!(
+        client.get_lock(request).await.expect("there is a quorum").into_inner().holder_count,
+        1
+    );
 }

@@ -17,7 +17,8 @@ async fn start() -> Rig {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_reply_that_waited_does_not_promise_a_lease_that_has_expired() {
     let adopt: &[&str] = &["SET", "job", "1", "NX", "PX", "1000", "GET"];
-    for (command, success) in [(SET_NX_BRIEFLY, Reply::Okay), (adopt, Reply::Text("1".to_owned()))] {
+    for (command, success) in [(SET_NX_BRIEFLY, Reply::Okay), (adopt, Reply::Text("1".to_owned()))]
+    {
         let mut rig = start().await;
         if command == adopt {
             assert_eq!(rig.ann(&["SET", "job", "1", "NX", "PX", "2000"]).await, Reply::Okay);
@@ -31,8 +32,10 @@ async fn a_reply_that_waited_does_not_promise_a_lease_that_has_expired() {
             rig.wait_for_grants(2).await;
         }
         let other: &[&str] = &["SET", "job", "2", "NX", "EX", "600"];
-        eventually("Bob acquires the lock", async || (rig.bob(other).await == Reply::Okay).then_some(()))
-            .await;
+        eventually("Bob acquires the lock", async || {
+            (rig.bob(other).await == Reply::Okay).then_some(())
+        })
+        .await;
         drop(trap);
         slow.fail();
         soon("a reply", rig.ann.receive()).await.expect("the gateway is up");

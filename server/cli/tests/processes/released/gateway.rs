@@ -67,7 +67,13 @@ async fn start() -> (Processes, Running, String) {
     };
     let command = clean_command(
         cluster.servers[0].binary(),
-        ["redis", "--listen=127.0.0.1:0", "--ttl-if-missing=1h", "--endpoints", &cluster.endpoints()],
+        [
+            "redis",
+            "--listen=127.0.0.1:0",
+            "--ttl-if-missing=1h",
+            "--endpoints",
+            &cluster.endpoints(),
+        ],
     );
     let (running, address) = gateway(command);
     (cluster, running, address)
@@ -97,7 +103,10 @@ fn reply(redis: &mut BufReader<TcpStream>) -> String {
         ("$", Ok(length)) => {
             let mut text = String::new();
             while text.len() < length + 2 {
-                assert!(redis.read_line(&mut text).expect("the gateway replies") > 0, "a truncated reply");
+                assert!(
+                    redis.read_line(&mut text).expect("the gateway replies") > 0,
+                    "a truncated reply"
+                );
             }
             format!("${:?}", &text[..length])
         }
@@ -135,9 +144,19 @@ async fn the_lock_metadata_matches_every_release() {
         let holders = client.get_lock(get).await.expect("a response").into_inner().holders;
         let holder = holders.first().unwrap_or_else(|| panic!("{case:?} does not acquire {name}"));
         let start = format!("{case:?} acquires {name}");
-        lines.extend(holder.metadata.iter().map(|(key, value)| format!("{start} with {key}={value}")));
-        lines.extend(holder.owner.split_once('#').map(|(client, _)| format!("{start} as {client}#…")));
-        if client.lock(as_gateway(name, &holder.owner)).await.expect("a response").into_inner().success {
+        lines.extend(
+            holder.metadata.iter().map(|(key, value)| format!("{start} with {key}={value}")),
+        );
+        lines.extend(
+            holder.owner.split_once('#').map(|(client, _)| format!("{start} as {client}#…")),
+        );
+        if client
+            .lock(as_gateway(name, &holder.owner))
+            .await
+            .expect("a response")
+            .into_inner()
+            .success
+        {
             lines.push(format!("{start} with the request ID redis"));
         }
     }

@@ -17,12 +17,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     for line in std::io::stdin().lines() {
         let line = line?;
         let outcome = match (line.split_once(' '), &held) {
-            (Some(("acquire", seconds)), _) => {
-                runtime.block_on(manager.lock(name.as_str(), Duration::from_secs(seconds.parse()?))).map(Some)
-            }
-            (Some(("extend", seconds)), Some(lock)) => {
-                runtime.block_on(manager.extend(lock, Duration::from_secs(seconds.parse()?))).map(Some)
-            }
+            (Some(("acquire", seconds)), _) => runtime
+                .block_on(manager.lock(name.as_str(), Duration::from_secs(seconds.parse()?)))
+                .map(Some),
+            (Some(("extend", seconds)), Some(lock)) => runtime
+                .block_on(manager.extend(lock, Duration::from_secs(seconds.parse()?)))
+                .map(Some),
             (None, Some(lock)) if line == "release" => {
                 runtime.block_on(manager.unlock(lock));
                 Ok(None)

@@ -34,8 +34,10 @@ pub fn run(args: &Args) -> anyhow::Result<Tally> {
     let is_enough = || args.seeds.is_none() && images.load(Ordering::Relaxed) >= args.images;
     let seeds = (args.from..end).take_while(|_| !is_enough());
     run_parallel(args.jobs, seeds, |seed| {
-        let one = catch_unwind(|| raftlock_sim::crash_points::run_seed(seed, IMAGES_PER_SCRIPT_MAX));
-        let again = |_| anyhow!("seed {seed}; to reproduce: tests/sim/run crash --seeds 1 --from {seed}");
+        let one =
+            catch_unwind(|| raftlock_sim::crash_points::run_seed(seed, IMAGES_PER_SCRIPT_MAX));
+        let again =
+            |_| anyhow!("seed {seed}; to reproduce: tests/sim/run crash --seeds 1 --from {seed}");
         let one = one.map_err(again)?;
         images.fetch_add(one.get("crash images"), Ordering::Relaxed);
         Ok(one)

@@ -24,8 +24,9 @@ pub fn run(
     suite: impl Fn(u64) -> Result<Tally, String> + Sync,
 ) -> anyhow::Result<Tally> {
     run_parallel(args.jobs, args.from..args.from.saturating_add(args.seeds), |seed| {
-        let again =
-            |wrong| anyhow::anyhow!("{wrong}; to reproduce: tests/sim/run {name} --seeds 1 --from {seed}");
+        let again = |wrong| {
+            anyhow::anyhow!("{wrong}; to reproduce: tests/sim/run {name} --seeds 1 --from {seed}")
+        };
         let one = bounded(seed, || catch_unwind(AssertUnwindSafe(|| suite(seed))));
         one.unwrap_or_else(|_| Err("a panic".to_owned())).map_err(again)
     })

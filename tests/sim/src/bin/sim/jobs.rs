@@ -18,7 +18,8 @@ const TIME_LIMIT_S: u32 = 1_800;
 /// advances only when all tasks are idle, so a task that keeps waking itself would run forever. The tighter of the two limits is
 /// on CPU time, so that a busy machine does not fail the seed.
 pub fn bounded<T>(seed: u64, run: impl FnOnce() -> T) -> T {
-    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
+    let cpu_time =
+        || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
     let (began, (running, ended)) = (cpu_time(), mpsc::channel::<()>());
     std::thread::spawn(move || {
         for _ in 0..TIME_LIMIT_S {
@@ -56,7 +57,9 @@ pub fn run_parallel(
     };
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..jobs.max(1)).map(|_| scope.spawn(worker)).collect();
-        workers.into_iter().try_for_each(|worker| worker.join().expect("a suite's panics are caught"))
+        workers
+            .into_iter()
+            .try_for_each(|worker| worker.join().expect("a suite's panics are caught"))
     })?;
     Ok(all.into_inner().expect("adding does not panic"))
 }

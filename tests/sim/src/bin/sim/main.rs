@@ -82,7 +82,8 @@ fn main() -> ExitCode {
 fn show_log() -> anyhow::Result<()> {
     if let Ok(filter) = std::env::var("RUST_LOG") {
         let filter: Targets = filter.parse().context("RUST_LOG")?;
-        let log = tracing_subscriber::fmt().with_max_level(Level::TRACE).without_time().with_ansi(false);
+        let log =
+            tracing_subscriber::fmt().with_max_level(Level::TRACE).without_time().with_ansi(false);
         log.with_writer(std::io::stderr).finish().with(filter).init();
     }
     Ok(())
@@ -105,14 +106,16 @@ fn run(cli: Cli) -> anyhow::Result<Tally> {
         Suite::Schedules(args) => in_process::run(&args, "schedules", schedules::run),
     }?;
     if let Some(file) = &cli.tally {
-        std::fs::write(file, serde_json::to_string(&tally)?).context("failed to write the tally file")?;
+        std::fs::write(file, serde_json::to_string(&tally)?)
+            .context("failed to write the tally file")?;
     }
     Ok(tally)
 }
 
 fn history(file: &Path) -> anyhow::Result<Tally> {
     let lines = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
-    let summary = History::from_lines(&lines)?.check().map_err(|violation| anyhow!("{violation}"))?;
+    let summary =
+        History::from_lines(&lines)?.check().map_err(|violation| anyhow!("{violation}"))?;
     let mut tally = Tally::default();
     tally.add("grants", summary.grants as u64);
     tally.add("writes accepted", summary.writes as u64);

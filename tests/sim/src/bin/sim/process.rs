@@ -11,6 +11,11 @@ pub fn run(arguments: &[&str]) -> anyhow::Result<Tally> {
     let file = tempfile::Builder::new().prefix("tally-").tempfile()?;
     let mut command = Command::new(std::env::current_exe().context("the path of this binary")?);
     let output = command.args(arguments).arg("--tally").arg(file.path()).output()?;
-    ensure!(output.status.success(), "{}:\n{}", output.status, String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{}:\n{}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(serde_json::from_reader(file)?)
 }

@@ -33,12 +33,14 @@ pub fn run(mode: Mode, args: &Args) -> anyhow::Result<Tally> {
     if args.seeds == 1 {
         return one(mode, from, args.trace.as_deref());
     }
-    let fixtures = if args.from.is_none() && mode == Mode::Healing { fixtures()? } else { Vec::new() };
+    let fixtures =
+        if args.from.is_none() && mode == Mode::Healing { fixtures()? } else { Vec::new() };
     let seeds = fixtures.into_iter().chain(from..from.saturating_add(args.seeds));
     let suite = suite(mode);
     check_deterministic(suite, from)?;
     let all = run_parallel(args.jobs, seeds, |seed| {
-        let again = || format!("seed {seed}; to reproduce: tests/sim/run {suite} --seeds 1 --from {seed}");
+        let again =
+            || format!("seed {seed}; to reproduce: tests/sim/run {suite} --seeds 1 --from {seed}");
         process::run(&[suite, "--seeds", "1", "--from", &seed.to_string()]).with_context(again)
     })?;
     match mode {
@@ -71,7 +73,9 @@ fn check_deterministic(suite: &str, seed: u64) -> anyhow::Result<()> {
     let (first, second) = (trace()?, trace()?);
     if first != second {
         let diverged = first.lines().zip(second.lines()).position(|(one, other)| one != other);
-        bail!("seed {seed} produced two different runs, which diverge at line {diverged:?} of their traces");
+        bail!(
+            "seed {seed} produced two different runs, which diverge at line {diverged:?} of their traces"
+        );
     }
     Ok(())
 }
@@ -174,7 +178,8 @@ fn covered(all: &Tally, seeds: u64) -> anyhow::Result<()> {
 
 fn reached(minimums: &[(&str, u64)], all: &Tally, seeds: u64) -> anyhow::Result<()> {
     let hundreds = seeds / 100;
-    let mut counted = minimums.iter().filter(|(_, least)| *least >= FREQUENT_MIN || seeds >= RARE_SEEDS);
+    let mut counted =
+        minimums.iter().filter(|(_, least)| *least >= FREQUENT_MIN || seeds >= RARE_SEEDS);
     let missing = counted.find(|(what, least)| all.get(what) < least * hundreds);
     if let Some((what, least)) = missing {
         bail!("H11: invalid: {what}: {}, less than {least} in a hundred seeds", all.get(what));
@@ -185,7 +190,9 @@ fn reached(minimums: &[(&str, u64)], all: &Tally, seeds: u64) -> anyhow::Result<
 fn one(mode: Mode, seed: u64, trace: Option<&Path>) -> anyhow::Result<Tally> {
     let suite = suite(mode);
     let keep = |lines: &[String]| match trace {
-        Some(file) => std::fs::write(file, lines.join("\n")).with_context(|| file.display().to_string()),
+        Some(file) => {
+            std::fs::write(file, lines.join("\n")).with_context(|| file.display().to_string())
+        }
         None => Ok(()),
     };
     match bounded(seed, || raftlock_sim::world::run(mode, seed)) {

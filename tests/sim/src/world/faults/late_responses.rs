@@ -72,7 +72,8 @@ impl Faults {
         one_way: Duration,
         delays: impl IntoIterator<Item = Duration>,
     ) {
-        let (hosts, term, now) = (world.plan.hosts().iter().copied(), world.checker.last_term(), world.now());
+        let (hosts, term, now) =
+            (world.plan.hosts().iter().copied(), world.checker.last_term(), world.now());
         let Some(leader) = hosts.clone().find(|host| world.leads(host, term)) else { return };
         let deliveries: Vec<_> = hosts.filter(|host| *host != leader).zip(delays).collect();
         for (other, _) in &deliveries {
@@ -109,7 +110,8 @@ impl Faults {
             return;
         }
         let since_election = now - *fault.elected_at.get_or_insert(now);
-        let Some(due) = fault.deliveries.iter().position(|(_, delay)| *delay <= since_election) else {
+        let Some(due) = fault.deliveries.iter().position(|(_, delay)| *delay <= since_election)
+        else {
             return;
         };
         let (other, _) = fault.deliveries.remove(due);
@@ -131,7 +133,8 @@ impl Faults {
 fn deliver(world: &World, leader: &str, other: &str, passes: impl Fn(bool) -> bool) {
     let (leader, other): (IpAddr, IpAddr) = (world.sim.lookup(leader), world.sim.lookup(other));
     world.sim.links(|links| {
-        let between = links.filter(|link| [(leader, other), (other, leader)].contains(&link.pair()));
+        let between =
+            links.filter(|link| [(leader, other), (other, leader)].contains(&link.pair()));
         for message in between.flatten() {
             let (from, _) = message.pair();
             if passes(from.ip() == other && from.port() == PEER_PORT) {

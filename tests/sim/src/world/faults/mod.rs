@@ -217,7 +217,8 @@ impl Faults {
     /// Heals the faults that are due, restarts exited processes, and replaces failed disks. Called before each simulation step.
     pub(crate) fn maintain(&mut self, world: &mut World) -> Result<(), String> {
         let now = world.now();
-        let (due, later) = std::mem::take(&mut self.undo).into_iter().partition(|(at, _)| *at <= now);
+        let (due, later) =
+            std::mem::take(&mut self.undo).into_iter().partition(|(at, _)| *at <= now);
         self.undo = later;
         let due: Vec<(Duration, Undo)> = due;
         due.into_iter().for_each(|(_, undo)| self.apply(world, undo));
@@ -254,7 +255,11 @@ impl Faults {
             Undo::Repair(one, other) => world.sim.repair(one, other),
             Undo::Release(one, other) => world.sim.release(one, other),
             Undo::Latency(one, other) => {
-                world.sim.set_link_max_message_latency(one, other, *world.plan.delay(one, other).end());
+                world.sim.set_link_max_message_latency(
+                    one,
+                    other,
+                    *world.plan.delay(one, other).end(),
+                );
             }
             Undo::Thaw(at) => {
                 world.freezers[at].thaw();
@@ -282,7 +287,9 @@ impl Faults {
                 world.plan.hosts().iter().filter(|other| **other != host).for_each(|other| {
                     world.sim.repair(host, *other);
                 });
-                if let Some(port) = self.ports.as_mut().map(|ports| ports.u16(PEER_PORT..PEER_PORT + 3)) {
+                if let Some(port) =
+                    self.ports.as_mut().map(|ports| ports.u16(PEER_PORT..PEER_PORT + 3))
+                {
                     let before = lock(&world.network.moved).insert(host, port).unwrap_or(PEER_PORT);
                     self.tally.add("servers that moved", u64::from(port != before));
                 }
@@ -319,7 +326,8 @@ impl Faults {
                 let sides: Vec<bool> = hosts.iter().map(|_| self.rng.bool()).collect();
                 let ms = self.rng.u64(300..6_000);
                 self.cut(world, ms, |one, other| {
-                    let side = |host| hosts.iter().position(|name| *name == host).map(|at| sides[at]);
+                    let side =
+                        |host| hosts.iter().position(|name| *name == host).map(|at| sides[at]);
                     one != bridge && other != bridge && side(one) != side(other)
                 })
             }
@@ -359,7 +367,8 @@ impl Faults {
                 // A firewall rejects connections to the server, so its peers conclude that its process has exited.
                 let leader = world.leader().map(|(host, _)| host).filter(|_| self.rng.bool());
                 let Some(host) = leader.or_else(|| self.some_up(world)) else { return false };
-                let partitioned: Vec<&str> = hosts.iter().copied().filter(|_| self.rng.bool()).collect();
+                let partitioned: Vec<&str> =
+                    hosts.iter().copied().filter(|_| self.rng.bool()).collect();
                 let ms = self.rng.u64(100..6_000);
                 lock(&world.network.closed_hosts).insert(host);
                 self.later(world, ms..ms + 1, Undo::Accept(host));
@@ -562,7 +571,8 @@ impl Faults {
             1 => Fault::Eio,
             _ => Fault::Enospc,
         };
-        let disk = simdisk::mounted(&disk_id(world.plan.seed, host)).expect("every server has a disk");
+        let disk =
+            simdisk::mounted(&disk_id(world.plan.seed, host)).expect("every server has a disk");
         let call = lock(&disk).ops() + self.rng.u64(1..60);
         lock(&disk).fail_at(call, fault);
         self.disk_fault = Some(ScheduledDiskFault { host, disk, call, hit: None });
@@ -604,9 +614,11 @@ impl Faults {
         }
         let serves = lock(&world.servers).contains_key(disk_fault.host);
         match disk_fault.hit {
-            Some(at) if serves && now > at + FAILED_FOR => {
-                Err(format!("{} is still running {:?} after its disk failed", disk_fault.host, now - at))
-            }
+            Some(at) if serves && now > at + FAILED_FOR => Err(format!(
+                "{} is still running {:?} after its disk failed",
+                disk_fault.host,
+                now - at
+            )),
             Some(_) if !serves => {
                 self.disk_fault = None;
                 Ok(())
@@ -628,7 +640,13 @@ impl Faults {
             }
             world.say(&format!("{host} exited: {why}; it gets an empty disk"));
             self.tally.add("servers that exited and were replaced", 1);
-            self.take_down(world, host, Down::Machine { keep: 0 }, |_| Disk::new(), REPLACED_AFTER_MS);
+            self.take_down(
+                world,
+                host,
+                Down::Machine { keep: 0 },
+                |_| Disk::new(),
+                REPLACED_AFTER_MS,
+            );
         }
         Ok(())
     }
@@ -639,12 +657,14 @@ impl Faults {
     fn is_fully_healthy(&mut self, world: &World) -> bool {
         let Some((_, leader)) = world.leader() else { return false };
         let status = leader.status();
-        let is_healthy =
-            |member: &MemberStatus| member.state == "alive" && member.lag.is_none_or(|lag| lag < 20);
+        let is_healthy = |member: &MemberStatus| {
+            member.state == "alive" && member.lag.is_none_or(|lag| lag < 20)
+        };
         let is_old = |member: &MemberStatus| self.lost.is_some_and(|(_, id)| member.id == id);
         let voters = status.members.iter().filter(|member| member.role == "voter").count();
         let up = lock(&world.servers).len();
-        let all_up = up == world.plan.hosts().len() || world.now() < world.plan.joins_at.unwrap_or_default();
+        let all_up =
+            up == world.plan.hosts().len() || world.now() < world.plan.joins_at.unwrap_or_default();
         let whole = self.down.is_empty()
             && self.undo.iter().all(|(_, undo)| matches!(undo, Undo::DiskSpace(_) | Undo::Acl))
             && all_up
@@ -677,7 +697,9 @@ impl Faults {
     /// Picks a random client. Prefers one that holds a lock, because a fault does more harm there.
     fn some_holder(&mut self, world: &World) -> (usize, &'static str) {
         let hosts = world.plan.client_hosts().iter().copied().enumerate();
-        let holds = |(_, host): &(usize, &'static str)| world.shared.history.is_holding(&self.process(host));
+        let holds = |(_, host): &(usize, &'static str)| {
+            world.shared.history.is_holding(&self.process(host))
+        };
         let holders: Vec<(usize, &'static str)> = hosts.filter(holds).collect();
         match holders.len() {
             0 => self.some_client(world),

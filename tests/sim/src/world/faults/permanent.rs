@@ -42,7 +42,8 @@ impl Faults {
         let leader = world.leader().map(|(host, _)| host);
         let majority = self.choose_majority(world, leader);
         world.say(&format!("the majority is {majority:?}"));
-        self.abandoned = world.plan.hosts().iter().copied().filter(|host| !majority.contains(host)).collect();
+        self.abandoned =
+            world.plan.hosts().iter().copied().filter(|host| !majority.contains(host)).collect();
         // A server that is shutting down is not healthy until it has restarted.
         for host in self.stopping.clone().into_iter().filter(|host| majority.contains(host)) {
             self.take_down(world, host, Down::Process, Disk::boot, 0..1);
@@ -95,7 +96,11 @@ impl Faults {
 
     /// Chooses a bare majority of the voters at random. A server that lost its disk may not be a voter again yet, so it is never
     /// chosen. The choice is biased against the leader, because a faulty leader can do the most harm.
-    fn choose_majority(&mut self, world: &World, leader: Option<&'static str>) -> Vec<&'static str> {
+    fn choose_majority(
+        &mut self,
+        world: &World,
+        leader: Option<&'static str>,
+    ) -> Vec<&'static str> {
         let mut voters = world.plan.hosts()[..world.plan.initial_voters].to_vec();
         self.rng.shuffle(&mut voters);
         let avoided = leader.filter(|_| self.rng.bool());
@@ -107,12 +112,20 @@ impl Faults {
         voters
     }
 
-    fn inflict(&mut self, world: &mut World, host: &'static str, fate: Fate, majority: &[&'static str]) {
+    fn inflict(
+        &mut self,
+        world: &mut World,
+        host: &'static str,
+        fate: Fate,
+        majority: &[&'static str],
+    ) {
         let others = world.plan.hosts().iter().copied().filter(|other| *other != host);
         match fate {
             Fate::Unchanged => {}
             Fate::Killed => self.take_down(world, host, Down::Process, Disk::boot, 0..1),
-            Fate::PoweredOff => self.take_down(world, host, Down::Machine { keep: 100 }, Disk::boot, 0..1),
+            Fate::PoweredOff => {
+                self.take_down(world, host, Down::Machine { keep: 100 }, Disk::boot, 0..1)
+            }
             Fate::Frozen => self.stall(world, host, 0),
             Fate::DiskStalled => {
                 self.slow.remove(host);
@@ -133,7 +146,9 @@ impl Faults {
             Fate::OneLinkLeft => {
                 let reached = majority[self.rng.usize(0..majority.len())];
                 world.say(&format!("{host} reaches only {reached}"));
-                others.filter(|other| *other != reached).for_each(|other| world.sim.partition(host, other));
+                others
+                    .filter(|other| *other != reached)
+                    .for_each(|other| world.sim.partition(host, other));
             }
         }
     }

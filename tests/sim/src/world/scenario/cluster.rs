@@ -29,8 +29,8 @@ use crate::world::clients::sdk_builder;
 use crate::world::conditions::Conditions;
 use crate::world::freeze::Freezer;
 use crate::world::hosts::{
-    self, CLIENT_PORT, ExitErrors, LowDisks, Managers, PEER_PORT, RunningServers, ServiceManager, SimSpace,
-    Valves,
+    self, CLIENT_PORT, ExitErrors, LowDisks, Managers, PEER_PORT, RunningServers, ServiceManager,
+    SimSpace, Valves,
 };
 use crate::world::link_faults::DialedLink;
 use crate::world::lock;
@@ -89,7 +89,9 @@ impl Cluster {
         let seeds = servers.map(|seed| format!("{seed}:{PEER_PORT}"));
         self.configure_all(|settings| settings.config.seeds = seeds.to_vec());
         for server in servers {
-            self.configure(server, |settings| settings.config.bootstrap_expect = (N > 1).then_some(N));
+            self.configure(server, |settings| {
+                settings.config.bootstrap_expect = (N > 1).then_some(N)
+            });
             self.start(server).await;
         }
         // The leader rejects membership changes until the cluster's initial settings are applied.
@@ -115,14 +117,17 @@ impl Cluster {
 
     /// Starts a server. With an empty disk, it joins the cluster of its seeds.
     pub async fn start(&self, server: Server) {
-        self.try_start(server).await.unwrap_or_else(|error| panic!("{server} failed to start: {error}"));
+        self.try_start(server)
+            .await
+            .unwrap_or_else(|error| panic!("{server} failed to start: {error}"));
     }
 
     /// Starts a server, and returns the error if it refuses to start.
     pub async fn try_start(&self, server: Server) -> Result<(), NodeError> {
         assert!(lock(&self.network.closed_hosts).remove(server), "{server} is already running");
         self.change_host(move |sim| sim.bounce(server)).await;
-        self.until("the server starts", || self.is_running(server) || self.has_exited(server)).await;
+        self.until("the server starts", || self.is_running(server) || self.has_exited(server))
+            .await;
         if self.is_running(server) { Ok(()) } else { Err(self.exit_error(server).await) }
     }
 
@@ -185,7 +190,8 @@ impl Cluster {
     /// Makes a server's disk report no free space, and waits until the server notices. Writes still succeed.
     pub async fn fill_disk(&self, server: Server) {
         lock(&self.low_disks).insert(server);
-        self.until("the disk is low", || self.has_exited(server) || self.status(server).disk_low).await;
+        self.until("the disk is low", || self.has_exited(server) || self.status(server).disk_low)
+            .await;
     }
 
     /// Undoes [`fill_disk`](Self::fill_disk).
@@ -224,7 +230,10 @@ impl Cluster {
 
     /// Cuts a server's links to all other servers.
     pub fn isolate(&self, server: Server) {
-        SERVERS.into_iter().filter(|other| *other != server).for_each(|other| self.cut(server, other));
+        SERVERS
+            .into_iter()
+            .filter(|other| *other != server)
+            .for_each(|other| self.cut(server, other));
     }
 
     /// Silently drops new connections to a server, as a firewall does. Established and outbound connections keep working.
@@ -241,7 +250,9 @@ impl Cluster {
     pub async fn set_round_trip(&self, time: Duration) {
         self.change_host(move |sim| {
             for (at, one) in SERVERS.into_iter().enumerate() {
-                SERVERS[at + 1..].iter().for_each(|other| sim.set_link_latency(one, *other, time / 2));
+                SERVERS[at + 1..]
+                    .iter()
+                    .for_each(|other| sim.set_link_latency(one, *other, time / 2));
             }
         })
         .await;
@@ -336,15 +347,21 @@ impl Cluster {
     /// Requests a cluster change, as `raftlock members` does, and returns the response's message. Retries while there is no
     /// leader.
     pub async fn change(&self, server: Server, change: Change) -> Result<String, Status> {
-        self.change_members(server, ChangeMembersRequest { change: Some(change), force: false }).await
+        self.change_members(server, ChangeMembersRequest { change: Some(change), force: false })
+            .await
     }
 
     /// Like [`change`](Self::change), with `--force`.
     pub async fn force(&self, server: Server, change: Change) -> Result<String, Status> {
-        self.change_members(server, ChangeMembersRequest { change: Some(change), force: true }).await
+        self.change_members(server, ChangeMembersRequest { change: Some(change), force: true })
+            .await
     }
 
-    async fn change_members(&self, server: Server, request: ChangeMembersRequest) -> Result<String, Status> {
+    async fn change_members(
+        &self,
+        server: Server,
+        request: ChangeMembersRequest,
+    ) -> Result<String, Status> {
         let mut admin = AdminClient::new(self.channel(server));
         self.eventually("a response to the change", async || {
             match admin.change_members(request.clone()).await {
@@ -386,7 +403,8 @@ impl Cluster {
             let leads = |status: &StatusResponse| {
                 status.ready && status.node.as_ref().is_some_and(|member| member.role == "leader")
             };
-            let (server, status) = statuses.max_by_key(|(_, status)| (status.term, leads(status)))?;
+            let (server, status) =
+                statuses.max_by_key(|(_, status)| (status.term, leads(status)))?;
             leads(&status).then_some(server)
         })
         .await
@@ -394,8 +412,10 @@ impl Cluster {
 
     /// Waits until every running server is ready.
     pub async fn until_ready(&self) {
-        self.until("every server is ready", || self.running().iter().all(|server| self.status(server).ready))
-            .await;
+        self.until("every server is ready", || {
+            self.running().iter().all(|server| self.status(server).ready)
+        })
+        .await;
     }
 
     /// Waits for a condition, which is checked in every step.
@@ -404,7 +424,11 @@ impl Cluster {
     }
 
     /// Retries `attempt` until it returns a value.
-    pub async fn eventually<T>(&self, what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    pub async fn eventually<T>(
+        &self,
+        what: &str,
+        mut attempt: impl AsyncFnMut() -> Option<T>,
+    ) -> T {
         let attempts = async {
             loop {
                 match attempt().await {
@@ -421,8 +445,10 @@ impl Cluster {
 impl Cluster {
     pub(super) fn new(sim: &mut turmoil::Sim<'_>, seed: u64) -> Cluster {
         let settings = SERVERS.map(|server| {
-            let config =
-                Config { bootstrap_expect: None, ..hosts::config(server, server.to_owned(), &[], 0) };
+            let config = Config {
+                bootstrap_expect: None,
+                ..hosts::config(server, server.to_owned(), &[], 0)
+            };
             let (extra, fsync_time) = Default::default();
             (server, ServerSettings { config, extra, max_version: RULES_NEWEST, fsync_time })
         });

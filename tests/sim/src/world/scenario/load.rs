@@ -36,8 +36,11 @@ struct Progress {
 impl Load {
     /// Starts the clients.
     pub fn start(cluster: &Cluster) -> Load {
-        let progress =
-            Progress { history: History::with_clock(now), grants: Rc::default(), is_stopped: Rc::default() };
+        let progress = Progress {
+            history: History::with_clock(now),
+            grants: Rc::default(),
+            is_stopped: Rc::default(),
+        };
         let start = |at| spawn_local(work(at, cluster.client(&format!("c{at}")), progress.clone()));
         Load { cluster: cluster.clone(), tasks: (0..CLIENTS).map(start).collect(), progress }
     }
@@ -63,7 +66,8 @@ impl Load {
             let info = reader.get(&lock.name).await.expect("the lock is read");
             held.extend(info.holders.iter().map(|holder| (lock.name.clone(), holder.token.get())));
         }
-        let durable = self.progress.history.check_durable(&held).expect("no acknowledged grant is lost");
+        let durable =
+            self.progress.history.check_durable(&held).expect("no acknowledged grant is lost");
         assert_eq!(durable, kept.len(), "every lock that was kept is still held");
     }
 }
@@ -77,10 +81,14 @@ async fn work(
     let mut kept = Vec::new();
     for round in (0..).take_while(|_| !is_stopped.get()) {
         let keeps = round % 10 == 0;
-        let name =
-            if keeps { format!("kept-{at}-{round}") } else { format!("hot-{}", (at + round) % HOT_LOCKS) };
+        let name = if keeps {
+            format!("kept-{at}-{round}")
+        } else {
+            format!("hot-{}", (at + round) % HOT_LOCKS)
+        };
         let asked = history.now();
-        let guard = client.lock(&name).ttl(Duration::from_secs(20)).await.expect("no acquire fails");
+        let guard =
+            client.lock(&name).ttl(Duration::from_secs(20)).await.expect("no acquire fails");
         let hold = history.granted(&format!("c{at}"), &name, guard.token().get(), asked);
         if keeps {
             kept.push(guard);

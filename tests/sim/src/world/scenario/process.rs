@@ -40,7 +40,10 @@ pub(super) fn in_own_process(part: &str, test: impl FnOnce()) {
     let output = child.output().expect("failed to start the test binary");
     let log = String::from_utf8_lossy(&output.stderr);
     eprint!("{log}");
-    assert!(output.status.success() && log.trim_end().ends_with(PASSED), "the scenario failed: see above");
+    assert!(
+        output.status.success() && log.trim_end().ends_with(PASSED),
+        "the scenario failed: see above"
+    );
 }
 
 fn run_as_child(test: impl FnOnce()) {
@@ -72,8 +75,10 @@ fn enforce_limits() {
 fn show_log() {
     let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "raftlock=info".to_owned());
     let filter: Targets = filter.parse().expect("RUST_LOG must be a list of targets and levels");
-    let time: fn(&mut Writer<'_>) -> fmt::Result = |line| write!(line, "{:>8.3}", super::now().as_secs_f64());
-    let log = tracing_subscriber::fmt().with_max_level(Level::TRACE).with_timer(time).with_target(false);
+    let time: fn(&mut Writer<'_>) -> fmt::Result =
+        |line| write!(line, "{:>8.3}", super::now().as_secs_f64());
+    let log =
+        tracing_subscriber::fmt().with_max_level(Level::TRACE).with_timer(time).with_target(false);
     let log = log.with_ansi(false).with_writer(std::io::stderr).finish();
     // Enable turmoil's span, which adds the server's name to each line.
     log.with(filter.with_target("turmoil::sim", Level::INFO)).init();

@@ -81,7 +81,8 @@ pub async fn execute(
         0 => ", effective immediately".to_owned(),
         _ => format!(": {they} will be free in {} at the latest", print::brief_ms(longest)),
     };
-    let gone = if gone == 0 { String::new() } else { format!(" ({gone} already released or expired)") };
+    let gone =
+        if gone == 0 { String::new() } else { format!(" ({gone} already released or expired)") };
     print::line(format_args!("revoked {what}{free}{gone}"))
 }
 
@@ -101,7 +102,9 @@ async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRe
     };
     loop {
         let page = list::page(&next, target).await?;
-        for lock in page.locks.into_iter().filter(|lock| lock.holder_count > 0 && (*done || !lock.done)) {
+        for lock in
+            page.locks.into_iter().filter(|lock| lock.holder_count > 0 && (*done || !lock.done))
+        {
             if lock.holder_count == 1 {
                 holds.push(HoldToRevoke {
                     name: lock.resource_id,
@@ -122,7 +125,8 @@ async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRe
             break;
         }
     }
-    holds.retain(|hold| if *exact { hold.owner == *holder } else { hold.owner.starts_with(holder) });
+    holds
+        .retain(|hold| if *exact { hold.owner == *holder } else { hold.owner.starts_with(holder) });
     Ok(holds)
 }
 
@@ -142,7 +146,8 @@ async fn revoke_all(
     options: &RevokeOptions,
     target: &Target,
 ) -> Result<RevokeCounts, Failure> {
-    let (revoker, mut counts, mut has_explained) = (Revoker::new(target), RevokeCounts::default(), false);
+    let (revoker, mut counts, mut has_explained) =
+        (Revoker::new(target), RevokeCounts::default(), false);
     // The first round has a single call, which opens the connection that the concurrent calls of later rounds share.
     let mut round = holds.split_off(holds.len() - 1);
     while !round.is_empty() {
@@ -180,7 +185,9 @@ async fn revoke_all(
                     holds.push(hold);
                 }
                 Some(Err(why)) => {
-                    return Err(why.into_failure("some locks may have been revoked; run the command again"));
+                    return Err(
+                        why.into_failure("some locks may have been revoked; run the command again")
+                    );
                 }
                 None => holds.push(hold),
             }

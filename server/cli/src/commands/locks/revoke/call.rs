@@ -37,7 +37,11 @@ impl Revoker<'_> {
     }
 
     /// Like [`ask`], but tries the open connection first.
-    pub async fn ask(&self, request: RevokeRequest, holder: &str) -> Result<RevokeResponse, NoResponse> {
+    pub async fn ask(
+        &self,
+        request: RevokeRequest,
+        holder: &str,
+    ) -> Result<RevokeResponse, NoResponse> {
         let open = self.connection.borrow().clone();
         let is_retry = Cell::new(open.is_some());
         if let Some(mut client) = open {
@@ -45,21 +49,28 @@ impl Revoker<'_> {
             attempt.set_timeout(REUSE_LIMIT);
             match timeout(REUSE_LIMIT, client.revoke(attempt)).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) if !matches!(calls::failed(status.clone()), Failure::NoLeader(_)) => {
+                Ok(Err(status))
+                    if !matches!(calls::failed(status.clone()), Failure::NoLeader(_)) =>
+                {
                     return Err(NoResponse::Rejected(status));
                 }
                 Ok(Err(_)) | Err(_) => drop(self.connection.take()),
             }
         }
-        let result = calls::idempotent(self.target, Duration::ZERO, async |mut attempt: Attempt| {
-            is_retry.set(is_retry.get() || attempt.is_retry);
-            let request = attempt.request(request.clone());
-            let response = attempt.client.revoke(request).await;
-            if response.as_ref().err().is_none_or(|status| status.code() == tonic::Code::ResourceExhausted) {
-                self.connection.replace(Some(attempt.client));
-            }
-            response
-        });
+        let result =
+            calls::idempotent(self.target, Duration::ZERO, async |mut attempt: Attempt| {
+                is_retry.set(is_retry.get() || attempt.is_retry);
+                let request = attempt.request(request.clone());
+                let response = attempt.client.revoke(request).await;
+                if response
+                    .as_ref()
+                    .err()
+                    .is_none_or(|status| status.code() == tonic::Code::ResourceExhausted)
+                {
+                    self.connection.replace(Some(attempt.client));
+                }
+                response
+            });
         let response = result.await?;
         if response.success || !is_retry.get() {
             return Ok(response);

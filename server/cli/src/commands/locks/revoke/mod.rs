@@ -80,8 +80,12 @@ fn selector(text: &str) -> Result<String, &'static str> {
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let Some(name) = &args.resource else {
         let (prefix, holder) = (args.prefix.unwrap_or_default(), args.holder.unwrap_or_default());
-        let options =
-            RevokeOptions { reason: args.reason, immediately: args.now, yes: args.yes, json: args.json };
+        let options = RevokeOptions {
+            reason: args.reason,
+            immediately: args.now,
+            yes: args.yes,
+            json: args.json,
+        };
         return bulk::execute(
             &RevokeSelector { prefix, holder, exact: args.exact, done: args.done },
             options,
@@ -104,11 +108,16 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             };
             let unknown = format!("{name} may have been revoked; check with `raftlock get`");
             let owner = holder.as_ref().map_or("", |holder| &holder.owner);
-            call::ask(request, owner, target).await.map_err(|reason| reason.into_failure(&unknown))?
+            call::ask(request, owner, target)
+                .await
+                .map_err(|reason| reason.into_failure(&unknown))?
         }
         None => {
             // Do not reword this message: it is part of the --json output.
-            RevokeResponse { message: "Nobody holds the lock: it is free".to_owned(), ..Default::default() }
+            RevokeResponse {
+                message: "Nobody holds the lock: it is free".to_owned(),
+                ..Default::default()
+            }
         }
     };
     if args.json {
@@ -133,7 +142,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 /// The single holder of a lock, or `None` if the lock is free. Fails if there are several holders.
 async fn only_holder(name: &str, target: &Target) -> Result<Option<LockHolder>, Failure> {
     let mut lock =
-        get::ask(GetLockRequest { resource_id: name.to_owned(), ..Default::default() }, target).await?;
+        get::ask(GetLockRequest { resource_id: name.to_owned(), ..Default::default() }, target)
+            .await?;
     match lock.holder_count {
         0 | 1 => Ok(lock.holders.pop()),
         count => Err(Failure::Usage(format!(

@@ -45,7 +45,10 @@ pub fn pass_on(code: ExitCode) {
             let _ = tree::kill(0, libc::SIGINT);
         }
     }
-    if code == exit_code(128 + libc::SIGINT) && (is_missed || IS_FROM_OTHERS.load(SeqCst)) && is_handled() {
+    if code == exit_code(128 + libc::SIGINT)
+        && (is_missed || IS_FROM_OTHERS.load(SeqCst))
+        && is_handled()
+    {
         signals::die_of(libc::SIGINT);
     }
 }
@@ -59,14 +62,17 @@ fn tell_outer_once() {
 /// Ctrl-C. Returns `None` if the process is gone.
 fn does_job_control(process: i32) -> Option<bool> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    let mask =
-        |name| u128::from_str_radix(status.lines().find_map(|line| line.strip_prefix(name))?.trim(), 16).ok();
+    let mask = |name| {
+        u128::from_str_radix(status.lines().find_map(|line| line.strip_prefix(name))?.trim(), 16)
+            .ok()
+    };
     let (ignored, caught) = (mask("SigIgn:")?, mask("SigCgt:")?);
     // A setting that the command has inherited from this process proves nothing.
     let has = |mask: u128, signal: i32| {
         mask & (1 << (signal - 1)) != 0 && matches!(signals::is_ignored(signal), Ok(false))
     };
-    let count = REQUESTS.into_iter().chain([libc::SIGTSTP]).filter(|&signal| has(ignored, signal)).count();
+    let count =
+        REQUESTS.into_iter().chain([libc::SIGTSTP]).filter(|&signal| has(ignored, signal)).count();
     Some(count >= 2 && has(ignored | caught, libc::SIGTSTP))
 }
 

@@ -78,7 +78,8 @@ impl<'a> JobControl<'a> {
 
     /// Gives the terminal to a process in this group that was stopped for using it. Returns `false` in a background job.
     pub fn serve_own_group(&mut self) -> bool {
-        let Some(terminal) = self.terminal.filter(|&terminal| self.is_in_foreground(terminal)) else {
+        let Some(terminal) = self.terminal.filter(|&terminal| self.is_in_foreground(terminal))
+        else {
             return false;
         };
         self.is_lent = false;
@@ -124,7 +125,8 @@ impl<'a> JobControl<'a> {
         if !(self.may_run)() {
             return;
         }
-        if let Some(terminal) = self.terminal.filter(|terminal| self.is_lent && terminal.is_ours()) {
+        if let Some(terminal) = self.terminal.filter(|terminal| self.is_lent && terminal.is_ours())
+        {
             terminal.give_to(self.tree.group);
         }
         let _ = self.tree.signal_group(libc::SIGCONT);

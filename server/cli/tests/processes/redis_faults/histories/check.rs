@@ -72,7 +72,8 @@ pub fn properties(history: &History, holder: Option<&Holder>) -> Vec<(Property, 
         };
         let promises_ttl = last.kind != Kind::Read;
         let is_held = |holder: &Holder| {
-            holder.metadata["redis-value"] == last.value && (!promises_ttl || holder.remaining > SHORT_TTL)
+            holder.metadata["redis-value"] == last.value
+                && (!promises_ttl || holder.remaining > SHORT_TTL)
         };
         properties.push((property, holder.is_some_and(is_held)));
     }
@@ -80,12 +81,16 @@ pub fn properties(history: &History, holder: Option<&Holder>) -> Vec<(Property, 
     let may_be_undone = abandoned().any(|step| step.acquires() || step.renews())
         || history.late_acquires.iter().any(|(_, latest)| last.sent.0 < *latest);
     if is_shortened && !may_be_undone {
-        properties.push((Property::Shortened, holder.is_none_or(|holder| holder.remaining <= SHORT_TTL)));
+        properties
+            .push((Property::Shortened, holder.is_none_or(|holder| holder.remaining <= SHORT_TTL)));
     }
     // An acquire that did not report a grant can still take effect.
-    let has_no_orphan =
-        earlier.iter().filter(|step| step.acquires()).all(|step| step.confirms() && step.value == last.value);
-    if last.kind == Kind::Release && matches!(last.reply, Some(Reply::Integer(_))) && has_no_orphan {
+    let has_no_orphan = earlier
+        .iter()
+        .filter(|step| step.acquires())
+        .all(|step| step.confirms() && step.value == last.value);
+    if last.kind == Kind::Release && matches!(last.reply, Some(Reply::Integer(_))) && has_no_orphan
+    {
         properties.push((Property::Freed, holder.is_none()));
     }
     properties
@@ -94,9 +99,11 @@ pub fn properties(history: &History, holder: Option<&Holder>) -> Vec<(Property, 
 /// Whether an abandoned release or shorter TTL is allowed to affect the hold that `confirmation` reported.
 fn may_harm(reduction: &Step, confirmation: &Step, earlier: &[Step]) -> bool {
     // A gateway stops resending a release, and waiting for it, once another gateway has renewed the lease.
-    let is_late_renewal =
-        |step: &Step| step.renews() && step.gateway != reduction.gateway && step.ended > reduction.sent.0;
-    let is_given_up = confirmation.ended > reduction.sent.0 + PATIENCE && earlier.iter().any(is_late_renewal);
+    let is_late_renewal = |step: &Step| {
+        step.renews() && step.gateway != reduction.gateway && step.ended > reduction.sent.0
+    };
+    let is_given_up =
+        confirmation.ended > reduction.sent.0 + PATIENCE && earlier.iter().any(is_late_renewal);
     let is_ordered = !is_given_up
         && (reduction.connection == confirmation.connection
             || reduction.gateway == confirmation.gateway && !reduction.is_pipelined);
@@ -120,8 +127,9 @@ fn must_be_accepted(reduction: &Step, earlier: &[Step]) -> bool {
 /// Whether a failed attempt of an earlier acquire reached the leader just before or during a shorter TTL. Such an attempt renews the
 /// lease, and a shorter TTL must not undo a renewal that may be newer than the command.
 fn meets_late_acquire(step: &Step, history: &History) -> bool {
-    let overlaps =
-        |(earliest, latest): &(Instant, Instant)| *earliest <= step.ended && step.sent.0 < *latest + YOUNG;
+    let overlaps = |(earliest, latest): &(Instant, Instant)| {
+        *earliest <= step.ended && step.sent.0 < *latest + YOUNG
+    };
     step.kind == Kind::Shorten && history.late_acquires.iter().any(overlaps)
 }
 
@@ -140,9 +148,9 @@ impl Step {
 
     /// Whether the command may still take effect after its client has moved on.
     fn is_abandoned(&self) -> bool {
-        self.reply
-            .as_ref()
-            .is_none_or(|reply| matches!(reply, Reply::Error(error) if error.starts_with("NOLEADER")))
+        self.reply.as_ref().is_none_or(
+            |reply| matches!(reply, Reply::Error(error) if error.starts_with("NOLEADER")),
+        )
     }
 
     /// Whether the reply tells the client that it holds the lock.

@@ -77,7 +77,8 @@ pub async fn generate_with_rival(key: String, gateways: [String; 2], mut rng: St
 pub async fn generate(key: String, gateways: [String; 2], mut rng: StdRng) -> History {
     let (home, roams, has_unique_values) =
         (usize::from(rng.random_bool(0.2)), rng.random_bool(0.5), rng.random_bool(0.2));
-    let (mut steps, mut open, mut value) = (Vec::<Step>::new(), Vec::<OpenConnection>::new(), "0".to_owned());
+    let (mut steps, mut open, mut value) =
+        (Vec::<Step>::new(), Vec::<OpenConnection>::new(), "0".to_owned());
     let length = rng.random_range(2..=5);
     // A client that has given up on its last command believes nothing, so it tries again.
     while steps.len() < length
@@ -89,17 +90,21 @@ pub async fn generate(key: String, gateways: [String; 2], mut rng: StdRng) -> Hi
         if has_unique_values && matches!(kind, Kind::Acquire | Kind::Reenter) {
             value = steps.len().to_string();
         }
-        let reused =
-            open.iter().position(|connection| connection.gateway == gateway).filter(|_| rng.random_bool(0.5));
+        let reused = open
+            .iter()
+            .position(|connection| connection.gateway == gateway)
+            .filter(|_| rng.random_bool(0.5));
         let mut connection = match reused {
             Some(at) => open.swap_remove(at),
             None => {
-                let redis = RedisConnection::open(&gateways[gateway]).await.expect("the gateway listens");
+                let redis =
+                    RedisConnection::open(&gateways[gateway]).await.expect("the gateway listens");
                 OpenConnection { redis, gateway, number: steps.len(), unread: 0 }
             }
         };
-        let patience =
-            Duration::from_millis(*[40, 150, 400, 400, 30_000].choose(&mut rng).expect("not empty"));
+        let patience = Duration::from_millis(
+            *[40, 150, 400, 400, 30_000].choose(&mut rng).expect("not empty"),
+        );
         let step = execute(&mut connection, kind, &key, &value, patience).await;
         let has_given_up = step.reply.is_none();
         steps.push(step);
@@ -157,7 +162,9 @@ async fn execute(
     let (sent, mut reply) = ((before, Instant::now()), None);
     connection.unread += 1;
     while connection.unread > 0
-        && timeout(patience.saturating_sub(before.elapsed()), connection.redis.readable()).await.is_ok()
+        && timeout(patience.saturating_sub(before.elapsed()), connection.redis.readable())
+            .await
+            .is_ok()
     {
         let next = connection.redis.receive().await.expect("the gateway is up");
         connection.unread -= 1;
@@ -180,7 +187,9 @@ async fn execute(
 async fn wait_until_read(gateway: &str) {
     let mut connection = RedisConnection::open(gateway).await.expect("the gateway listens");
     for _ in 0..2 {
-        soon("the gateway replies", connection.call(&["ECHO", "x"])).await.expect("the gateway is up");
+        soon("the gateway replies", connection.call(&["ECHO", "x"]))
+            .await
+            .expect("the gateway is up");
     }
 }
 

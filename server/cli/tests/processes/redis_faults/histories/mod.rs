@@ -101,7 +101,8 @@ impl Lab {
             join_all(cluster.servers.iter().map(|server| Interceptor::start(&server.listen))).await;
         let intercepted: Vec<_> =
             interceptors.iter().map(|interceptor| interceptor.address.as_str()).collect();
-        let mut gateways = [intercepted.join(","), cluster.endpoints()].map(|to| GatewayProcess::new(&to));
+        let mut gateways =
+            [intercepted.join(","), cluster.endpoints()].map(|to| GatewayProcess::new(&to));
         gateways.iter_mut().for_each(GatewayProcess::spawn);
         gateways.iter().for_each(GatewayProcess::wait_until_listening);
         Lab { cluster, interceptors, gateways }
@@ -161,14 +162,19 @@ impl Lab {
             let mut late_body = None;
             let (executed, answered) = match fault {
                 Fault::StallResponses(_) => (Instant::now(), end),
-                Fault::StallReleases => (end + Duration::from_millis(rng.random_range(0..1_000)), end),
+                Fault::StallReleases => {
+                    (end + Duration::from_millis(rng.random_range(0..1_000)), end)
+                }
                 Fault::DeliverLate if rng.random_bool(0.5) => {
                     call.fail();
                     late_body = Some(call.body().to_vec());
                     (end + Duration::from_millis(rng.random_range(500..1_500)), end)
                 }
                 Fault::DeliverLate => (Instant::now(), Instant::now()),
-                _ => (Instant::now() + Duration::from_millis(rng.random_range(0..1_000)), Instant::now()),
+                _ => (
+                    Instant::now() + Duration::from_millis(rng.random_range(0..1_000)),
+                    Instant::now(),
+                ),
             };
             calls.spawn(async move {
                 sleep_until(executed).await;
@@ -191,34 +197,42 @@ impl Lab {
         let read = async |gateway, histories: &[(Fault, History)]| {
             let mut connection = connect(gateway).await;
             for (_, history) in histories {
-                let mut is_read =
-                    async || !matches!(connection.call(&["GET", &history.key]).await, Ok(Reply::Error(_)));
-                eventually("the gateway reads the lock", async || is_read().await.then_some(())).await;
+                let mut is_read = async || {
+                    !matches!(connection.call(&["GET", &history.key]).await, Ok(Reply::Error(_)))
+                };
+                eventually("the gateway reads the lock", async || is_read().await.then_some(()))
+                    .await;
             }
         };
         for gateway in &self.gateways {
-            join_all(histories.chunks(histories.len().div_ceil(READERS)).map(|part| read(gateway, part)))
-                .await;
+            join_all(
+                histories.chunks(histories.len().div_ceil(READERS)).map(|part| read(gateway, part)),
+            )
+            .await;
         }
     }
 }
 
 /// Checks all locks only at the end, so that an undo in the background has had time to run.
 async fn run(seed: u64, faults: impl Iterator<Item = Fault>) {
-    let (mut lab, mut rng, mut histories) = (Lab::start().await, StdRng::seed_from_u64(seed), Vec::new());
+    let (mut lab, mut rng, mut histories) =
+        (Lab::start().await, StdRng::seed_from_u64(seed), Vec::new());
     for (number, fault) in faults.enumerate() {
-        histories
-            .extend(lab.round(number, fault, &mut rng).await.into_iter().map(|history| (fault, history)));
+        histories.extend(
+            lab.round(number, fault, &mut rng).await.into_iter().map(|history| (fault, history)),
+        );
     }
     lab.drain(&histories).await;
     let observer = Client::connect(lab.cluster.endpoints()).await.expect("the cluster is up");
     let (mut counts, mut violations) = (BTreeMap::<_, usize>::new(), Vec::new());
-    let locks = stream::iter(&histories).map(|(_, history)| observer.get(&history.key)).buffered(READERS);
+    let locks =
+        stream::iter(&histories).map(|(_, history)| observer.get(&history.key)).buffered(READERS);
     for ((fault, history), lock) in histories.iter().zip(locks.collect::<Vec<_>>().await) {
         let holder = lock.expect("the cluster is up").holders.into_iter().next();
         for (property, is_kept) in check::properties(history, holder.as_ref()) {
             *counts.entry(property).or_default() += 1;
-            violations.extend((!is_kept).then(|| format!("{property:?} with {fault:?}: {history}")));
+            violations
+                .extend((!is_kept).then(|| format!("{property:?} with {fault:?}: {history}")));
         }
     }
     println!("seed {seed}: {} histories; checks: {counts:?}", histories.len());
