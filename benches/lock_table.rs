@@ -1,6 +1,7 @@
-//! Measures the lock table's throughput on one core, without disk or network. Every server applies all commands, so this is an
-//! upper bound for a cluster. The `floor_*` benchmarks are baselines: inserting and removing the lock names in a hash map, and
-//! checksumming and copying an encoded batch.
+//! Measures the lock table's throughput on one core, without disk or network. Every server applies
+//! all commands, so this is an upper bound for a cluster. The `floor_*` benchmarks are baselines:
+//! inserting and removing the lock names in a hash map, and checksumming and copying an
+//! encoded batch.
 
 use std::collections::HashMap;
 use std::hint::black_box;
@@ -9,18 +10,20 @@ use std::time::Duration;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use lock_table::*;
 
-/// The table applies a batch in steps, so that the server can run other tasks in between. This is the work budget of one
-/// `LockTable::step`, the same as in the server.
+/// The table applies a batch in steps, so that the server can run other tasks in between. This is
+/// the work budget of one `LockTable::step`, the same as in the server.
 const STEP_BUDGET: usize = 2_048;
 
-/// A snapshot is also taken in steps. This is the maximum number of records per step, the same as in the server.
+/// A snapshot is also taken in steps. This is the maximum number of records per step, the same as
+/// in the server.
 const SNAPSHOT_STEP_RECORDS: usize = 4_096;
 
-/// The number of names in the hash map baseline. It equals the size of the largest batch in this bench.
+/// The number of names in the hash map baseline. It equals the size of the largest batch in
+/// this bench.
 const FLOOR_NAMES: u64 = 1024;
 
-/// The `hold`, `snapshot` and `restore` benchmarks use a table of `HELD` locks. `HOLDERS` sessions acquire these locks in batches
-/// of `HELD_PER_BATCH`.
+/// The `hold`, `snapshot` and `restore` benchmarks use a table of `HELD` locks. `HOLDERS` sessions
+/// acquire these locks in batches of `HELD_PER_BATCH`.
 const HELD: u64 = 200_000;
 const HOLDERS: u64 = 1_000;
 const HELD_PER_BATCH: u64 = 200;
@@ -92,7 +95,8 @@ fn lock_table(c: &mut Criterion) {
         bencher.iter_batched(renewals, |batch| apply(&mut table, batch), BatchSize::LargeInput);
     });
 
-    // A restarting server restores a snapshot (`restore`), and then decodes and applies the later log entries (`hold`).
+    // A restarting server restores a snapshot (`restore`), and then decodes and applies the later
+    // log entries (`hold`).
     group.throughput(Throughput::Elements(HELD));
     group.bench_function(BenchmarkId::new("hold", HELD), |bencher| {
         bencher.iter_batched(held_batches, table_with_held, BatchSize::PerIteration);
@@ -165,8 +169,9 @@ struct Next {
     token: u64,
 }
 
-/// A batch that acquires `count` locks, and a batch that releases them. A release needs the fencing token of its grant. Tokens
-/// increase by one per grant, so the releases can be built before the acquires are applied.
+/// A batch that acquires `count` locks, and a batch that releases them. A release needs the fencing
+/// token of its grant. Tokens increase by one per grant, so the releases can be built before the
+/// acquires are applied.
 fn acquires_and_releases(session: SessionId, next: &mut Next, count: u64) -> [Batch; 2] {
     let acked = Ticket::new(next.ticket);
     let numbers = (0..count).map(|number| (number, next.ticket + number, next.token + number));

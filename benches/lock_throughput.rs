@@ -1,7 +1,8 @@
-//! Measures acquire/release pairs through the SDK. Several pairs run concurrently, each on its own lock.
+//! Measures acquire/release pairs through the SDK. Several pairs run concurrently, each on its
+//! own lock.
 //!
-//! Each pair takes two round trips and two commits, and every commit waits for an fsync. The more pairs run concurrently, the
-//! more operations share an fsync.
+//! Each pair takes two round trips and two commits, and every commit waits for an fsync. The more
+//! pairs run concurrently, the more operations share an fsync.
 
 use criterion::{
     BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main,
@@ -18,7 +19,8 @@ use tokio::time::Instant;
 
 const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
 
-/// A new server is slower until its write-ahead log has reached its full size, which takes about 1,000 consecutive pairs.
+/// A new server is slower until its write-ahead log has reached its full size, which takes about
+/// 1,000 consecutive pairs.
 const WARM_UP_PAIRS: usize = 1_100;
 
 /// Limits the warm-up on a slow disk.

@@ -1,5 +1,5 @@
-//! Measures encoding and decoding the messages of a session stream, which the client and the leader do for every operation. The
-//! baseline, `floor_copy`, only copies the encoded bytes.
+//! Measures encoding and decoding the messages of a session stream, which the client and the leader
+//! do for every operation. The baseline, `floor_copy`, only copies the encoded bytes.
 
 use std::hint::black_box;
 use std::time::Duration;

@@ -1,9 +1,10 @@
-//! Measures appending batches to the Raft log on disk. A batch is one SQLite row, and each append is committed. The `floor_*`
-//! benchmarks are the baseline: a bare write and fsync of the same number of bytes. No commit can be faster.
+//! Measures appending batches to the Raft log on disk. A batch is one SQLite row, and each append
+//! is committed. The `floor_*` benchmarks are the baseline: a bare write and fsync of the same
+//! number of bytes. No commit can be faster.
 //!
-//! The baseline is measured alone, and also next to two other writers, to mimic three servers on one machine. The other writers
-//! compete for the disk. On a virtual disk they can also speed up the baseline, because an otherwise idle disk may complete a
-//! write only at the next timer tick.
+//! The baseline is measured alone, and also next to two other writers, to mimic three servers on
+//! one machine. The other writers compete for the disk. On a virtual disk they can also speed up
+//! the baseline, because an otherwise idle disk may complete a write only at the next timer tick.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -20,7 +21,8 @@ use raftlock_server::store::{Store, StoreError, StoreOptions};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
-/// The fixed overhead of a batch, and the size of each operation in it (an acquire of a 16-byte lock name).
+/// The fixed overhead of a batch, and the size of each operation in it (an acquire of a 16-byte
+/// lock name).
 const BATCH_BYTES: usize = 60;
 const OPERATION_BYTES: usize = 40;
 

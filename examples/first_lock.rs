@@ -1,4 +1,5 @@
-//! Backs up a file, on one host at a time. Start `raftlock serve`, and then `cargo run --example first_lock`.
+//! Backs up a file, on one host at a time. Start `raftlock serve`, and then
+//! `cargo run --example first_lock`.
 //!
 //! In your own crate, save this file as `src/main.rs`, and run:
 //!

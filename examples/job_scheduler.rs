@@ -1,5 +1,6 @@
-//! Several schedulers share one cron schedule. Each time the job is due, one of them runs it, and runs never overlap.
-//! The demo starts three schedulers. The first to run the job crashes, and the one that takes over is slow.
+//! Several schedulers share one cron schedule. Each time the job is due, one of them runs it, and
+//! runs never overlap. The demo starts three schedulers. The first to run the job crashes, and the
+//! one that takes over is slow.
 //!
 //! ```sh
 //! cargo run --example job_scheduler                                      # starts a local cluster
@@ -24,21 +25,26 @@ use chrono::{DateTime, Utc};
 use croner::Cron;
 use raftlock::{Client, LockGuard};
 
-/// The job's schedule. The first of the six fields is seconds: `0 0 2 * * *` is 02:00 UTC every day.
+/// The job's schedule. The first of the six fields is seconds: `0 0 2 * * *` is 02:00 UTC
+/// every day.
 const CRON: &str = "*/2 * * * * *";
 
-/// The shortest interval in `CRON`. Change the two together. The hosts' clocks must agree to within a sixth of the period.
+/// The shortest interval in `CRON`. Change the two together. The hosts' clocks must agree to within
+/// a sixth of the period.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// How long the other schedulers wait for one that has crashed. In production, use 30 s, which survives longer outages.
+/// How long the other schedulers wait for one that has crashed. In production, use 30 s, which
+/// survives longer outages.
 const TTL: Duration = Duration::from_secs(5);
 
-/// Runs the job whenever it is due, competing with the other schedulers. Start one such task per job.
+/// Runs the job whenever it is due, competing with the other schedulers. Start one such task
+/// per job.
 ///
-/// - If a run fails, or its scheduler crashes or loses the lock, a waiting scheduler repeats the run.
-///   If none is waiting, the run is dropped, so start at least two schedulers.
+/// - If a run fails, or its scheduler crashes or loses the lock, a waiting scheduler repeats the
+///   run. If none is waiting, the run is dropped, so start at least two schedulers.
 /// - A run starts late if it has to wait for the previous run, or for an outage to end.
-/// - A run is skipped if it becomes due while every scheduler is down, working or waiting, so no backlog builds up.
+/// - A run is skipped if it becomes due while every scheduler is down, working or waiting, so no
+///   backlog builds up.
 async fn schedule(client: &Client) -> Result<()> {
     let cron = Cron::from_str(CRON)?;
     loop {
@@ -53,8 +59,9 @@ async fn schedule(client: &Client) -> Result<()> {
     }
 }
 
-/// Replace this body with your job, which is canceled if the lock is lost. Pass blocking work to `guard.run_blocking`.
-/// A run can be repeated, so make the job idempotent, and send the fencing token with its writes.
+/// Replace this body with your job, which is canceled if the lock is lost. Pass blocking work to
+/// `guard.run_blocking`. A run can be repeated, so make the job idempotent, and send the fencing
+/// token with its writes.
 async fn job(guard: &LockGuard, due: DateTime<Utc>) -> Result<()> {
     let scheduler = std::process::id();
     println!(

@@ -1,5 +1,5 @@
-//! Leader election among three candidates, with an observer that tracks the leader. When the leader finishes,
-//! the next candidate takes over.
+//! Leader election among three candidates, with an observer that tracks the leader. When the leader
+//! finishes, the next candidate takes over.
 //!
 //! ```sh
 //! cargo run --example leader_election                                      # starts a local cluster
@@ -7,15 +7,16 @@
 //! ```
 //!
 //! To do the same from the command line, use
-//! `raftlock elect scheduler --metadata addr=10.0.0.1:8080 -- ./scheduler` and `raftlock watch scheduler`.
+//! `raftlock elect scheduler --metadata addr=10.0.0.1:8080 -- ./scheduler` and
+//! `raftlock watch scheduler`.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use raftlock::{Client, FencingToken};
 
-/// Campaigns for leadership and returns when `work` completes. If the lock is lost first, `work` is dropped
-/// and the candidate rejoins the queue.
+/// Campaigns for leadership and returns when `work` completes. If the lock is lost first, `work` is
+/// dropped and the candidate rejoins the queue.
 async fn campaign(endpoints: &str, address: &str) -> Result<()> {
     let client = Client::connect(endpoints).await?;
     let scheduler = client.lock("scheduler").metadata("addr", address);
@@ -47,8 +48,9 @@ async fn follow(endpoints: &str) -> Result<()> {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    // On SIGTERM, let the leader finish and release the lock. Otherwise the next candidate would have to wait
-    // for the TTL. If your leader runs indefinitely, pass it the returned cancellation token.
+    // On SIGTERM, let the leader finish and release the lock. Otherwise the next candidate would
+    // have to wait for the TTL. If your leader runs indefinitely, pass it the returned
+    // cancellation token.
     raftlock::stop_on_sigterm()?;
     let servers = raftlock_examples::Servers::find().await;
     let campaign = |address| campaign(&servers.endpoints, address);

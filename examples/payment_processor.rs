@@ -1,5 +1,6 @@
-//! Charges each payment once, even when processors compete, pause and retry. This version uses SQLite, so that it needs
-//! no setup. `docs/guides/payments.md` has the PostgreSQL version, and explains what each step prevents.
+//! Charges each payment once, even when processors compete, pause and retry. This version uses
+//! SQLite, so that it needs no setup. `docs/guides/payments.md` has the PostgreSQL version, and
+//! explains what each step prevents.
 //!
 //! ```sh
 //! cargo run --example payment_processor                                      # starts a local cluster
@@ -22,14 +23,16 @@ use rusqlite::{Connection, OptionalExtension};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
+/// Keep this below your provider's retention period for idempotency keys, or a late retry
+/// charges again.
 const RETRY_WINDOW_SECONDS: i64 = 5 * 3600;
 
 /// Frees the lock if the database hangs. Keep this above the provider's timeout.
 const MAX_HOLD: Duration = Duration::from_secs(30);
 
 pub trait Provider {
-    /// Returns whether the charge was approved. Anything but a definite approval or decline must be an error.
+    /// Returns whether the charge was approved. Anything but a definite approval or decline must be
+    /// an error.
     fn charge(
         &self,
         idempotency_key: &str,
@@ -82,7 +85,8 @@ pub async fn pay(
     final_state(&*db.lock().await, id) // and then drops the guard, which releases the lock
 }
 
-/// Commits a claim, and returns the amount, unless the payment is finished or too old, or the token is stale.
+/// Commits a claim, and returns the amount, unless the payment is finished or too old, or the token
+/// is stale.
 pub fn claim(db: &Connection, id: i64, token: i64) -> Result<Option<i64>> {
     let claim =
         "UPDATE payments SET state = 'charging', token = ?2, began = coalesce(began, unixepoch())
@@ -92,7 +96,8 @@ pub fn claim(db: &Connection, id: i64, token: i64) -> Result<Option<i64>> {
     Ok(db.query_one(claim, (id, token, RETRY_WINDOW_SECONDS), |row| row.get(0)).optional()?)
 }
 
-/// Records the provider's decision and the ledger entry atomically, if the claim is still this holder's.
+/// Records the provider's decision and the ledger entry atomically, if the claim is still
+/// this holder's.
 pub fn record(db: &mut Connection, id: i64, token: i64, is_approved: bool) -> Result<()> {
     let state = if is_approved { "charged" } else { "declined" };
     let update =
@@ -123,8 +128,9 @@ fn final_state(db: &Connection, id: i64) -> Result<Payment> {
     }
 }
 
-/// Moves money once per transfer ID, so retry with the same ID after any error other than [`Rejected`]. Locks both
-/// accounts in one request, which cannot deadlock with a transfer in the other direction.
+/// Moves money once per transfer ID, so retry with the same ID after any error other than
+/// [`Rejected`]. Locks both accounts in one request, which cannot deadlock with a transfer in the
+/// other direction.
 pub async fn transfer(
     locks: &Client,
     db: &Mutex<Connection>,

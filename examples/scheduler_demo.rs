@@ -1,4 +1,5 @@
-//! Starts the schedulers of `job_scheduler`, and stages their failures. Your own application needs none of this.
+//! Starts the schedulers of `job_scheduler`, and stages their failures. Your own application needs
+//! none of this.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, PipeWriter};
 use std::path::Path;
@@ -14,7 +15,8 @@ const STAGED: &str = "DEMO_STAGED";
 const CRASH_CODE: i32 = 9;
 const RUNS: usize = 4;
 
-/// Returns only in three copies of this program. The original process exits when the job has finished [`RUNS`] times.
+/// Returns only in three copies of this program. The original process exits when the job has
+/// finished [`RUNS`] times.
 pub async fn continue_in_three_processes() -> Result<()> {
     if env::var_os(STAGED).is_none() {
         supervise().await?;
@@ -49,7 +51,8 @@ async fn supervise() -> Result<()> {
 
 async fn restart_after_a_crash(endpoints: &str, staged: &Path, stdout: &PipeWriter) -> Result<()> {
     let mut command = Command::new(env::current_exe()?);
-    // Like the other demos, this one ignores the settings of whichever cluster the user normally works with.
+    // Like the other demos, this one ignores the settings of whichever cluster the user normally
+    // works with.
     command
         .env_remove("RAFTLOCK_TLS")
         .env_remove("RAFTLOCK_AUTH_TOKEN")
@@ -64,7 +67,8 @@ async fn restart_after_a_crash(endpoints: &str, staged: &Path, stdout: &PipeWrit
     }
 }
 
-/// The first caller exits without releasing its lock, and the second takes longer than the job's period.
+/// The first caller exits without releasing its lock, and the second takes longer than the
+/// job's period.
 pub async fn crash_or_stall() -> Result<()> {
     if is_first("crash")? {
         println!("scheduler {} crashes; another takes over when its lease expires", process::id());

@@ -1,5 +1,5 @@
-//! Three processes with embedded servers form their own cluster, then all request the same lock at the same
-//! time.
+//! Three processes with embedded servers form their own cluster, then all request the same lock at
+//! the same time.
 //!
 //! Run these commands in three terminals, with a start time in the near future:
 //!
@@ -9,16 +9,16 @@
 //! cargo run --example simultaneous -- 127.0.0.1:7948 127.0.0.1:7946 12:00
 //! ```
 //!
-//! The arguments are this server's address, its comma-separated seeds, and the start time. The first server's
-//! only seed is itself. The processes can start in any order. One of them acquires the lock `example-key`
-//! with a TTL of 120 s, and renews it once, after 45 s. Ctrl+C stops a process gracefully and hands the lock
-//! over immediately. After `kill -9`, the lock is handed over when its lease expires. Every 10 s, each
-//! process prints the holder and the waiters.
+//! The arguments are this server's address, its comma-separated seeds, and the start time. The
+//! first server's only seed is itself. The processes can start in any order. One of them acquires
+//! the lock `example-key` with a TTL of 120 s, and renews it once, after 45 s. Ctrl+C stops a
+//! process gracefully and hands the lock over immediately. After `kill -9`, the lock is handed over
+//! when its lease expires. Every 10 s, each process prints the holder and the waiters.
 //!
-//! By default, data is kept in a temporary directory that is deleted on exit, so each run starts a new
-//! cluster. Never restart the first server with itself as its only seed while the others are running: it
-//! would bootstrap a second cluster (split brain). With `--data-dir`, a restarted server rejoins as the same
-//! member.
+//! By default, data is kept in a temporary directory that is deleted on exit, so each run starts a
+//! new cluster. Never restart the first server with itself as its only seed while the others are
+//! running: it would bootstrap a second cluster (split brain). With `--data-dir`, a restarted
+//! server rejoins as the same member.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -31,7 +31,8 @@ use raftlock_server::{Coordinator, CoordinatorError, Node};
 
 const KEY: &str = "example-key";
 
-/// A start time less than this far in the past still means today, so a late process starts immediately.
+/// A start time less than this far in the past still means today, so a late process starts
+/// immediately.
 const LATE_LIMIT: TimeDelta = TimeDelta::minutes(1);
 
 /// Acquires the lock, holds it until the lease expires, and repeats.
@@ -91,7 +92,8 @@ async fn watch(me: &Me, coordinator: &Coordinator) -> Result<()> {
     }
 }
 
-/// Joins the cluster, waits for the start time, and then requests the lock until the process is stopped.
+/// Joins the cluster, waits for the start time, and then requests the lock until the process
+/// is stopped.
 async fn take_part(me: &Me, coordinator: &Coordinator) -> Result<()> {
     me.says("is joining the cluster");
     coordinator.connect().await?;
@@ -114,8 +116,8 @@ fn until(start: NaiveTime) -> Duration {
     let now = Local::now();
     let on_day =
         |days| (now.date_naive() + TimeDelta::days(days)).and_time(start).and_local_timezone(Local);
-    // Shortly after midnight, `start` may refer to late yesterday. On the day when daylight saving time
-    // begins, `start` may not exist.
+    // Shortly after midnight, `start` may refer to late yesterday. On the day when daylight saving
+    // time begins, `start` may not exist.
     let mut ahead = (-1..=2).filter_map(|days| Some(on_day(days).latest()? - now));
     let next = ahead.find(|ahead| *ahead > -LATE_LIMIT);
     next.and_then(|ahead| ahead.to_std().ok()).unwrap_or_default()
@@ -143,7 +145,8 @@ struct Args {
     bind: String,
     /// Comma-separated addresses of cluster members. For the first server, its own address.
     seeds: String,
-    /// Local start time, as HH:MM or HH:MM:SS. A time more than a minute in the past means tomorrow.
+    /// Local start time, as HH:MM or HH:MM:SS. A time more than a minute in the past
+    /// means tomorrow.
     start: NaiveTime,
     /// The lock's TTL, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = value_parser!(u64).range(2..=86_400))]
@@ -157,8 +160,8 @@ struct Args {
     /// Keep the server's data here, so that it rejoins as the same member after a restart.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Bootstrap the cluster from this many new servers, each listing all of them as seeds, instead of
-    /// joining the first server.
+    /// Bootstrap the cluster from this many new servers, each listing all of them as seeds, instead
+    /// of joining the first server.
     #[arg(long, value_name = "NODES")]
     bootstrap_expect: Option<usize>,
 }
@@ -195,8 +198,9 @@ async fn main() -> Result<()> {
         Args::command().error(ErrorKind::ValueValidation, wrong).exit();
     }
     me.says("is shutting down");
-    // Both calls release the lock and stop the server gracefully. A server whose data is about to be
-    // deleted leaves the cluster permanently, so that the others do not count it as a failed member.
+    // Both calls release the lock and stop the server gracefully. A server whose data is about to
+    // be deleted leaves the cluster permanently, so that the others do not count it as a
+    // failed member.
     match args.data_dir {
         Some(_) => coordinator.shutdown().await,
         None => coordinator.leave().await?,

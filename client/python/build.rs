@@ -1,4 +1,5 @@
-//! On macOS, lets the extension link without libpython. Per-target `rustflags` would replace those in `.cargo/config.toml`.
+//! On macOS, lets the extension link without libpython. Per-target `rustflags` would replace those
+//! in `.cargo/config.toml`.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

@@ -23,8 +23,8 @@ pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(60 * 60);
 
 impl Client {
-    /// Connects to a cluster with the default settings. `endpoints` is a comma-separated string, a slice or a `Vec`. Each
-    /// endpoint is `host:port` or `http://host:port`.
+    /// Connects to a cluster with the default settings. `endpoints` is a comma-separated string, a
+    /// slice or a `Vec`. Each endpoint is `host:port` or `http://host:port`.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -47,7 +47,8 @@ impl Client {
         ClientBuilder::new()
     }
 
-    /// Connects using the settings in the environment. See [`ClientBuilder::from_env`] for the variables.
+    /// Connects using the settings in the environment. See [`ClientBuilder::from_env`] for
+    /// the variables.
     ///
     /// ```standalone_crate
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -101,8 +102,9 @@ pub struct ClientBuilder {
     hook: Option<EventHook>,
     event_queues: Vec<EventSender>,
     connect_timeout: Option<Duration>,
-    /// The clock, executor and network to use. `None` means the real ones. They are created with the client rather than with the
-    /// builder, so that a forked child can reuse the builder without sharing its parent's environment.
+    /// The clock, executor and network to use. `None` means the real ones. They are created with
+    /// the client rather than with the builder, so that a forked child can reuse the builder
+    /// without sharing its parent's environment.
     environment: Option<ClientEnvironment>,
 }
 
@@ -150,14 +152,16 @@ impl ClientBuilder {
         }
     }
 
-    /// Sets the server endpoints. Any server accepts requests for any lock; list all of them so that the client can fail over.
-    /// Each address of a DNS name counts as a separate server, so the name of a Kubernetes headless service is sufficient.
+    /// Sets the server endpoints. Any server accepts requests for any lock; list all of them so
+    /// that the client can fail over. Each address of a DNS name counts as a separate server, so
+    /// the name of a Kubernetes headless service is sufficient.
     pub fn endpoints(mut self, endpoints: impl Into<Endpoints>) -> ClientBuilder {
         self.endpoints = endpoints.into();
         self
     }
 
-    /// Enables TLS 1.3, using the PEM files in a certificate directory. The file names match those of a Kubernetes TLS secret:
+    /// Enables TLS 1.3, using the PEM files in a certificate directory. The file names match those
+    /// of a Kubernetes TLS secret:
     ///
     /// - `ca.crt`: the CAs to trust.
     /// - `tls.crt` and `tls.key` (optional): the client's certificate and private key, for mTLS.
@@ -165,29 +169,32 @@ impl ClientBuilder {
     ///
     /// Each server's certificate must be valid for the host name or IP address in its endpoint.
     ///
-    /// The files are loaded when the client is created and reloaded before new connections, at most every 5 s, so you can rotate
-    /// certificates without a restart. If the new files are invalid or inconsistent, the client keeps using the previous ones.
+    /// The files are loaded when the client is created and reloaded before new connections, at most
+    /// every 5 s, so you can rotate certificates without a restart. If the new files are invalid or
+    /// inconsistent, the client keeps using the previous ones.
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> ClientBuilder {
         self.tls.directory = Some(directory.into());
         self
     }
 
-    /// Enables TLS 1.3, trusting the PEM-encoded CA certificates in `ca`. Use this for certificates from a secret manager. Cannot be
-    /// combined with [`tls`](ClientBuilder::tls) or [`tls_system_roots`](ClientBuilder::tls_system_roots).
+    /// Enables TLS 1.3, trusting the PEM-encoded CA certificates in `ca`. Use this for certificates
+    /// from a secret manager. Cannot be combined with [`tls`](ClientBuilder::tls) or
+    /// [`tls_system_roots`](ClientBuilder::tls_system_roots).
     pub fn tls_ca_pem(mut self, ca: impl Into<Vec<u8>>) -> ClientBuilder {
         self.tls.ca = Some(ca.into());
         self
     }
 
-    /// Enables TLS 1.3, trusting the operating system's root certificates, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if set.
-    /// They are loaded once, when the client is created.
+    /// Enables TLS 1.3, trusting the operating system's root certificates, or those in
+    /// `SSL_CERT_FILE` and `SSL_CERT_DIR` if set. They are loaded once, when the client is created.
     pub fn tls_system_roots(mut self) -> ClientBuilder {
         self.tls.system_roots = true;
         self
     }
 
     /// Sets the client's PEM-encoded certificate chain and private key, for mTLS. Requires
-    /// [`tls_ca_pem`](ClientBuilder::tls_ca_pem) or [`tls_system_roots`](ClientBuilder::tls_system_roots).
+    /// [`tls_ca_pem`](ClientBuilder::tls_ca_pem) or
+    /// [`tls_system_roots`](ClientBuilder::tls_system_roots).
     pub fn tls_identity_pem(
         mut self,
         chain: impl Into<Vec<u8>>,
@@ -197,22 +204,23 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the auth token, which identifies the client as a principal in the servers' ACL file. Generate one with
-    /// `raftlock token`. Requires [TLS](ClientBuilder::tls), except for servers on a loopback address.
+    /// Sets the auth token, which identifies the client as a principal in the servers' ACL file.
+    /// Generate one with `raftlock token`. Requires [TLS](ClientBuilder::tls), except for servers
+    /// on a loopback address.
     pub fn auth_token(mut self, token: impl AsRef<str>) -> ClientBuilder {
         self.auth_token = Some(TokenSource::Text(token.as_ref().into()));
         self
     }
 
-    /// Like [`auth_token`](ClientBuilder::auth_token), but reads the auth token from a file. The file is read for every new
-    /// connection, so you can rotate the auth token without a restart.
+    /// Like [`auth_token`](ClientBuilder::auth_token), but reads the auth token from a file. The
+    /// file is read for every new connection, so you can rotate the auth token without a restart.
     pub fn auth_token_file(mut self, file: impl Into<PathBuf>) -> ClientBuilder {
         self.auth_token = Some(TokenSource::File(file.into()));
         self
     }
 
-    /// Sets the owner name that other clients see on this client's locks: 1 to 256 bytes, not necessarily unique. Default:
-    /// `host:pid`.
+    /// Sets the owner name that other clients see on this client's locks: 1 to 256 bytes, not
+    /// necessarily unique. Default: `host:pid`.
     pub fn owner(mut self, owner: impl Into<String>) -> ClientBuilder {
         self.owner = Some(owner.into());
         self
@@ -220,16 +228,16 @@ impl ClientBuilder {
 
     /// Sets the TTL for locks that do not specify one, from 1 s to 24 h. Default: 30 s.
     ///
-    /// A short TTL frees a crashed process's locks sooner, while a long TTL tolerates longer outages
-    /// (`docs/guarantees.md#outage-tolerance`). With the default server timeouts, a TTL of about 4 s survives
-    /// a leader election. The client logs one warning if you use less.
+    /// A short TTL frees a crashed process's locks sooner, while a long TTL tolerates longer
+    /// outages (`docs/guarantees.md#outage-tolerance`). With the default server timeouts, a TTL of
+    /// about 4 s survives a leader election. The client logs one warning if you use less.
     pub fn default_ttl(mut self, ttl: Duration) -> ClientBuilder {
         self.default_ttl = ttl;
         self
     }
 
-    /// Sets the [maximum hold time](crate::LockBuilder::max_hold) for locks that do not specify one. It also applies to
-    /// [`lead`](crate::LockBuilder::lead). Default: unlimited.
+    /// Sets the [maximum hold time](crate::LockBuilder::max_hold) for locks that do not specify
+    /// one. It also applies to [`lead`](crate::LockBuilder::lead). Default: unlimited.
     pub fn default_max_hold(mut self, limit: Duration) -> ClientBuilder {
         self.default_max_hold = limits::finite(limit);
         self
@@ -237,9 +245,10 @@ impl ClientBuilder {
 
     /// Sets the hook that receives every [`LockEvent`], for example to update metrics.
     ///
-    /// The hook gets the events in order, on a thread of its own, so it cannot delay a renewal or a loss signal. If it falls more
-    /// than 65,536 events behind, further events are dropped with a warning. If it panics, the client logs a warning and continues.
-    /// [`Client::close`] delivers the queued events.
+    /// The hook gets the events in order, on a thread of its own, so it cannot delay a renewal or a
+    /// loss signal. If it falls more than 65,536 events behind, further events are dropped with a
+    /// warning. If it panics, the client logs a warning and continues. [`Client::close`] delivers
+    /// the queued events.
     pub fn on_event(mut self, hook: impl Fn(&LockEvent) + Send + Sync + 'static) -> ClientBuilder {
         self.hook = Some(EventHook(Arc::new(hook)));
         self
@@ -254,11 +263,12 @@ impl ClientBuilder {
 
     /// Sets how long a call waits when no server is reachable, up to 1 h. Default: 5 s.
     ///
-    /// Acquires are the exception. An acquire with a nonzero [`wait`](crate::LockBuilder::wait) uses that timeout instead. An
-    /// acquire without `wait` waits through any outage, provided that the client has reached a server before.
+    /// Acquires are the exception. An acquire with a nonzero [`wait`](crate::LockBuilder::wait)
+    /// uses that timeout instead. An acquire without `wait` waits through any outage, provided that
+    /// the client has reached a server before.
     ///
-    /// The default timeout excludes the first DNS lookup of each name, which can take up to 30 s. An explicit timeout includes
-    /// the lookup.
+    /// The default timeout excludes the first DNS lookup of each name, which can take up to 30 s.
+    /// An explicit timeout includes the lookup.
     pub fn connect_timeout(mut self, timeout: Duration) -> ClientBuilder {
         self.connect_timeout = Some(timeout);
         self
@@ -288,15 +298,17 @@ impl ClientBuilder {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] for an invalid setting, [`Error::Unavailable`] if no server responds within the connect
-    /// timeout, or [`Error::System`] if the client's thread cannot be started.
+    /// [`Error::InvalidArgument`] for an invalid setting, [`Error::Unavailable`] if no server
+    /// responds within the connect timeout, or [`Error::System`] if the client's thread cannot
+    /// be started.
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.lazy()?;
         client.wait_for_server().await?;
         Ok(client)
     }
 
-    /// Creates the client without connecting. The client connects on first use. Does not require an async runtime.
+    /// Creates the client without connecting. The client connects on first use. Does not require an
+    /// async runtime.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -317,7 +329,8 @@ impl ClientBuilder {
         Client::start(self.into_config()?)
     }
 
-    /// Validates the settings without creating a client. For the Python package; not part of the stable API.
+    /// Validates the settings without creating a client. For the Python package; not part of the
+    /// stable API.
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), Error> {
         self.clone().into_config().map(drop)
@@ -363,8 +376,8 @@ pub fn default_owner() -> String {
 /// The host's name, if it has one. For the server; not part of the stable API.
 #[cfg(unix)]
 pub fn host_name() -> Option<String> {
-    // Host names have at most 64 bytes on Linux and 255 elsewhere. The buffer is smaller than 255, so that `HOST:PID` always fits
-    // in the 256 bytes of an owner name.
+    // Host names have at most 64 bytes on Linux and 255 elsewhere. The buffer is smaller than 255,
+    // so that `HOST:PID` always fits in the 256 bytes of an owner name.
     let mut name = [0u8; 200];
     // SAFETY: the pointer and the length describe `name`, which outlives the call.
     let failed = unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) };

@@ -1,7 +1,7 @@
 //! [`Client`], the cloneable handle through which applications use the SDK.
 //!
-//! The handle owns no connections or leases. Every call posts a command to the keeper (the client's background thread) and awaits
-//! the response, which works on any executor.
+//! The handle owns no connections or leases. Every call posts a command to the keeper (the client's
+//! background thread) and awaits the response, which works on any executor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +31,10 @@ const PAGE_SIZE: u32 = 1_000;
 
 /// A client for a RaftLock cluster. Cloning is cheap, and all clones share one connection.
 ///
-/// Once the last clone and the last guard are dropped, the client releases its locks and closes its sessions in the background.
-/// When `main` returns or `std::process::exit` is called, the process waits up to 1 s for the cluster to confirm pending
-/// releases. To wait for them explicitly, call [`close`](Client::close).
+/// Once the last clone and the last guard are dropped, the client releases its locks and closes its
+/// sessions in the background. When `main` returns or `std::process::exit` is called, the process
+/// waits up to 1 s for the cluster to confirm pending releases. To wait for them explicitly, call
+/// [`close`](Client::close).
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -90,7 +91,8 @@ impl Client {
         Ok(Client { handle })
     }
 
-    /// Reports that a job was skipped. For the Python package, which has its own `once` and `every`; not part of the stable API.
+    /// Reports that a job was skipped. For the Python package, which has its own `once` and
+    /// `every`; not part of the stable API.
     #[doc(hidden)]
     pub fn report_skip(&self, name: String, last_run: Option<Duration>) {
         self.handle.send(KeeperCommand::Skipped { name, last_run });
@@ -101,10 +103,11 @@ impl Client {
         self.handle.ask(|reply| KeeperCommand::Connect { request, reply }).await
     }
 
-    /// Builds a request for one lock. Awaiting the request waits until the lock is granted, like locking a mutex.
+    /// Builds a request for one lock. Awaiting the request waits until the lock is granted, like
+    /// locking a mutex.
     ///
-    /// A lock name is 1 to 512 bytes of UTF-8 without control characters, direction marks, line separators or noncharacters.
-    /// Names are compared byte by byte.
+    /// A lock name is 1 to 512 bytes of UTF-8 without control characters, direction marks, line
+    /// separators or noncharacters. Names are compared byte by byte.
     ///
     /// Locks are not reentrant: a client that already holds the lock is not granted it again.
     ///
@@ -119,8 +122,8 @@ impl Client {
         LockBuilder::new(self.handle.clone(), vec![name.into()])
     }
 
-    /// Builds a request that acquires up to 64 locks atomically, with one fencing token and one guard. Requests that list the
-    /// same locks in different orders cannot deadlock.
+    /// Builds a request that acquires up to 64 locks atomically, with one fencing token and one
+    /// guard. Requests that list the same locks in different orders cannot deadlock.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -136,10 +139,11 @@ impl Client {
 
     /// Acquires the lock, runs `work`, and releases the lock, even if `work` panics.
     ///
-    /// Tasks spawned by `work` keep running if the lock is lost, concurrently with the next holder. See [`LockGuard::run`].
+    /// Tasks spawned by `work` keep running if the lock is lost, concurrently with the next holder.
+    /// See [`LockGuard::run`].
     ///
-    /// The returned future is `Send`, and can be spawned, if the future returned by `work` is. The compiler infers this for a
-    /// concrete closure:
+    /// The returned future is `Send`, and can be spawned, if the future returned by `work` is. The
+    /// compiler infers this for a concrete closure:
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -151,17 +155,19 @@ impl Client {
     /// # Ok(()) }
     /// ```
     ///
-    /// If your own function takes `work` as a generic async closure, stable Rust cannot require the closure's future to be
-    /// `Send`. Have such a function take a [`LockGuard`] instead.
+    /// If your own function takes `work` as a generic async closure, stable Rust cannot require the
+    /// closure's future to be `Send`. Have such a function take a [`LockGuard`] instead.
     ///
     /// # Errors
     ///
-    /// Any error from [`LockBuilder`], or [`Error::Lost`] if the lock is lost before `work` completes, in which case `work` is
-    /// dropped. An unconfirmed release is not an error: the client retries it in the background.
+    /// Any error from [`LockBuilder`], or [`Error::Lost`] if the lock is lost before `work`
+    /// completes, in which case `work` is dropped. An unconfirmed release is not an error: the
+    /// client retries it in the background.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work` and releases the lock, after its [lock delay](LockBuilder::lock_delay) if it has one.
+    /// Dropping the future drops `work` and releases the lock, after its
+    /// [lock delay](LockBuilder::lock_delay) if it has one.
     pub async fn with_lock<T>(
         &self,
         name: impl Into<String>,
@@ -170,18 +176,22 @@ impl Client {
         self.lock(name).with_lock(work).await
     }
 
-    /// Runs `work` under the lock and, on success, marks the lock done so that no client runs the work again during the retention
-    /// period `keep` (1 s to 366 days). Use this for webhooks and one-time jobs, with a lock name that identifies the run, such
-    /// as `report:2026-12-17`. For a periodic job, use [`every`](Client::every).
+    /// Runs `work` under the lock and, on success, marks the lock done so that no client runs the
+    /// work again during the retention period `keep` (1 s to 366 days). Use this for webhooks and
+    /// one-time jobs, with a lock name that identifies the run, such as `report:2026-12-17`. For a
+    /// periodic job, use [`every`](Client::every).
     ///
-    /// Returns `Some` if `work` ran here and the cluster recorded the done mark, or `None` if the lock was already marked done.
-    /// If `work` fails, the lock is lost or the process dies, the next client to acquire the lock runs the work again. Execution
-    /// is therefore at-least-once. For payments, also have your database enforce a unique key and check the fencing token.
+    /// Returns `Some` if `work` ran here and the cluster recorded the done mark, or `None` if the
+    /// lock was already marked done. If `work` fails, the lock is lost or the process dies, the
+    /// next client to acquire the lock runs the work again. Execution is therefore at-least-once.
+    /// For payments, also have your database enforce a unique key and check the fencing token.
     ///
-    /// Any `Ok` marks the lock done, even `Ok(Err(_))`. If `work` wraps a fallible call in [`LockGuard::run_blocking`] or a
-    /// timeout, propagate both errors with `.await??`. Write the closure as `async |_| …`, not `|_| async { … }`.
+    /// Any `Ok` marks the lock done, even `Ok(Err(_))`. If `work` wraps a fallible call in
+    /// [`LockGuard::run_blocking`] or a timeout, propagate both errors with `.await??`. Write the
+    /// closure as `async |_| …`, not `|_| async { … }`.
     ///
-    /// Tasks spawned by `work` keep running if the lock is lost, concurrently with the next holder. See [`LockGuard::run`].
+    /// Tasks spawned by `work` keep running if the lock is lost, concurrently with the next holder.
+    /// See [`LockGuard::run`].
     ///
     /// ```
     /// # use std::time::Duration;
@@ -197,14 +207,16 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The error returned by `work`, any error from [`LockBuilder`], or [`Error::Lost`] if the lock is lost before `work`
-    /// completes. [`Error::MayRunAgain`] if `work` succeeded but no server confirmed the done mark before the lease expired; see
-    /// [`LockGuard::finish_within_lease`]. [`Error::LimitReached`], without running `work`, if the cluster has no room for another
+    /// The error returned by `work`, any error from [`LockBuilder`], or [`Error::Lost`] if the lock
+    /// is lost before `work` completes. [`Error::MayRunAgain`] if `work` succeeded but no server
+    /// confirmed the done mark before the lease expired; see [`LockGuard::finish_within_lease`].
+    /// [`Error::LimitReached`], without running `work`, if the cluster has no room for another
     /// done mark.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work` and releases the lock, after its [lock delay](LockBuilder::lock_delay) if it has one.
+    /// Dropping the future drops `work` and releases the lock, after its
+    /// [lock delay](LockBuilder::lock_delay) if it has one.
     pub async fn once<T, E: From<Error>>(
         &self,
         name: impl Into<String>,
@@ -214,18 +226,21 @@ impl Client {
         self.lock(name).once(keep, work).await
     }
 
-    /// Runs `work` under the lock if a periodic job is due. Call this from your timer on every host, and the job runs on one of
-    /// them in each period. `schedule` is the period, or a [`Schedule`]. This method does not start a timer. All hosts
-    /// must fire at the same time, as with cron. To run a job at an interval instead, use a loop inside
+    /// Runs `work` under the lock if a periodic job is due. Call this from your timer on every
+    /// host, and the job runs on one of them in each period. `schedule` is the period, or a
+    /// [`Schedule`]. This method does not start a timer. All hosts must fire at the same time, as
+    /// with cron. To run a job at an interval instead, use a loop inside
     /// [`lead`](LockBuilder::lead): leadership ends when its `work` returns.
     ///
-    /// The job is due unless a successful run started less than the [minimum gap](Schedule::min_gap) before this call. Returns
-    /// `Some` if `work` ran here, or `None` if the run was skipped. If the last run started more than half a period ago, a skip
-    /// may leave this period without any run, so the skip is logged through `tracing` at WARN level. As with
-    /// [`once`](Client::once), the next waiter retries work that failed.
+    /// The job is due unless a successful run started less than the
+    /// [minimum gap](Schedule::min_gap) before this call. Returns `Some` if `work` ran here, or
+    /// `None` if the run was skipped. If the last run started more than half a period ago, a skip
+    /// may leave this period without any run, so the skip is logged through `tracing` at WARN
+    /// level. As with [`once`](Client::once), the next waiter retries work that failed.
     ///
-    /// Any `Ok` marks the lock done, even `Ok(Err(_))`. If `work` wraps a fallible call in [`LockGuard::run_blocking`] or a
-    /// timeout, propagate both errors with `.await??`. Write the closure as `async |_| …`, not `|_| async { … }`.
+    /// Any `Ok` marks the lock done, even `Ok(Err(_))`. If `work` wraps a fallible call in
+    /// [`LockGuard::run_blocking`] or a timeout, propagate both errors with `.await??`. Write the
+    /// closure as `async |_| …`, not `|_| async { … }`.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -240,12 +255,13 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The same as [`once`](Client::once). If the cluster rejects the acquire because a quota is full, this returns an error, not
-    /// `None`.
+    /// The same as [`once`](Client::once). If the cluster rejects the acquire because a quota is
+    /// full, this returns an error, not `None`.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work` and releases the lock, after its [lock delay](LockBuilder::lock_delay) if it has one.
+    /// Dropping the future drops `work` and releases the lock, after its
+    /// [lock delay](LockBuilder::lock_delay) if it has one.
     #[doc(alias("cron", "periodic"))]
     pub async fn every<T, E: From<Error>>(
         &self,
@@ -256,11 +272,13 @@ impl Client {
         self.lock(name).every(schedule, work).await
     }
 
-    /// Revokes a lock, so that its holder can no longer renew it. `token` is the holder's fencing token, as reported by
-    /// [`get`](Client::get). The holder is told who revoked the lock and why, and has the rest of its lease to finish. No other
-    /// client is granted the lock until the holder has released or lost it.
+    /// Revokes a lock, so that its holder can no longer renew it. `token` is the holder's fencing
+    /// token, as reported by [`get`](Client::get). The holder is told who revoked the lock and why,
+    /// and has the rest of its lease to finish. No other client is granted the lock until the
+    /// holder has released or lost it.
     ///
-    /// Returns the maximum time until the lock is free, or zero if the lock is not held with this fencing token.
+    /// Returns the maximum time until the lock is free, or zero if the lock is not held with this
+    /// fencing token.
     ///
     /// If the lock is marked done, this clears the done mark.
     ///
@@ -278,8 +296,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] if `reason` exceeds 256 bytes, [`Error::PermissionDenied`], or [`Error::Unavailable`] if no
-    /// server responds within the connect timeout. After `Unavailable`, the revocation may still have taken effect.
+    /// [`Error::InvalidArgument`] if `reason` exceeds 256 bytes, [`Error::PermissionDenied`], or
+    /// [`Error::Unavailable`] if no server responds within the connect timeout. After
+    /// `Unavailable`, the revocation may still have taken effect.
     ///
     /// # Cancel safety
     ///
@@ -300,9 +319,10 @@ impl Client {
         }
     }
 
-    /// Returns whether the lock is held with this fencing token. The result may be stale by the time it arrives, so it is no
-    /// substitute for checking fencing tokens at the resource. It is useful when the protected service has just started, and has
-    /// no earlier fencing token to compare with.
+    /// Returns whether the lock is held with this fencing token. The result may be stale by the
+    /// time it arrives, so it is no substitute for checking fencing tokens at the resource. It is
+    /// useful when the protected service has just started, and has no earlier fencing token to
+    /// compare with.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -336,8 +356,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] for an invalid lock name, or [`Error::Unavailable`] if no server responds within the connect
-    /// timeout.
+    /// [`Error::InvalidArgument`] for an invalid lock name, or [`Error::Unavailable`] if no server
+    /// responds within the connect timeout.
     pub async fn get(&self, name: impl Into<String>) -> Result<LockInfo, Error> {
         self.lock_info(name.into(), None).await
     }
@@ -354,11 +374,11 @@ impl Client {
         }
     }
 
-    /// Watches a lock, yielding its current state and then its changes. Use this to observe a leader election without being a
-    /// candidate.
+    /// Watches a lock, yielding its current state and then its changes. Use this to observe a
+    /// leader election without being a candidate.
     ///
-    /// Look up metadata with `get` rather than by indexing: `metadata["addr"]` would panic in every watcher as soon as a client
-    /// acquired the lock without that key.
+    /// Look up metadata with `get` rather than by indexing: `metadata["addr"]` would panic in every
+    /// watcher as soon as a client acquired the lock without that key.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -376,8 +396,8 @@ impl Client {
         Watch::new(self.handle.clone(), What::ResourceId(name.into()))
     }
 
-    /// Watches all locks whose names start with `prefix`. Yields every lock that has holders or waiters, and then each lock that
-    /// changes.
+    /// Watches all locks whose names start with `prefix`. Yields every lock that has holders or
+    /// waiters, and then each lock that changes.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -391,9 +411,9 @@ impl Client {
         Watch::new(self.handle.clone(), What::Prefix(prefix.into()))
     }
 
-    /// Lists the locks that have holders or waiters and whose names start with `prefix`, sorted by name. Each page is a separate
-    /// linearizable read. The whole result is buffered in memory, so use [`list_page`](Client::list_page) for more than a few
-    /// thousand locks.
+    /// Lists the locks that have holders or waiters and whose names start with `prefix`, sorted by
+    /// name. Each page is a separate linearizable read. The whole result is buffered in memory, so
+    /// use [`list_page`](Client::list_page) for more than a few thousand locks.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -421,8 +441,8 @@ impl Client {
         }
     }
 
-    /// Returns one page of [`list`](Client::list), with at most `size` locks (1 to 1,000, or 0 for the server's default). Pass
-    /// the previous page's [`LockPage::next`] as `from`.
+    /// Returns one page of [`list`](Client::list), with at most `size` locks (1 to 1,000, or 0 for
+    /// the server's default). Pass the previous page's [`LockPage::next`] as `from`.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -455,14 +475,16 @@ impl Client {
         self.handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await
     }
 
-    /// Closes this client and all its clones. Every guard reports its lock as lost, and subsequent calls fail with
-    /// [`Error::Closed`].
+    /// Closes this client and all its clones. Every guard reports its lock as lost, and subsequent
+    /// calls fail with [`Error::Closed`].
     ///
-    /// **Closing does not drain.** Async work under a lock is dropped the next time that its task is polled, so await your work first.
-    /// A lock is renewed while a thread, or a future that is no longer polled, still uses it. Other locks are released immediately.
+    /// **Closing does not drain.** Async work under a lock is dropped the next time that its task
+    /// is polled, so await your work first. A lock is renewed while a thread, or a future that is
+    /// no longer polled, still uses it. Other locks are released immediately.
     ///
-    /// Waits up to 5 s for the work and the releases. A lock whose release is not confirmed is freed when its lease expires. Then
-    /// waits up to 1 s for queued log lines, and for the [event hook](crate::ClientBuilder::on_event).
+    /// Waits up to 5 s for the work and the releases. A lock whose release is not confirmed is
+    /// freed when its lease expires. Then waits up to 1 s for queued log lines, and for the
+    /// [event hook](crate::ClientBuilder::on_event).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,4 +1,5 @@
-//! The public error types, whose variants reflect how a caller can react, and the internal types for endpoint failures.
+//! The public error types, whose variants reflect how a caller can react, and the internal types
+//! for endpoint failures.
 //!
 //! Only this file converts a gRPC status into an error of this crate.
 
@@ -35,21 +36,24 @@ use crate::info::{FencingToken, LockContention};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An argument is invalid or out of range. Either the client did not send the request, or the cluster rejected it.
+    /// An argument is invalid or out of range. Either the client did not send the request, or the
+    /// cluster rejected it.
     #[error("{0}")]
     InvalidArgument(String),
-    /// The lock was not granted within the wait timeout. Nothing is held, and the request has left the queue.
+    /// The lock was not granted within the wait timeout. Nothing is held, and the request has left
+    /// the queue.
     #[error("{0}")]
     WaitTimeout(Box<WaitTimeout>),
-    /// The wait was canceled by [`LockBuilder::until`](crate::LockBuilder::until) or [SIGTERM](crate::stop_on_sigterm). Nothing
-    /// is held, and the request has left the queue.
+    /// The wait was canceled by [`LockBuilder::until`](crate::LockBuilder::until) or
+    /// [SIGTERM](crate::stop_on_sigterm). Nothing is held, and the request has left the queue.
     #[error("canceled while waiting for the lock")]
     Stopped,
-    /// The lock is marked done, by this client or another. See [`Client::once`](crate::Client::once).
+    /// The lock is marked done, by this client or another. See
+    /// [`Client::once`](crate::Client::once).
     #[error("{0}")]
     Done(Box<Done>),
-    /// The work completed, but the cluster did not confirm the done mark, so another client may run the work again. Contains the
-    /// cause. See [`Client::once`](crate::Client::once).
+    /// The work completed, but the cluster did not confirm the done mark, so another client may run
+    /// the work again. Contains the cause. See [`Client::once`](crate::Client::once).
     #[error("the work completed but may run again, because the done mark was not confirmed: {0}")]
     MayRunAgain(Box<Error>),
     /// No server responded in time.
@@ -67,10 +71,12 @@ pub enum Error {
     /// A limit was reached, such as the maximum number of sessions or locks.
     #[error("{0}")]
     LimitReached(String),
-    /// The process forked after the client was created. Processes cannot share a client, so create a new one in the child.
+    /// The process forked after the client was created. Processes cannot share a client, so create
+    /// a new one in the child.
     #[error("this client was created before a fork; create a new client in the child process")]
     Forked,
-    /// The client is not authenticated, or lacks permission for the operation. The request had no effect.
+    /// The client is not authenticated, or lacks permission for the operation. The request had
+    /// no effect.
     #[error("{0}")]
     PermissionDenied(String),
     /// The cluster rejected the request for a reason that this client version does not recognize.
@@ -82,12 +88,14 @@ pub enum Error {
         /// A human-readable description.
         message: String,
     },
-    /// The operating system could not provide a resource that the client needs, such as a thread or random numbers.
+    /// The operating system could not provide a resource that the client needs, such as a thread or
+    /// random numbers.
     #[error("operating system error: {0}")]
     System(Arc<io::Error>),
 }
 
-// The messages above include their causes, so `source` returns `None`. Otherwise an error chain would print each cause twice.
+// The messages above include their causes, so `source` returns `None`. Otherwise an error chain
+// would print each cause twice.
 impl From<LostReason> for Error {
     fn from(reason: LostReason) -> Self {
         Error::Lost(reason)
@@ -144,8 +152,9 @@ impl Error {
         }
     }
 
-    /// Returns whether retrying with the same arguments may succeed. After [`Error::Lost`], retrying means acquiring the lock
-    /// again, with a new fencing token. Returns `false` for [`Error::MayRunAgain`], because a retry would rerun the work.
+    /// Returns whether retrying with the same arguments may succeed. After [`Error::Lost`],
+    /// retrying means acquiring the lock again, with a new fencing token. Returns `false` for
+    /// [`Error::MayRunAgain`], because a retry would rerun the work.
     pub fn is_retryable(&self) -> bool {
         use ErrorKind::{LimitReached, Lost, QueueFull, Unavailable, WaitTimeout};
         matches!(self.kind(), WaitTimeout | Unavailable | Lost | QueueFull | LimitReached)
@@ -156,7 +165,8 @@ impl Error {
         match self {
             Error::LimitReached(_) | Error::QueueFull(_) => true,
             Error::Refused { reason: why, .. } => why == reason::DISK_LOW,
-            // A server rejects the stream of a client that has exhausted its `streams` quota. The caller then gets `Unavailable`.
+            // A server rejects the stream of a client that has exhausted its `streams` quota. The
+            // caller then gets `Unavailable`.
             Error::Unavailable(outage) => outage.endpoints.iter().any(|failure| {
                 let status = failure
                     .source
@@ -187,8 +197,9 @@ pub struct WaitTimeout {
     pub name: String,
     /// How long the caller waited.
     pub waited: Duration,
-    /// The owner name of the holder (with several holders, the one whose lease expires last), or `None` if no server responded.
-    /// If an earlier waiter rather than a holder blocked the request, this names that waiter, and `token` is `None`.
+    /// The owner name of the holder (with several holders, the one whose lease expires last), or
+    /// `None` if no server responded. If an earlier waiter rather than a holder blocked the
+    /// request, this names that waiter, and `token` is `None`.
     pub holder: Option<String>,
     /// That holder's fencing token.
     pub token: Option<FencingToken>,
@@ -200,7 +211,8 @@ pub struct WaitTimeout {
     pub queue_length: u32,
     /// The request's queue position, where 1 is the front.
     pub place: Option<u32>,
-    /// Each endpoint's last failure, if the wait timed out on the client's clock. Empty if the cluster reported the timeout.
+    /// Each endpoint's last failure, if the wait timed out on the client's clock. Empty if the
+    /// cluster reported the timeout.
     pub unreachable: Vec<EndpointFailure>,
 }
 
@@ -267,8 +279,8 @@ pub struct Done {
     pub remaining: Duration,
     /// The lock's metadata when it was marked done.
     pub metadata: BTreeMap<String, String>,
-    /// For a [scheduled](crate::LockBuilder::scheduled) request: the time between the starts of the last run and this run, if
-    /// known.
+    /// For a [scheduled](crate::LockBuilder::scheduled) request: the time between the starts of the
+    /// last run and this run, if known.
     pub last_run: Option<Duration>,
 }
 
@@ -314,7 +326,8 @@ impl fmt::Display for Unavailable {
     }
 }
 
-/// Formats a duration for messages: in milliseconds if below a second, and otherwise to a tenth of a second.
+/// Formats a duration for messages: in milliseconds if below a second, and otherwise to a tenth of
+/// a second.
 pub(crate) struct HumanDuration(pub Duration);
 
 impl fmt::Display for HumanDuration {
@@ -380,7 +393,8 @@ pub(crate) struct ServerFailure {
     pub leader: Option<String>,
     /// The server's cluster ID, if it differs from the client's.
     pub cluster: Option<String>,
-    /// Whether the server rejected the client's credentials or TLS settings, in which case retrying does not help.
+    /// Whether the server rejected the client's credentials or TLS settings, in which case retrying
+    /// does not help.
     pub is_rejection: bool,
     /// The retry delay that the server requested.
     pub retry_after: Option<Duration>,
@@ -404,12 +418,14 @@ impl ServerFailure {
         ServerFailure::new(format!("no answer within {}", HumanDuration(limit)))
     }
 
-    /// Uses the message of the innermost cause, because "connection refused" is more helpful than "transport error".
+    /// Uses the message of the innermost cause, because "connection refused" is more helpful than
+    /// "transport error".
     pub(crate) fn from_transport(error: impl StdError + Send + Sync + 'static) -> ServerFailure {
         ServerFailure::new(innermost_text(&error)).with_source(error)
     }
 
-    /// Describes a failure to connect. `InvalidData` means that the TLS settings of the client and server do not match.
+    /// Describes a failure to connect. `InvalidData` means that the TLS settings of the client and
+    /// server do not match.
     pub(crate) fn from_connecting(error: io::Error) -> ServerFailure {
         let is_rejection = error.kind() == io::ErrorKind::InvalidData;
         ServerFailure { is_rejection, ..ServerFailure::from_transport(error) }
@@ -428,8 +444,9 @@ impl ServerFailure {
         status.is_some_and(is_transport_error)
     }
 
-    /// Whether the server is too far behind the leader to serve a watch. Only the message identifies
-    /// this case, because the status has the same reason as, for example, an expired JWT.
+    /// Whether the server is too far behind the leader to serve a watch. Only the message
+    /// identifies this case, because the status has the same reason as, for example, an
+    /// expired JWT.
     pub(crate) fn is_server_behind(&self) -> bool {
         self.reason.contains("too far behind the leader")
     }
@@ -473,9 +490,11 @@ pub fn innermost_text(mut error: &(dyn StdError + 'static)) -> String {
 #[derive(Clone, Debug)]
 pub(crate) enum CallFailure {
     Again(ServerFailure),
-    // Retry on the same server. The server is healthy, and only aborted a watch that had missed some changes.
+    // Retry on the same server. The server is healthy, and only aborted a watch that had missed
+    // some changes.
     AgainHere,
-    // Retry on another server. This server ended an open watch, because it is stuck behind the leader.
+    // Retry on another server. This server ended an open watch, because it is stuck behind
+    // the leader.
     AgainElsewhere(ServerFailure),
     Final(Error),
 }
@@ -529,7 +548,8 @@ impl CallFailure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum LostReason {
-    /// The lease expired because no renewal was confirmed in time. Another client may now hold the lock.
+    /// The lease expired because no renewal was confirmed in time. Another client may now hold
+    /// the lock.
     #[error("its lease was not renewed in time")]
     Expired,
     /// The cluster reported that the lock's session expired or was closed.
@@ -544,11 +564,12 @@ pub enum LostReason {
     /// The client was closed while the lock was held.
     #[error("its client was closed")]
     ClientClosed,
-    /// The lock was not lost: the guard was released or dropped while a [`lost`](crate::LockGuard::lost) future was pending.
+    /// The lock was not lost: the guard was released or dropped while a
+    /// [`lost`](crate::LockGuard::lost) future was pending.
     #[error("it was released")]
     Released,
-    /// The lock reached its [maximum hold time](crate::LockBuilder::max_hold). Other clients cannot acquire it until the guard is
-    /// released or dropped, or the lease expires.
+    /// The lock reached its [maximum hold time](crate::LockBuilder::max_hold). Other clients cannot
+    /// acquire it until the guard is released or dropped, or the lease expires.
     #[error("it reached its maximum hold time")]
     MaxHold,
 }

@@ -1,4 +1,5 @@
-//! The events that a client passes to its event hook. `report` creates them, and `queue` delivers them to the hook.
+//! The events that a client passes to its event hook. `report` creates them, and `queue` delivers
+//! them to the hook.
 
 pub(crate) mod queue;
 pub(crate) mod report;
@@ -8,8 +9,8 @@ use std::time::Duration;
 use crate::error::LostReason;
 use crate::info::FencingToken;
 
-/// An event for the hook set with [`ClientBuilder::on_event`](crate::ClientBuilder::on_event). Each grant produces one
-/// `Acquired`, followed by exactly one of `Released` or `Lost`.
+/// An event for the hook set with [`ClientBuilder::on_event`](crate::ClientBuilder::on_event). Each
+/// grant produces one `Acquired`, followed by exactly one of `Released` or `Lost`.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -56,7 +57,8 @@ pub enum LockEvent {
         held: Duration,
         /// The cause. Use its [`code`](LostReason::code) as a metric label.
         reason: LostReason,
-        /// A human-readable explanation. For an expired lease, it includes each server's last error.
+        /// A human-readable explanation. For an expired lease, it includes each server's
+        /// last error.
         detail: String,
     },
     /// `once` or `every` did not run its work, because the job was done or not due.
@@ -64,7 +66,8 @@ pub enum LockEvent {
     Skipped {
         /// The lock name.
         name: String,
-        /// For `every`: the time from the start of the previous run to the start of this run, if known.
+        /// For `every`: the time from the start of the previous run to the start of this run,
+        /// if known.
         last_run: Option<Duration>,
     },
     /// The server in use failed or is shutting down, so the client moves to another one.
@@ -91,8 +94,9 @@ impl LockEvent {
 }
 
 impl LostReason {
-    /// Returns the name that all RaftLock clients use for this cause, for logs and metric labels: `expired`, `revoked`,
-    /// `not_holder`, `max_hold` or `closed`. [`Released`](LostReason::Released) is `released`.
+    /// Returns the name that all RaftLock clients use for this cause, for logs and metric labels:
+    /// `expired`, `revoked`, `not_holder`, `max_hold` or `closed`.
+    /// [`Released`](LostReason::Released) is `released`.
     pub fn code(self) -> &'static str {
         match self {
             LostReason::Expired | LostReason::SessionEnded => "expired",

@@ -1,7 +1,7 @@
 //! [`LockGuard`], the application's handle to a held lock.
 //!
-//! A guard checks its deadline directly against the lease clock. For everything else, it sends a command to the keeper (the
-//! client's background thread). Nothing here blocks or needs a runtime.
+//! A guard checks its deadline directly against the lease clock. For everything else, it sends a
+//! command to the keeper (the client's background thread). Nothing here blocks or needs a runtime.
 
 mod run_blocking;
 pub(crate) mod work;
@@ -46,10 +46,11 @@ use crate::sigterm;
 pub enum GuardState {
     /// The lock is held and its lease is being renewed.
     Held,
-    /// The lock is held, but a renewal is overdue. The state returns to `Held` if a renewal succeeds, or becomes `Lost` when the
-    /// lease expires.
+    /// The lock is held, but a renewal is overdue. The state returns to `Held` if a renewal
+    /// succeeds, or becomes `Lost` when the lease expires.
     AtRisk,
-    /// The lock is still held but has been revoked, so [`remaining`](LockGuard::remaining) can only decrease.
+    /// The lock is still held but has been revoked, so [`remaining`](LockGuard::remaining) can
+    /// only decrease.
     Revoked,
     /// The lock is permanently lost.
     Lost(LostReason),
@@ -57,12 +58,14 @@ pub enum GuardState {
     Released,
 }
 
-/// A held lock. The client renews the lease, reports when the lock is lost, and releases the lock when the guard is dropped.
+/// A held lock. The client renews the lease, reports when the lock is lost, and releases the lock
+/// when the guard is dropped.
 ///
 /// Bind an unused guard to `_guard`, because `let _ = …` drops it immediately.
 ///
-/// Guards are not `Clone`, and locks are not reentrant: a second request for a lock you hold waits until you release it. To share
-/// a guard, pass a reference, or pass its [`token`](LockGuard::token) and [`cancellation_token`](LockGuard::cancellation_token).
+/// Guards are not `Clone`, and locks are not reentrant: a second request for a lock you hold waits
+/// until you release it. To share a guard, pass a reference, or pass its
+/// [`token`](LockGuard::token) and [`cancellation_token`](LockGuard::cancellation_token).
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -78,11 +81,13 @@ pub enum GuardState {
 ///
 /// # Dropping
 ///
-/// Dropping the guard releases the lock. This works on any thread, with or without a runtime, and during a panic: the guard hands
-/// the release to the client's background thread, which retries until the cluster confirms it or the lease expires. If the
-/// process is killed, pending releases may never be sent, and those locks are freed when their leases expire.
+/// Dropping the guard releases the lock. This works on any thread, with or without a runtime, and
+/// during a panic: the guard hands the release to the client's background thread, which retries
+/// until the cluster confirms it or the lease expires. If the process is killed, pending releases
+/// may never be sent, and those locks are freed when their leases expire.
 ///
-/// If the last [`run`](LockGuard::run) was canceled, the release waits for the [lock delay](crate::LockBuilder::lock_delay).
+/// If the last [`run`](LockGuard::run) was canceled, the release waits for the
+/// [lock delay](crate::LockBuilder::lock_delay).
 #[must_use = "if unused, the guard is dropped and the lock is released immediately"]
 pub struct LockGuard {
     cell: Arc<GuardCell>,
@@ -97,9 +102,10 @@ impl LockGuard {
         LockGuard { cell, request, handle, watched: Once::new() }
     }
 
-    /// Marks this guard as protecting work that is aborted when the lock is lost. Aborting does not stop the tasks and threads
-    /// that the work has spawned. So once the maximum hold time has passed, this guard no longer releases the lock. The lock
-    /// stays held until its lease expires, which gives those tasks time to finish.
+    /// Marks this guard as protecting work that is aborted when the lock is lost. Aborting does not
+    /// stop the tasks and threads that the work has spawned. So once the maximum hold time has
+    /// passed, this guard no longer releases the lock. The lock stays held until its lease expires,
+    /// which gives those tasks time to finish.
     ///
     /// For the Python package; not part of the stable API.
     #[doc(hidden)]
@@ -118,22 +124,24 @@ impl LockGuard {
         &self.cell.lock.names
     }
 
-    /// Returns the fencing token of this grant. Send it with every request to the protected resource.
+    /// Returns the fencing token of this grant. Send it with every request to the
+    /// protected resource.
     pub fn token(&self) -> FencingToken {
         self.cell.token
     }
 
-    /// Returns whether the lock is held, according to the local clock. Makes no network request. Once this returns `false`, it
-    /// never returns `true` again.
+    /// Returns whether the lock is held, according to the local clock. Makes no network request.
+    /// Once this returns `false`, it never returns `true` again.
     ///
-    /// `true` only means that the lease had not expired at the moment of the check. If the process pauses immediately afterward,
-    /// only the fencing token protects the resource.
+    /// `true` only means that the lease had not expired at the moment of the check. If the process
+    /// pauses immediately afterward, only the fencing token protects the resource.
     pub fn is_held(&self) -> bool {
         self.cell.observe().is_ok()
     }
 
-    /// Returns how long the lock remains held if no further renewal succeeds, or zero if it is lost. Never exceeds the rest of
-    /// the maximum hold time. Like [`is_held`](LockGuard::is_held), this makes no network request.
+    /// Returns how long the lock remains held if no further renewal succeeds, or zero if it is
+    /// lost. Never exceeds the rest of the maximum hold time. Like [`is_held`](LockGuard::is_held),
+    /// this makes no network request.
     pub fn remaining(&self) -> Duration {
         self.cell.observe().and_then(|()| self.cell.remaining()).unwrap_or_default()
     }
@@ -153,17 +161,20 @@ impl LockGuard {
         }
     }
 
-    /// Explains why the lock was lost, or returns `None` if it was not. For an expired lease, the client's background thread adds
-    /// each server's last error. A call immediately after the expiry may not include those errors yet.
+    /// Explains why the lock was lost, or returns `None` if it was not. For an expired lease, the
+    /// client's background thread adds each server's last error. A call immediately after the
+    /// expiry may not include those errors yet.
     pub fn loss_detail(&self) -> Option<String> {
         let GuardState::Lost(reason) = self.state() else { return None };
         Some(self.cell.detail().map_or_else(|| reason.to_string(), str::to_owned))
     }
 
-    /// Resolves when the lock is lost, before the cluster can grant it to another client, even if the network is down. Resolves
-    /// immediately if the lock is already lost, and with [`LostReason::Released`] if the guard is released first.
+    /// Resolves when the lock is lost, before the cluster can grant it to another client, even if
+    /// the network is down. Resolves immediately if the lock is already lost, and with
+    /// [`LostReason::Released`] if the guard is released first.
     ///
-    /// You can create any number of these futures. They may outlive the guard, and dropping one has no effect.
+    /// You can create any number of these futures. They may outlive the guard, and dropping one has
+    /// no effect.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -192,9 +203,9 @@ impl LockGuard {
         &self.cell
     }
 
-    /// Resolves when a renewal is overdue, so that you can postpone work that must not be interrupted. The lock is still held and
-    /// may recover; check [`state`](LockGuard::state). Also resolves when the lock is lost or released. Dropping the future has
-    /// no effect.
+    /// Resolves when a renewal is overdue, so that you can postpone work that must not be
+    /// interrupted. The lock is still held and may recover; check [`state`](LockGuard::state). Also
+    /// resolves when the lock is lost or released. Dropping the future has no effect.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -216,12 +227,13 @@ impl LockGuard {
         }
     }
 
-    /// Resolves when the lock is [revoked](crate::Client::revoke), reporting by whom and why. The lock stays held for the
-    /// [`remaining`](LockGuard::remaining) time, which can no longer be extended. Use that time to finish up, then release the
-    /// lock.
+    /// Resolves when the lock is [revoked](crate::Client::revoke), reporting by whom and why. The
+    /// lock stays held for the [`remaining`](LockGuard::remaining) time, which can no longer be
+    /// extended. Use that time to finish up, then release the lock.
     ///
-    /// Never resolves if the lock is released or lost for another reason, so use it in a `select!` with other futures. A holder
-    /// that ignores revocation simply loses the lock when the lease expires. Dropping the future has no effect.
+    /// Never resolves if the lock is released or lost for another reason, so use it in a `select!`
+    /// with other futures. A holder that ignores revocation simply loses the lock when the lease
+    /// expires. Dropping the future has no effect.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -242,9 +254,10 @@ impl LockGuard {
         async move { cell.until_revoked().await }
     }
 
-    /// Returns a cancellation token that fires when the lock is lost or released, or when the `with_lock`, `once`, `every` or `lead`
-    /// call that owns the guard is canceled. Pass it to worker tasks and threads. Canceling it yourself does not affect the lock.
-    /// For blocking code, prefer [`run_blocking`](LockGuard::run_blocking).
+    /// Returns a cancellation token that fires when the lock is lost or released, or when the
+    /// `with_lock`, `once`, `every` or `lead` call that owns the guard is canceled. Pass it to
+    /// worker tasks and threads. Canceling it yourself does not affect the lock. For blocking code,
+    /// prefer [`run_blocking`](LockGuard::run_blocking).
     pub fn cancellation_token(&self) -> CancellationToken {
         self.cell.apply(HoldEvent::StopObserved);
         self.watched_cell().over().child_token()
@@ -252,9 +265,10 @@ impl LockGuard {
 
     /// Runs `work` while the lock is held, checking the lease before every poll.
     ///
-    /// If the lock is lost, only `work` itself is dropped. **Tasks that it spawned keep running, concurrently with the next
-    /// holder.** This applies even if `work` is the `JoinHandle` from [`tokio::spawn`] or `spawn_blocking`, because dropping a
-    /// handle only detaches the task. Use [`run_blocking`](LockGuard::run_blocking) for a thread, and abort a task:
+    /// If the lock is lost, only `work` itself is dropped. **Tasks that it spawned keep running,
+    /// concurrently with the next holder.** This applies even if `work` is the `JoinHandle` from
+    /// [`tokio::spawn`] or `spawn_blocking`, because dropping a handle only detaches the task. Use
+    /// [`run_blocking`](LockGuard::run_blocking) for a thread, and abort a task:
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -268,25 +282,25 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     ///
-    /// If `work` returns a `Result`, use `.await??`. The first `?` only covers losing the lock, so `.await?;` discards the error
-    /// from `work`.
+    /// If `work` returns a `Result`, use `.await??`. The first `?` only covers losing the lock, so
+    /// `.await?;` discards the error from `work`.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] as soon as the lock is lost, in which case `work` is dropped. Also returned if `work` completed after the
-    /// lease expired.
+    /// [`Error::Lost`] as soon as the lock is lost, in which case `work` is dropped. Also returned
+    /// if `work` completed after the lease expired.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`. The lock stays held. If you then drop the guard, the release waits for the
-    /// [lock delay](crate::LockBuilder::lock_delay).
+    /// Dropping the future drops `work`. The lock stays held. If you then drop the guard, the
+    /// release waits for the [lock delay](crate::LockBuilder::lock_delay).
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         // Declared first, so that it is dropped after `work`.
         let mut running = self.begin_work()?;
         let (mut lost, mut work) = (pin!(self.lost()), pin!(sigterm::under_lock(work)));
         let output = poll_fn(|cx| {
-            // Check the clock instead of relying on `lost`. After a process pause, a timer in `work` can wake this future before
-            // the keeper has signaled the loss.
+            // Check the clock instead of relying on `lost`. After a process pause, a timer in
+            // `work` can wake this future before the keeper has signaled the loss.
             self.cell.check()?;
             if let Poll::Ready(reason) = lost.as_mut().poll(cx) {
                 return Poll::Ready(Err(reason));
@@ -312,7 +326,8 @@ impl LockGuard {
         output
     }
 
-    /// Releases the lock after a callback has returned. If the callback has left a [`Work`] running, that work releases it.
+    /// Releases the lock after a callback has returned. If the callback has left a [`Work`]
+    /// running, that work releases it.
     pub(crate) async fn release_after_callback(self) -> Result<(), Error> {
         self.end(HoldEvent::CallbackReturned, Duration::ZERO, None).await
     }
@@ -328,9 +343,10 @@ impl LockGuard {
 
     /// Renews the lease immediately with a new TTL, and waits for confirmation.
     ///
-    /// An automatically renewed lock shares its lease with the client's other locks that have the same TTL, so its TTL can only
-    /// be increased. The increase also applies to those of them that are held or requested already, but not to later ones. With
-    /// `auto_renew(false)`, the lock gets exactly this TTL, and a shorter one reduces [`remaining`](LockGuard::remaining)
+    /// An automatically renewed lock shares its lease with the client's other locks that have the
+    /// same TTL, so its TTL can only be increased. The increase also applies to those of them that
+    /// are held or requested already, but not to later ones. With `auto_renew(false)`, the lock
+    /// gets exactly this TTL, and a shorter one reduces [`remaining`](LockGuard::remaining)
     /// immediately.
     ///
     /// ```
@@ -345,13 +361,14 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock is lost or revoked, [`Error::InvalidArgument`] if `ttl` is not between 1 s and 24 h, or
-    /// [`Error::Unavailable`] if no server responds within the connect timeout. After `Unavailable`, the renewal may still have
-    /// taken effect.
+    /// [`Error::Lost`] if the lock is lost or revoked, [`Error::InvalidArgument`] if `ttl` is not
+    /// between 1 s and 24 h, or [`Error::Unavailable`] if no server responds within the connect
+    /// timeout. After `Unavailable`, the renewal may still have taken effect.
     ///
     /// # Cancel safety
     ///
-    /// The renewal is sent when you call this method, not when the future is polled. Dropping the future does not cancel it.
+    /// The renewal is sent when you call this method, not when the future is polled. Dropping the
+    /// future does not cancel it.
     pub fn extend(
         &self,
         ttl: Duration,
@@ -364,8 +381,9 @@ impl LockGuard {
         async move { extended.await.and_then(|()| check_renewed(&cell)) }
     }
 
-    /// Replaces the lock's metadata, as reported by [`Client::get`](crate::Client::get). Use this to publish progress, or a
-    /// leader's address once it is ready. Keys and values may total at most 4 KiB.
+    /// Replaces the lock's metadata, as reported by [`Client::get`](crate::Client::get). Use this
+    /// to publish progress, or a leader's address once it is ready. Keys and values may total at
+    /// most 4 KiB.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -379,12 +397,14 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] if the metadata is too large, [`Error::Lost`], or [`Error::Unavailable`] if no server responds
-    /// within the connect timeout. After `Unavailable`, the update may still have taken effect.
+    /// [`Error::InvalidArgument`] if the metadata is too large, [`Error::Lost`], or
+    /// [`Error::Unavailable`] if no server responds within the connect timeout. After
+    /// `Unavailable`, the update may still have taken effect.
     ///
     /// # Cancel safety
     ///
-    /// The update is sent when you call this method, not when the future is polled. Dropping the future does not cancel it.
+    /// The update is sent when you call this method, not when the future is polled. Dropping the
+    /// future does not cancel it.
     pub fn annotate<K: Into<String>, V: Into<String>, M: IntoIterator<Item = (K, V)>>(
         &self,
         metadata: M,
@@ -395,7 +415,8 @@ impl LockGuard {
         self.update(allowed.map(|()| HoldUpdate::Annotate(metadata)))
     }
 
-    /// Posts a valid update immediately. The future waits for the response, but fails as soon as the lock is lost.
+    /// Posts a valid update immediately. The future waits for the response, but fails as soon as
+    /// the lock is lost.
     fn update(
         &self,
         update: Result<HoldUpdate, Error>,
@@ -414,19 +435,21 @@ impl LockGuard {
         }
     }
 
-    /// Lets the lock expire at the end of its current lease, as a revocation does. Use this instead of a release if some code may
-    /// still be using the lock. That code then sees the loss before another client can acquire the lock.
+    /// Lets the lock expire at the end of its current lease, as a revocation does. Use this instead
+    /// of a release if some code may still be using the lock. That code then sees the loss before
+    /// another client can acquire the lock.
     #[doc(hidden)]
     pub fn expire(&self, reason: &str) {
         let why = Revocation { by: self.handle.shared.owner.clone(), reason: reason.to_owned() };
         self.handle.send(KeeperCommand::Expire { guard: self.request, why });
     }
 
-    /// Releases an exclusive lock and marks it done for the retention period `keep` (1 s to 366 days). Current waiters, and any
-    /// acquire during that period, fail with [`Error::Done`], which carries your owner name and the lock's metadata.
+    /// Releases an exclusive lock and marks it done for the retention period `keep` (1 s to 366
+    /// days). Current waiters, and any acquire during that period, fail with [`Error::Done`], which
+    /// carries your owner name and the lock's metadata.
     ///
-    /// Use this for jobs and webhooks. A crash just before this call lets the work run again, so for payments, also use a unique
-    /// key and a fencing token in the database.
+    /// Use this for jobs and webhooks. A crash just before this call lets the work run again, so
+    /// for payments, also use a unique key and a fencing token in the database.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -440,11 +463,13 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// The same as [`release`](LockGuard::release). In addition, [`Error::InvalidArgument`] and [`Error::LimitReached`] mean that
-    /// the lock could not be marked done. The lock is then released, and the next holder runs the work again.
+    /// The same as [`release`](LockGuard::release). In addition, [`Error::InvalidArgument`] and
+    /// [`Error::LimitReached`] mean that the lock could not be marked done. The lock is then
+    /// released, and the next holder runs the work again.
     ///
-    /// The done mark waits for a pending [`annotate`](LockGuard::annotate). Under overload, or if responses are lost, that wait can
-    /// make this call fail, which a job or [`finish_within_lease`](LockGuard::finish_within_lease) reports as [`Error::MayRunAgain`].
+    /// The done mark waits for a pending [`annotate`](LockGuard::annotate). Under overload, or if
+    /// responses are lost, that wait can make this call fail, which a job or
+    /// [`finish_within_lease`](LockGuard::finish_within_lease) reports as [`Error::MayRunAgain`].
     ///
     /// # Cancel safety
     ///
@@ -453,8 +478,8 @@ impl LockGuard {
         self.finish_within(keep, None)
     }
 
-    /// Like [`finish`](LockGuard::finish), but retries through an outage until the cluster confirms the done mark or the lease
-    /// expires. On success, no client runs the work again during `keep`.
+    /// Like [`finish`](LockGuard::finish), but retries through an outage until the cluster confirms
+    /// the done mark or the lease expires. On success, no client runs the work again during `keep`.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -480,13 +505,15 @@ impl LockGuard {
         self,
         keep: Duration,
     ) -> impl Future<Output = Result<(), Error>> + Send {
-        // Wait for the rest of the lease, ignoring the maximum hold time, which limits only the work itself.
+        // Wait for the rest of the lease, ignoring the maximum hold time, which limits only the
+        // work itself.
         let left = self.cell.leased().unwrap_or_default();
         let finished = self.finish_within(keep, Some(left));
         async move { finished.await.map_err(|error| Error::MayRunAgain(Box::new(error))) }
     }
 
-    /// Marks the lock done, waiting up to `limit` for the response. `None` means the connect timeout.
+    /// Marks the lock done, waiting up to `limit` for the response. `None` means the
+    /// connect timeout.
     fn finish_within(
         self,
         keep: Duration,
@@ -503,8 +530,9 @@ impl LockGuard {
             if !matches!(finished, Err(Error::Lost(reason)) if reason != LostReason::MaxHold) {
                 return finished;
             }
-            // `Lost` is ambiguous here. The lock may have been lost before it could be marked done. Or it was marked done, but
-            // the response went missing, and the client only learned that it no longer holds the lock. Look for the done mark.
+            // `Lost` is ambiguous here. The lock may have been lost before it could be marked done.
+            // Or it was marked done, but the response went missing, and the client only learned
+            // that it no longer holds the lock. Look for the done mark.
             let (request, query) = (handle.next_request(), Query::Lock { name, token });
             match handle.ask(|reply| KeeperCommand::Read { request, query, reply }).await {
                 Ok(QueryResponse::Lock(info)) if info.holders.iter().any(|holder| holder.done) => {
@@ -528,20 +556,22 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was lost before the release took effect, or [`Error::Unavailable`] if no server responds
-    /// within the connect timeout. After `Unavailable`, the client keeps retrying in the background until the release is
-    /// confirmed or the lease expires. After the [maximum hold time](crate::LockBuilder::max_hold), this releases the lock and
-    /// then returns [`Error::Lost`].
+    /// [`Error::Lost`] if the lock was lost before the release took effect, or
+    /// [`Error::Unavailable`] if no server responds within the connect timeout. After
+    /// `Unavailable`, the client keeps retrying in the background until the release is confirmed or
+    /// the lease expires. After the [maximum hold time](crate::LockBuilder::max_hold), this
+    /// releases the lock and then returns [`Error::Lost`].
     ///
     /// # Cancel safety
     ///
-    /// The release is sent when you call this method, not when the future is polled. Dropping the future only stops waiting for
-    /// the confirmation.
+    /// The release is sent when you call this method, not when the future is polled. Dropping the
+    /// future only stops waiting for the confirmation.
     pub fn release(self) -> impl Future<Output = Result<(), Error>> + Send {
         self.end(HoldEvent::Release, Duration::ZERO, None)
     }
 
-    /// Gives up the guard with `event`, and waits for the keeper to execute the resulting action, if there is one yet.
+    /// Gives up the guard with `event`, and waits for the keeper to execute the resulting action,
+    /// if there is one yet.
     fn end(
         self,
         event: HoldEvent,
@@ -570,7 +600,8 @@ impl LockGuard {
         released.instrument(span)
     }
 
-    /// Like `check_held`, but a lock can still be released after its maximum hold time, and while a closed client keeps it.
+    /// Like `check_held`, but a lock can still be released after its maximum hold time, and while a
+    /// closed client keeps it.
     fn check_leased(&self) -> Result<(), Error> {
         self.handle.check_process()?;
         match self.cell.remaining() {

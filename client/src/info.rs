@@ -1,4 +1,5 @@
-//! Plain data types for callers: fencing tokens, lock modes, and the results of reading and listing locks.
+//! Plain data types for callers: fencing tokens, lock modes, and the results of reading and
+//! listing locks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,7 +34,8 @@ pub enum Mode {
     },
 }
 
-/// A snapshot of a lock's holders and waiters. Durations are informational: never use them to decide whether a lease has expired.
+/// A snapshot of a lock's holders and waiters. Durations are informational: never use them to
+/// decide whether a lease has expired.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -65,7 +67,8 @@ impl LockInfo {
         self.holder_count == 0 && self.queue_length == 0
     }
 
-    /// Returns the holder, or the most recent one if there are several. Returns `None` if the lock is not held or is marked done.
+    /// Returns the holder, or the most recent one if there are several. Returns `None` if the lock
+    /// is not held or is marked done.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -108,9 +111,11 @@ pub struct Holder {
     pub held: Duration,
     /// The mode in which the lock is held.
     pub mode: Mode,
-    /// The metadata from the acquire, or from the latest [`LockGuard::annotate`](crate::LockGuard::annotate).
+    /// The metadata from the acquire, or from the latest
+    /// [`LockGuard::annotate`](crate::LockGuard::annotate).
     pub metadata: BTreeMap<String, String>,
-    /// Whether the lock is [marked done](crate::LockGuard::finish). If so, `remaining` is the rest of the retention period.
+    /// Whether the lock is [marked done](crate::LockGuard::finish). If so, `remaining` is the rest
+    /// of the retention period.
     pub done: bool,
     /// Set if the lock has been revoked. The holder loses the lock after `remaining`.
     pub revocation: Option<Revocation>,
@@ -189,8 +194,8 @@ pub struct Waiter {
 pub struct LockSummary {
     /// The lock name.
     pub name: String,
-    /// The owner name of the holder, or `None` if the lock only has waiters. With several holders, this is the one whose lease
-    /// expires last.
+    /// The owner name of the holder, or `None` if the lock only has waiters. With several holders,
+    /// this is the one whose lease expires last.
     pub owner: Option<String>,
     /// That holder's fencing token.
     pub token: Option<FencingToken>,
@@ -202,7 +207,8 @@ pub struct LockSummary {
     pub holder_count: u32,
     /// The number of waiters.
     pub queue_length: u32,
-    /// Whether the lock is [marked done](crate::LockGuard::finish). If so, `remaining` is the rest of the retention period.
+    /// Whether the lock is [marked done](crate::LockGuard::finish). If so, `remaining` is the rest
+    /// of the retention period.
     pub done: bool,
 }
 
@@ -236,7 +242,8 @@ pub struct LockPage {
 pub(crate) struct LockContention {
     /// The name that could not be granted.
     pub name: String,
-    /// The owner name of the holder whose lease expires last. If the lock has no holder, the owner name of the first waiter.
+    /// The owner name of the holder whose lease expires last. If the lock has no holder, the owner
+    /// name of the first waiter.
     pub owner: String,
     pub token: Option<FencingToken>,
     /// The time remaining on that holder's lease, or `None` if the lock has no holder.

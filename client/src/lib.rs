@@ -1,10 +1,12 @@
-//! The Rust client for RaftLock: distributed locks with automatic lease renewal, failover, loss detection and release on drop.
+//! The Rust client for RaftLock: distributed locks with automatic lease renewal, failover, loss
+//! detection and release on drop.
 //!
-//! Every lock is a lease. [`LockGuard::lost`] resolves before the cluster can grant the lock to another client, even without a
-//! network connection. A paused process (SIGSTOP, a suspended virtual machine, heavy swapping) cannot react, though, and may
-//! resume after its lease has expired. To guard against that, send the fencing token, [`LockGuard::token`], with every write, and
-//! have the protected resource reject tokens lower than the highest it has seen. Fencing tokens increase with every grant, across
-//! the whole cluster.
+//! Every lock is a lease. [`LockGuard::lost`] resolves before the cluster can grant the lock to
+//! another client, even without a network connection. A paused process (SIGSTOP, a suspended
+//! virtual machine, heavy swapping) cannot react, though, and may resume after its lease has
+//! expired. To guard against that, send the fencing token, [`LockGuard::token`], with every write,
+//! and have the protected resource reject tokens lower than the highest it has seen. Fencing tokens
+//! increase with every grant, across the whole cluster.
 //!
 //! ```
 //! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -33,32 +35,38 @@
 //!
 //! # Behavior
 //!
-//! - **Renewal**: the client renews leases every third of the TTL on a dedicated thread, so a blocked runtime does not lose
-//!   locks. See `docs/guarantees.md#outage-tolerance` for how long a lock survives without a quorum.
-//! - **Failover**: list all servers, or use a DNS name that resolves to all of them. While the client holds a lock, it fails over
-//!   to the next server immediately. Waiters keep their queue position, and retrying after a lost response never creates a second
-//!   holder.
-//! - **Release**: call [`LockGuard::release`] or drop the guard, on any thread. The client retries the release until the cluster
-//!   confirms it or the lease expires.
-//! - **Not reentrant**: acquiring a lock that this client already holds waits like any other request. A shared lock cannot be
-//!   upgraded to an exclusive one.
-//! - **Hold time**: the TTL does not limit how long a live process holds a lock. [`LockBuilder::max_hold`] does.
-//! - **Observability**: the client logs through `tracing`, and reports lock events to [`ClientBuilder::on_event`].
-//! - **Runtime-agnostic**: the futures do not depend on tokio. Even `futures::executor::block_on` works. The client's thread calls
-//!   their wakers, so a waker must not block.
+//! - **Renewal**: the client renews leases every third of the TTL on a dedicated thread, so a
+//!   blocked runtime does not lose locks. See `docs/guarantees.md#outage-tolerance` for how long a
+//!   lock survives without a quorum.
+//! - **Failover**: list all servers, or use a DNS name that resolves to all of them. While the
+//!   client holds a lock, it fails over to the next server immediately. Waiters keep their queue
+//!   position, and retrying after a lost response never creates a second holder.
+//! - **Release**: call [`LockGuard::release`] or drop the guard, on any thread. The client retries
+//!   the release until the cluster confirms it or the lease expires.
+//! - **Not reentrant**: acquiring a lock that this client already holds waits like any other
+//!   request. A shared lock cannot be upgraded to an exclusive one.
+//! - **Hold time**: the TTL does not limit how long a live process holds a lock.
+//!   [`LockBuilder::max_hold`] does.
+//! - **Observability**: the client logs through `tracing`, and reports lock events to
+//!   [`ClientBuilder::on_event`].
+//! - **Runtime-agnostic**: the futures do not depend on tokio. Even `futures::executor::block_on`
+//!   works. The client's thread calls their wakers, so a waker must not block.
 //!
-//! See `docs/concepts.md` and `docs/guarantees.md` in the repository for the model and its assumptions.
+//! See `docs/concepts.md` and `docs/guarantees.md` in the repository for the model and its
+//! assumptions.
 //!
 //! # Testing
 //!
-//! The `raftlock-testing` crate provides a stub client for unit tests, and an in-process cluster whose servers a test can kill.
-//! Add the crate to `[dev-dependencies]`, from the same source as this crate. To inject errors, mock [`Locker`].
+//! The `raftlock-testing` crate provides a stub client for unit tests, and an in-process cluster
+//! whose servers a test can kill. Add the crate to `[dev-dependencies]`, from the same source as
+//! this crate. To inject errors, mock [`Locker`].
 //!
-//! The examples in this documentation run against such a cluster: `cluster` is the test cluster, and
-//! `client` is a [`Client`] connected to it.
+//! The examples in this documentation run against such a cluster: `cluster` is the test cluster,
+//! and `client` is a [`Client`] connected to it.
 
-// The files in this directory are the API. They send commands to `keeper/`, which runs on a background thread, drives the state
-// machines in `session/`, and reaches the servers through `net/`. ARCHITECTURE.md lists the layers.
+// The files in this directory are the API. They send commands to `keeper/`, which runs on a
+// background thread, drives the state machines in `session/`, and reaches the servers through
+// `net/`. ARCHITECTURE.md lists the layers.
 
 #![warn(missing_docs)]
 

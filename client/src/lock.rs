@@ -29,7 +29,8 @@ use crate::session::tickets::AcquireId;
 use crate::sigterm;
 use stop::unless_stopped;
 
-/// A lock request that has not been sent yet. Await it, or call [`try_acquire`](LockBuilder::try_acquire).
+/// A lock request that has not been sent yet. Await it, or call
+/// [`try_acquire`](LockBuilder::try_acquire).
 ///
 /// ```
 /// # use std::time::Duration;
@@ -41,9 +42,10 @@ use stop::unless_stopped;
 /// # Ok(()) }
 /// ```
 ///
-/// By default, the request waits until the lock is granted, even through outages. It fails after the connect timeout only if the
-/// client has never reached a server. A timeout set with [`wait`](LockBuilder::wait) includes the time needed to reach a server.
-/// Waiters are served in FIFO order and keep their queue position across a failover.
+/// By default, the request waits until the lock is granted, even through outages. It fails after
+/// the connect timeout only if the client has never reached a server. A timeout set with
+/// [`wait`](LockBuilder::wait) includes the time needed to reach a server. Waiters are served in
+/// FIFO order and keep their queue position across a failover.
 ///
 /// If the cluster rate-limits the client, the request waits its turn.
 ///
@@ -52,14 +54,16 @@ use stop::unless_stopped;
 /// - [`Error::WaitTimeout`] if the lock is not granted within the wait timeout.
 /// - [`Error::Done`] if the lock is [marked done](LockGuard::finish).
 /// - [`Error::Unavailable`] if no server responds within the wait timeout or the connect timeout.
-/// - [`Error::Lost`] if the lock was granted, but the future was not polled again until both the lease and the wait timeout had
-///   expired.
-/// - [`Error::InvalidArgument`], [`Error::QueueFull`], [`Error::LimitReached`] or [`Error::Closed`].
+/// - [`Error::Lost`] if the lock was granted, but the future was not polled again until both the
+///   lease and the wait timeout had expired.
+/// - [`Error::InvalidArgument`], [`Error::QueueFull`], [`Error::LimitReached`] or
+///   [`Error::Closed`].
 ///
 /// # Cancel safety
 ///
-/// Dropping the future cancels the request in the cluster. A queued request leaves the queue, and a lock that was just granted is
-/// released. A future that is kept but no longer polled is still granted its lock, which is then renewed.
+/// Dropping the future cancels the request in the cluster. A queued request leaves the queue, and a
+/// lock that was just granted is released. A future that is kept but no longer polled is still
+/// granted its lock, which is then renewed.
 #[derive(Clone)]
 #[must_use = "the lock is not acquired until you await this"]
 pub struct LockBuilder {
@@ -76,37 +80,44 @@ impl LockBuilder {
         LockBuilder { handle, wanted, stop: None }
     }
 
-    /// Sets the TTL, from 1 s to 24 h: how long the lock stays held after its holder crashes. A longer TTL survives longer outages
-    /// (`docs/guarantees.md#outage-tolerance`). Defaults to the client's [`default_ttl`](crate::ClientBuilder::default_ttl).
+    /// Sets the TTL, from 1 s to 24 h: how long the lock stays held after its holder crashes. A
+    /// longer TTL survives longer outages (`docs/guarantees.md#outage-tolerance`). Defaults to the
+    /// client's [`default_ttl`](crate::ClientBuilder::default_ttl).
     pub fn ttl(mut self, ttl: Duration) -> LockBuilder {
         self.wanted.terms.ttl = ttl;
         self
     }
 
-    /// Sets the lock delay, from 0 to 60 s: how long the cluster waits after the lock is lost before granting it to another
-    /// client. The delay lets in-flight requests drain when the protected service, such as a payment provider, does not check
-    /// fencing tokens. It does not apply after a normal release. Default: 0.
+    /// Sets the lock delay, from 0 to 60 s: how long the cluster waits after the lock is lost
+    /// before granting it to another client. The delay lets in-flight requests drain when the
+    /// protected service, such as a payment provider, does not check fencing tokens. It does not
+    /// apply after a normal release. Default: 0.
     ///
     /// A crashed holder blocks the lock for the TTL plus the lock delay.
     ///
-    /// The delay also applies if you drop the future of `with_lock`, `once` or `every` while its work is running, or that of
-    /// [`LockGuard::run`] and then the guard. It does not apply if you drop the future of `lead`.
+    /// The delay also applies if you drop the future of `with_lock`, `once` or `every` while its
+    /// work is running, or that of [`LockGuard::run`] and then the guard. It does not apply if you
+    /// drop the future of `lead`.
     pub fn lock_delay(mut self, lock_delay: Duration) -> LockBuilder {
         self.wanted.terms.lock_delay = lock_delay;
         self
     }
 
-    /// Sets the maximum hold time, counted from the grant, so that a forgotten guard or hung work cannot hold the lock forever.
-    /// Defaults to the client's [`default_max_hold`](crate::ClientBuilder::default_max_hold); `Duration::MAX` means unlimited.
+    /// Sets the maximum hold time, counted from the grant, so that a forgotten guard or hung work
+    /// cannot hold the lock forever. Defaults to the client's
+    /// [`default_max_hold`](crate::ClientBuilder::default_max_hold); `Duration::MAX`
+    /// means unlimited.
     ///
-    /// At the limit, the guard reports [`LostReason::MaxHold`] and renewals stop. Other clients cannot acquire the lock until you
-    /// release or drop the guard, or the lease expires. A lock with a [lock delay](LockBuilder::lock_delay) always stays held
-    /// until the lease expires. [`LockGuard::extend`] lengthens the lease, but does not move the limit.
+    /// At the limit, the guard reports [`LostReason::MaxHold`] and renewals stop. Other clients
+    /// cannot acquire the lock until you release or drop the guard, or the lease expires. A lock
+    /// with a [lock delay](LockBuilder::lock_delay) always stays held until the lease expires.
+    /// [`LockGuard::extend`] lengthens the lease, but does not move the limit.
     ///
-    /// `with_lock`, `once`, `every` and `lead` drop their work at the limit. Tasks spawned by that work may still be running, so
-    /// these methods let the lease expire instead of releasing the lock. `lead` then rejoins the queue. The others fail with
-    /// [`Error::Lost`], without marking the lock done. If you use [`LockGuard::run`], dropping the guard does release the lock,
-    /// so stop any spawned tasks first.
+    /// `with_lock`, `once`, `every` and `lead` drop their work at the limit. Tasks spawned by that
+    /// work may still be running, so these methods let the lease expire instead of releasing the
+    /// lock. `lead` then rejoins the queue. The others fail with [`Error::Lost`], without marking
+    /// the lock done. If you use [`LockGuard::run`], dropping the guard does release the lock, so
+    /// stop any spawned tasks first.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -123,15 +134,17 @@ impl LockBuilder {
         self
     }
 
-    /// Sets the wait timeout. With zero, the request fails instead of queuing. While connected to a server, the client waits up
-    /// to 0.5 s longer for the cluster's response, so that the error can identify the holder.
+    /// Sets the wait timeout. With zero, the request fails instead of queuing. While connected to a
+    /// server, the client waits up to 0.5 s longer for the cluster's response, so that the error
+    /// can identify the holder.
     pub fn wait(mut self, wait: Duration) -> LockBuilder {
         self.wanted.wait = Some(wait);
         self
     }
 
-    /// Fails the acquire with [`Error::Stopped`] when `stop` is canceled. A lock that has already been granted stays held, so the
-    /// holder can finish gracefully. One signal can thus stop an election candidate, whether it is leading or still waiting:
+    /// Fails the acquire with [`Error::Stopped`] when `stop` is canceled. A lock that has already
+    /// been granted stays held, so the holder can finish gracefully. One signal can thus stop an
+    /// election candidate, whether it is leading or still waiting:
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -153,29 +166,30 @@ impl LockBuilder {
         self
     }
 
-    /// Adds a metadata entry, as reported by [`Client::get`](crate::Client::get). Keys and values may total at most 4 KiB.
+    /// Adds a metadata entry, as reported by [`Client::get`](crate::Client::get). Keys and values
+    /// may total at most 4 KiB.
     pub fn metadata(mut self, key: impl Into<String>, value: impl Into<String>) -> LockBuilder {
         Arc::make_mut(&mut self.wanted.lock).metadata.insert(key.into(), value.into());
         self
     }
 
-    /// Requests a shared (read) lock, which other shared holders can hold concurrently. A waiting exclusive request is served
-    /// before later shared requests, so writers do not starve.
+    /// Requests a shared (read) lock, which other shared holders can hold concurrently. A waiting
+    /// exclusive request is served before later shared requests, so writers do not starve.
     pub fn shared(mut self) -> LockBuilder {
         Arc::make_mut(&mut self.wanted.lock).mode = Mode::Shared;
         self
     }
 
-    /// Uses the lock as a semaphore, acquiring `permits` out of `capacity`. The request is granted once its permits plus those
-    /// already held fit within `capacity`. Clients may specify different capacities, so you can change the capacity during a
-    /// rolling deployment.
+    /// Uses the lock as a semaphore, acquiring `permits` out of `capacity`. The request is granted
+    /// once its permits plus those already held fit within `capacity`. Clients may specify
+    /// different capacities, so you can change the capacity during a rolling deployment.
     pub fn permits(mut self, permits: u32, capacity: u32) -> LockBuilder {
         Arc::make_mut(&mut self.wanted.lock).mode = Mode::Permits { permits, capacity };
         self
     }
 
-    /// Enables or disables automatic renewal. With `false`, the lock is lost when its TTL expires, even if the holder is alive,
-    /// unless you call [`LockGuard::extend`]. Default: `true`.
+    /// Enables or disables automatic renewal. With `false`, the lock is lost when its TTL expires,
+    /// even if the holder is alive, unless you call [`LockGuard::extend`]. Default: `true`.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -191,9 +205,9 @@ impl LockBuilder {
         self
     }
 
-    /// Makes the request one run of a periodic job. The run started `elapsed` ago, and clones of this builder keep that start
-    /// time. If the run is due, it gets the lock even if the last run left it [marked done](LockGuard::finish). Otherwise the
-    /// request fails with [`Error::Done`].
+    /// Makes the request one run of a periodic job. The run started `elapsed` ago, and clones of
+    /// this builder keep that start time. If the run is due, it gets the lock even if the last run
+    /// left it [marked done](LockGuard::finish). Otherwise the request fails with [`Error::Done`].
     ///
     /// Prefer [`every`](LockBuilder::every), unless you need to finish the guard yourself:
     ///
@@ -209,16 +223,17 @@ impl LockBuilder {
     /// # Ok(()) }
     /// ```
     ///
-    /// The request fails with [`Error::InvalidArgument`] if the schedule is out of range, or if the request has several lock names
-    /// or uses `shared` or `permits`.
+    /// The request fails with [`Error::InvalidArgument`] if the schedule is out of range, or if the
+    /// request has several lock names or uses `shared` or `permits`.
     pub fn scheduled(self, schedule: impl Into<Schedule>, elapsed: Duration) -> LockBuilder {
         let run = RunStart::new(schedule.into(), elapsed, self.handle.shared.clock.clone());
         self.for_run(Arc::new(run))
     }
 
-    /// Declares that you will mark the lock done with [`LockGuard::finish`]. If the cluster has no room for another done mark, the
-    /// request then fails with [`Error::LimitReached`], before you do work that other hosts would repeat. No room is reserved.
-    /// `once`, `every` and [`scheduled`](LockBuilder::scheduled) imply this.
+    /// Declares that you will mark the lock done with [`LockGuard::finish`]. If the cluster has no
+    /// room for another done mark, the request then fails with [`Error::LimitReached`], before you
+    /// do work that other hosts would repeat. No room is reserved. `once`, `every` and
+    /// [`scheduled`](LockBuilder::scheduled) imply this.
     pub fn marks_done(mut self) -> LockBuilder {
         Arc::make_mut(&mut self.wanted.lock).marks_done = true;
         self
@@ -229,13 +244,15 @@ impl LockBuilder {
         self.marks_done()
     }
 
-    /// Acquires the lock if it is available and has no waiters, or returns `None`. Never queues, and ignores
-    /// [`wait`](LockBuilder::wait).
+    /// Acquires the lock if it is available and has no waiters, or returns `None`. Never queues,
+    /// and ignores [`wait`](LockBuilder::wait).
     ///
-    /// Bind the result to a variable: `try_acquire().await?;` releases the lock immediately, without a compiler warning.
+    /// Bind the result to a variable: `try_acquire().await?;` releases the lock immediately,
+    /// without a compiler warning.
     ///
-    /// After [SIGTERM](crate::stop_on_sigterm), this returns `None` even if the lock is free. To tell the two cases apart, use
-    /// [`try_acquire_or_stop`](LockBuilder::try_acquire_or_stop). Only that method honors [`until`](LockBuilder::until).
+    /// After [SIGTERM](crate::stop_on_sigterm), this returns `None` even if the lock is free. To
+    /// tell the two cases apart, use [`try_acquire_or_stop`](LockBuilder::try_acquire_or_stop).
+    /// Only that method honors [`until`](LockBuilder::until).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -248,8 +265,9 @@ impl LockBuilder {
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if no server responds within the connect timeout, in which case the request is canceled. Otherwise
-    /// the same as awaiting the builder, except for [`Error::WaitTimeout`].
+    /// [`Error::Unavailable`] if no server responds within the connect timeout, in which case the
+    /// request is canceled. Otherwise the same as awaiting the builder, except for
+    /// [`Error::WaitTimeout`].
     pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
         match self.wait(Duration::ZERO).acquire_now().await {
             Ok(guard) => Ok(Some(guard)),
@@ -258,19 +276,22 @@ impl LockBuilder {
         }
     }
 
-    /// Runs a leader election: acquires the lock and runs `work` as the leader. If the lock is lost, waits for it again and
-    /// starts a new clone of `work`. When `work` returns, releases the lock and returns the result.
+    /// Runs a leader election: acquires the lock and runs `work` as the leader. If the lock is
+    /// lost, waits for it again and starts a new clone of `work`. When `work` returns, releases the
+    /// lock and returns the result.
     ///
-    /// If the lock is lost, `work` is dropped before the cluster can grant the lock to another client. A paused process cannot do
-    /// that in time, so send the fencing token, [`LockGuard::token`], with the leader's writes. Tasks spawned by `work` keep
-    /// running after the lock is lost; see [`LockGuard::run`]. `lead` does not wait for a [`LockGuard::run_blocking`] thread either,
-    /// so that thread can overlap with the next term.
+    /// If the lock is lost, `work` is dropped before the cluster can grant the lock to another
+    /// client. A paused process cannot do that in time, so send the fencing token,
+    /// [`LockGuard::token`], with the leader's writes. Tasks spawned by `work` keep running after
+    /// the lock is lost; see [`LockGuard::run`]. `lead` does not wait for a
+    /// [`LockGuard::run_blocking`] thread either, so that thread can overlap with the next term.
     ///
-    /// The client logs each lost lock through `tracing` at WARN level. A revoked leader keeps leading until its lease expires;
-    /// use [`LockGuard::revoked`] to step down earlier.
+    /// The client logs each lost lock through `tracing` at WARN level. A revoked leader keeps
+    /// leading until its lease expires; use [`LockGuard::revoked`] to step down earlier.
     ///
-    /// While a quota, the lock table, the lock's queue or the Raft leader's disk is full, the candidate retries about once a
-    /// second and logs the error once a minute. It returns the error only when its [`wait`](LockBuilder::wait) timeout expires.
+    /// While a quota, the lock table, the lock's queue or the Raft leader's disk is full, the
+    /// candidate retries about once a second and logs the error once a minute. It returns the error
+    /// only when its [`wait`](LockBuilder::wait) timeout expires.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -286,7 +307,8 @@ impl LockBuilder {
     ///
     /// # Errors
     ///
-    /// The same as awaiting the builder, except for [`Error::Lost`]. On error, `work` is not started.
+    /// The same as awaiting the builder, except for [`Error::Lost`]. On error, `work` is
+    /// not started.
     ///
     /// # Cancel safety
     ///
@@ -304,7 +326,8 @@ impl LockBuilder {
                 Ok(guard) => {
                     let guard = guard.for_aborted_work();
                     let output = guard.run_callback(work.clone()).await;
-                    // The next candidate takes over once the release is sent. An error only means that it was not confirmed.
+                    // The next candidate takes over once the release is sent. An error only means
+                    // that it was not confirmed.
                     let _ = guard.release_after_callback().await;
                     output
                 }
@@ -317,7 +340,8 @@ impl LockBuilder {
         }
     }
 
-    /// Like [`Client::with_lock`](crate::Client::with_lock), but with this builder's options, such as a TTL or metadata.
+    /// Like [`Client::with_lock`](crate::Client::with_lock), but with this builder's options, such
+    /// as a TTL or metadata.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -346,7 +370,8 @@ impl LockBuilder {
         }
     }
 
-    /// Like [`Client::once`](crate::Client::once), but with this builder's options, such as a TTL or metadata.
+    /// Like [`Client::once`](crate::Client::once), but with this builder's options, such as a TTL
+    /// or metadata.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -365,8 +390,8 @@ impl LockBuilder {
     ///
     /// # Errors
     ///
-    /// The same as [`Client::once`](crate::Client::once). Also returns [`Error::InvalidArgument`], without running `work`, if the
-    /// request has several lock names or uses `shared` or `permits`.
+    /// The same as [`Client::once`](crate::Client::once). Also returns [`Error::InvalidArgument`],
+    /// without running `work`, if the request has several lock names or uses `shared` or `permits`.
     pub async fn once<T, E: From<Error>>(
         self,
         keep: Duration,
@@ -384,7 +409,8 @@ impl LockBuilder {
         Ok(Some(output))
     }
 
-    /// Like [`Client::every`](crate::Client::every), but with this builder's options, such as a TTL or metadata.
+    /// Like [`Client::every`](crate::Client::every), but with this builder's options, such as a TTL
+    /// or metadata.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -413,8 +439,9 @@ impl LockBuilder {
         let guard = match self.for_run(run.clone()).acquire_job().await? {
             Ok(guard) => guard,
             Err(done) => {
-                // Skipping is routine when another host has just run the job. But a run that is over half a period old probably
-                // belongs to the previous period. The current period may then get no run at all, so warn.
+                // Skipping is routine when another host has just run the job. But a run that is
+                // over half a period old probably belongs to the previous period. The current
+                // period may then get no run at all, so warn.
                 if let Some(last_run) = done.last_run.filter(|&ago| ago > run.schedule.period() / 2)
                 {
                     let (name, owner, last_run) =
@@ -433,7 +460,8 @@ impl LockBuilder {
         Ok(Some(output))
     }
 
-    /// Acquires a job's lock. If the lock is marked done, emits a `Skipped` event and returns the done mark instead.
+    /// Acquires a job's lock. If the lock is marked done, emits a `Skipped` event and returns the
+    /// done mark instead.
     async fn acquire_job(self) -> Result<Result<LockGuard, Box<Done>>, Error> {
         let handle = self.handle.clone();
         match self.await {
@@ -466,7 +494,8 @@ impl LockBuilder {
         if kind == LeaseUse::Shared {
             self.handle.warn_of_short_ttl(terms.ttl);
         }
-        // A lock with a maximum hold time needs its own session, so that its renewals can stop without affecting other locks.
+        // A lock with a maximum hold time needs its own session, so that its renewals can stop
+        // without affecting other locks.
         let kind = if kind == LeaseUse::Shared && lock.max_hold.is_some() {
             LeaseUse::Private
         } else {
@@ -481,7 +510,8 @@ impl LockBuilder {
         Ok(AcquireRequest { lock, terms, kind, wait })
     }
 
-    /// Acquires the lock, just like awaiting the builder. Use this where a `Future` is required, such as in [`tokio::spawn`]:
+    /// Acquires the lock, just like awaiting the builder. Use this where a `Future` is required,
+    /// such as in [`tokio::spawn`]:
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -500,9 +530,10 @@ impl LockBuilder {
         Either::Right(Box::pin(unless_stopped(stop, acquiring)))
     }
 
-    /// Returns the future that acquires the lock, which sends nothing until polled. An application may have thousands of these
-    /// futures, so they must be small. That is why this is one `async` block: an outer block that captured and awaited an inner
-    /// future would reserve space for it twice.
+    /// Returns the future that acquires the lock, which sends nothing until polled. An application
+    /// may have thousands of these futures, so they must be small. That is why this is one `async`
+    /// block: an outer block that captured and awaited an inner future would reserve space for
+    /// it twice.
     fn acquire_now(self) -> impl Future<Output = Result<LockGuard, Error>> + Send {
         let name = self.wanted.lock.names.first().map(String::as_str);
         let span = tracing::info_span!(
@@ -524,7 +555,8 @@ impl LockBuilder {
                 let acquired = handle
                     .ask(|reply| KeeperCommand::Acquire { request, wanted: asked, reply })
                     .await;
-                // There is no await between here and creating the guard, so cancellation cannot leak a granted lock.
+                // There is no await between here and creating the guard, so cancellation cannot
+                // leak a granted lock.
                 pending.is_pending = false;
                 let Acquired { cell, attempts, endpoint } = acquired?;
                 // If the acquire's span is disabled, the current span is the caller's.
@@ -535,14 +567,16 @@ impl LockBuilder {
                         .record("endpoint", &*endpoint);
                 }
                 let guard = LockGuard::new(cell.clone(), request, handle.clone());
-                // The lock may already be lost if the caller polls late, after a blocked runtime or a suspended machine.
+                // The lock may already be lost if the caller polls late, after a blocked runtime or
+                // a suspended machine.
                 match cell.check() {
                     Ok(()) => return Ok(guard),
-                    // Do not retry: a very short maximum hold time could elapse before this check on every attempt.
+                    // Do not retry: a very short maximum hold time could elapse before this check
+                    // on every attempt.
                     Err(lost @ LostReason::MaxHold) => return Err(lost.into()),
                     Err(lost) if wanted.wait == Some(Duration::ZERO) => return Err(lost.into()),
-                    // The caller is willing to wait, so retry. Dropping the guard releases the lock if the cluster still holds
-                    // it.
+                    // The caller is willing to wait, so retry. Dropping the guard releases the lock
+                    // if the cluster still holds it.
                     Err(_) => {}
                 }
                 wanted.wait = wait_end.map(|end| end.saturating_duration_since(Instant::now()));
@@ -598,7 +632,8 @@ impl Drop for PendingAcquire<'_> {
 mod tests {
     use crate::Client;
 
-    // An application may have thousands of pending acquires, so each future should fit in four 64-byte cache lines.
+    // An application may have thousands of pending acquires, so each future should fit in four
+    // 64-byte cache lines.
     #[tokio::test]
     async fn the_acquire_future_is_small() {
         let client = Client::builder().endpoints("localhost:1").lazy().expect("a good endpoint");

@@ -1,5 +1,5 @@
-//! Support for mocking the client in application tests: a trait, and constructors for errors that normally only the client
-//! creates.
+//! Support for mocking the client in application tests: a trait, and constructors for errors that
+//! normally only the client creates.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -20,11 +20,12 @@ use crate::info::{FencingToken, LockContention};
 /// ```
 pub type LockerFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 
-/// The basic operations of a [`Client`], as a trait that your tests can mock. Accept a `&dyn Locker` where a test must inject
-/// errors. A mock cannot construct a [`LockGuard`]. To return one, delegate to `raftlock_testing::Stub`, which also implements
-/// this trait.
+/// The basic operations of a [`Client`], as a trait that your tests can mock. Accept a
+/// `&dyn Locker` where a test must inject errors. A mock cannot construct a [`LockGuard`]. To
+/// return one, delegate to `raftlock_testing::Stub`, which also implements this trait.
 ///
-/// Code that needs more operations, such as `once` or per-lock options, can accept a `Client`. Test it with `Stub::client`.
+/// Code that needs more operations, such as `once` or per-lock options, can accept a `Client`. Test
+/// it with `Stub::client`.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -52,8 +53,8 @@ pub type LockerFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + S
 /// # }
 /// ```
 pub trait Locker: Send + Sync {
-    /// Acquires an exclusive lock with the client's defaults. Without `wait`, waits until the lock is granted. See
-    /// [`Client::lock`].
+    /// Acquires an exclusive lock with the client's defaults. Without `wait`, waits until the lock
+    /// is granted. See [`Client::lock`].
     fn acquire(&self, name: &str, wait: Option<Duration>) -> LockerFuture<'_, LockGuard>;
 
     /// See [`Client::holds`].
@@ -82,7 +83,8 @@ impl Error {
         )))
     }
 
-    /// Creates an [`Error::Done`] for a done mark that `owner` set and that expires after `remaining`.
+    /// Creates an [`Error::Done`] for a done mark that `owner` set and that expires after
+    /// `remaining`.
     pub fn done(name: &str, owner: &str, remaining: Duration) -> Error {
         let (name, owner, metadata) = (name.to_owned(), owner.to_owned(), BTreeMap::new());
         Error::Done(Box::new(Done {

@@ -1,4 +1,5 @@
-//! The schedule of a periodic job, and the start of one run. The cluster decides whether a run is due.
+//! The schedule of a periodic job, and the start of one run. The cluster decides whether a run
+//! is due.
 
 use std::fmt;
 use std::time::Duration;
@@ -28,9 +29,9 @@ impl Schedule {
         Schedule { period, min_gap: None }
     }
 
-    /// Sets the minimum time between the starts of two successful runs, which must be at least 1 ms and less than the period.
-    /// Lower it if your timer adds a random delay, or a punctual run that follows a delayed run may be skipped. Default: five
-    /// sixths of the period.
+    /// Sets the minimum time between the starts of two successful runs, which must be at least 1 ms
+    /// and less than the period. Lower it if your timer adds a random delay, or a punctual run that
+    /// follows a delayed run may be skipped. Default: five sixths of the period.
     #[doc(alias = "lockAtLeastFor")]
     #[must_use = "this returns a new schedule"]
     pub const fn min_gap(self, gap: Duration) -> Schedule {
@@ -44,14 +45,15 @@ impl Schedule {
 
     /// Returns the minimum gap that was set, or the default.
     pub fn gap(&self) -> Duration {
-        // The default lets a run start up to a sixth of the period early. For periods above 6 hours, that is more than the hour
-        // by which a daylight saving change can move a run.
+        // The default lets a run start up to a sixth of the period early. For periods above 6
+        // hours, that is more than the hour by which a daylight saving change can move a run.
         self.min_gap.unwrap_or(self.period / 6 * 5)
     }
 
-    /// Returns how long to keep the lock marked done after a run that started `elapsed` ago. This is the rest of the minimum gap,
-    /// but at least a twelfth of the period and at least 1 s. Without that lower bound, a run that outlasts the gap would leave
-    /// no mark, and a host whose request for the same period arrives late would run the job again.
+    /// Returns how long to keep the lock marked done after a run that started `elapsed` ago. This
+    /// is the rest of the minimum gap, but at least a twelfth of the period and at least 1 s.
+    /// Without that lower bound, a run that outlasts the gap would leave no mark, and a host whose
+    /// request for the same period arrives late would run the job again.
     pub fn keep(&self, elapsed: Duration) -> Duration {
         self.gap().saturating_sub(elapsed).max(self.period / 12).max(KEEP_MIN)
     }
@@ -63,13 +65,14 @@ impl From<Duration> for Schedule {
     }
 }
 
-/// When one run of a periodic job started. The client sends the run's age, and the cluster subtracts it from the leader's wall
-/// clock time. The age must therefore include any time for which this machine was suspended, which the lease clock does.
+/// When one run of a periodic job started. The client sends the run's age, and the cluster
+/// subtracts it from the leader's wall clock time. The age must therefore include any time for
+/// which this machine was suspended, which the lease clock does.
 pub(crate) struct RunStart {
     pub schedule: Schedule,
     clock: LeaseClock,
-    /// A reading of `clock`, taken when the run was `age` old. The start is not stored directly, because it may predate the
-    /// clock's zero.
+    /// A reading of `clock`, taken when the run was `age` old. The start is not stored directly,
+    /// because it may predate the clock's zero.
     measured: Duration,
     age: Duration,
 }

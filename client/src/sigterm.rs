@@ -6,8 +6,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
 
-/// A second signal within this time is ignored as a duplicate, because tools that stop a process group often signal each process
-/// twice.
+/// A second signal within this time is ignored as a duplicate, because tools that stop a process
+/// group often signal each process twice.
 #[cfg(unix)]
 const DUPLICATE_SIGNAL_WINDOW: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -21,7 +21,8 @@ pub(crate) fn is_handled() -> bool {
     STOP.get().is_some()
 }
 
-/// Marks `work` as running under a lock. After SIGTERM, the process waits for such work to complete.
+/// Marks `work` as running under a lock. After SIGTERM, the process waits for such work
+/// to complete.
 pub(crate) fn under_lock<F: Future>(work: F) -> impl Future<Output = F::Output> {
     UNDER_LOCK.scope((), work)
 }
@@ -30,28 +31,36 @@ pub(crate) fn blocking_under_lock<T>(work: impl FnOnce() -> T) -> T {
     UNDER_LOCK.sync_scope((), work)
 }
 
-/// Returns the SIGTERM cancellation token if the caller is running under a lock. No locks are acquired after the signal, so a
-/// nested acquire must be canceled, or it would wait forever while holding the outer lock.
+/// Returns the SIGTERM cancellation token if the caller is running under a lock. No locks are
+/// acquired after the signal, so a nested acquire must be canceled, or it would wait forever while
+/// holding the outer lock.
 pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
     let stop = STOP.get()?.as_ref().ok()?;
     UNDER_LOCK.try_with(|()| stop.clone()).ok()
 }
 
-/// Enables graceful shutdown on SIGTERM, which systemd and Kubernetes send to stop or update a service. Without this, SIGTERM
-/// terminates the process immediately, and its locks stay held until their leases expire.
+/// Enables graceful shutdown on SIGTERM, which systemd and Kubernetes send to stop or update a
+/// service. Without this, SIGTERM terminates the process immediately, and its locks stay held until
+/// their leases expire.
 ///
 /// When the signal arrives:
 ///
-/// - The returned cancellation token fires. **Work that runs indefinitely, such as a leader's, must observe it.**
-/// - Clients in this process stop acquiring locks, as if every lock were held elsewhere. `try_acquire` returns `None`, whereas
-///   [`try_acquire_or_stop`](crate::LockBuilder::try_acquire_or_stop) fails with [`Error::Stopped`].
-/// - Inside the work passed to `lead`, `once`, `every`, `with_lock` or `run`, waiting for another lock fails with
-///   [`Error::Stopped`]. All other acquires keep waiting, even in tasks spawned by that work. Work that awaits such a task would
-///   never finish, so pass the cancellation token to that acquire's [`until`](crate::LockBuilder::until).
-/// - Each lock stays held until its work completes or is dropped, and is then released immediately. During an outage, `once` and
-///   `every` keep trying to set their done mark until the lease expires.
-/// - Once the last lock is released, the signal terminates the process, so do your cleanup inside the work. A second SIGTERM,
-///   more than a second after the first, terminates the process immediately.
+/// - The returned cancellation token fires. **Work that runs indefinitely, such as a leader's, must
+///   observe it.**
+/// - Clients in this process stop acquiring locks, as if every lock were held elsewhere.
+///   `try_acquire` returns `None`, whereas
+///   [`try_acquire_or_stop`](crate::LockBuilder::try_acquire_or_stop) fails with
+///   [`Error::Stopped`].
+/// - Inside the work passed to `lead`, `once`, `every`, `with_lock` or `run`, waiting for another
+///   lock fails with [`Error::Stopped`]. All other acquires keep waiting, even in tasks spawned by
+///   that work. Work that awaits such a task would never finish, so pass the cancellation token to
+///   that acquire's [`until`](crate::LockBuilder::until).
+/// - Each lock stays held until its work completes or is dropped, and is then released immediately.
+///   During an outage, `once` and `every` keep trying to set their done mark until the
+///   lease expires.
+/// - Once the last lock is released, the signal terminates the process, so do your cleanup inside
+///   the work. A second SIGTERM, more than a second after the first, terminates the process
+///   immediately.
 ///
 /// ```standalone_crate
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -67,9 +76,9 @@ pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
 /// # }
 /// ```
 ///
-/// Call this once, before acquiring any lock, and only if your application does not handle SIGTERM itself. A web server that must
-/// drain its requests should handle the signal and cancel its waits with [`until`](crate::LockBuilder::until); see
-/// `examples/service` in the repository.
+/// Call this once, before acquiring any lock, and only if your application does not handle SIGTERM
+/// itself. A web server that must drain its requests should handle the signal and cancel its waits
+/// with [`until`](crate::LockBuilder::until); see `examples/service` in the repository.
 ///
 /// Windows has no SIGTERM, so the cancellation token never fires there.
 ///
@@ -99,13 +108,15 @@ fn listen() -> std::io::Result<CancellationToken> {
     /// Terminates the process as an unhandled SIGTERM would.
     fn end() {
         if std::process::id() == 1 {
-            // PID 1 in a container cannot terminate itself with a signal, because the kernel ignores the signal.
+            // PID 1 in a container cannot terminate itself with a signal, because the kernel
+            // ignores the signal.
             low_level::exit(128 + SIGTERM);
         }
         let _ = low_level::emulate_default_handler(SIGTERM);
     }
 
-    // The signal keeps its default effect until the signal thread has started, and in a forked child, which lacks that thread.
+    // The signal keeps its default effect until the signal thread has started, and in a forked
+    // child, which lacks that thread.
     let (process, exits_immediately) = (std::process::id(), Arc::new(AtomicBool::new(true)));
     let is_immediate = exits_immediately.clone();
     let handler = move || {
@@ -123,10 +134,12 @@ fn listen() -> std::io::Result<CancellationToken> {
         move || {
             signals.forever().next();
             let mut waited = Duration::ZERO;
-            // Notify the clients first, so that no task can acquire a lock after seeing the cancellation token fire.
+            // Notify the clients first, so that no task can acquire a lock after seeing the
+            // cancellation token fire.
             let mut is_done = have_all_done(EndStage::Work);
             stopped.cancel();
-            // There is no timeout, because the supervisor that sent the signal kills the process after its own grace period.
+            // There is no timeout, because the supervisor that sent the signal kills the process
+            // after its own grace period.
             while !is_done {
                 std::thread::sleep(PAUSE);
                 waited += PAUSE;

@@ -1,8 +1,8 @@
-//! A test double that replaces the keeper (the background thread) of a real [`Client`]. It has no wait queue, lock table or
-//! network.
+//! A test double that replaces the keeper (the background thread) of a real [`Client`]. It has no
+//! wait queue, lock table or network.
 //!
-//! Users import it from `raftlock-testing` or Python's `raftlock.testing`. It lives in this crate because it executes the
-//! keeper's private commands.
+//! Users import it from `raftlock-testing` or Python's `raftlock.testing`. It lives in this crate
+//! because it executes the keeper's private commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,11 +27,12 @@ use crate::session::lease::{BootTime, GuardCell, LeaseCell};
 use crate::session::tickets::AcquireId;
 use crate::system::environment::LeaseClock;
 
-/// How often leases are renewed and checked while a lock is held. The interval is short enough that tests notice no delay.
+/// How often leases are renewed and checked while a lock is held. The interval is short enough that
+/// tests notice no delay.
 const TICK: Duration = Duration::from_millis(10);
 
-/// A lock client for unit tests that needs no server. It grants every request, with increasing fencing tokens, until you tell it
-/// to [`deny`](Stub::deny) or [`lose`](Stub::lose) a lock.
+/// A lock client for unit tests that needs no server. It grants every request, with increasing
+/// fencing tokens, until you tell it to [`deny`](Stub::deny) or [`lose`](Stub::lose) a lock.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), raftlock::Error> {
@@ -46,9 +47,10 @@ const TICK: Duration = Duration::from_millis(10);
 /// # Ok(()) }
 /// ```
 ///
-/// Guards, `with_lock`, `once`, `every`, `lead`, maximum hold times and the event hook work as usual, and `get` and `holds` report
-/// the stub's own grants. The stub provides no mutual exclusion and keeps no done marks, and `list`, `revoke` and watches fail. Use
-/// a real server to test those. The stub runs on its own thread and on the real clock, so under paused tokio time, a `timeout`
+/// Guards, `with_lock`, `once`, `every`, `lead`, maximum hold times and the event hook work as
+/// usual, and `get` and `holds` report the stub's own grants. The stub provides no mutual exclusion
+/// and keeps no done marks, and `list`, `revoke` and watches fail. Use a real server to test those.
+/// The stub runs on its own thread and on the real clock, so under paused tokio time, a `timeout`
 /// around its calls elapses immediately.
 #[derive(Clone)]
 pub struct Stub {
@@ -81,8 +83,8 @@ impl Stub {
         Stub::with(Client::builder()).expect("failed to start the stub")
     }
 
-    /// Creates a stub with the event hook, owner and defaults of `builder`, which needs no endpoints. To make sure that the hook
-    /// has received all events, close the client.
+    /// Creates a stub with the event hook, owner and defaults of `builder`, which needs no
+    /// endpoints. To make sure that the hook has received all events, close the client.
     ///
     /// # Errors
     /// The same as [`ClientBuilder::lazy`].
@@ -108,7 +110,8 @@ impl Stub {
         self.client.clone()
     }
 
-    /// Makes requests for this lock fail immediately with [`Error::WaitTimeout`], whatever their wait timeout.
+    /// Makes requests for this lock fail immediately with [`Error::WaitTimeout`], whatever their
+    /// wait timeout.
     pub fn deny(&self, name: &str) {
         locked(&self.state).denied.insert(name.to_owned());
     }
@@ -205,7 +208,8 @@ impl StubState {
                 drop(reply.send(self.acquire(request, wanted)))
             }
             KeeperCommand::End { request, reply, .. } => {
-                // Report losses first, so that a lock that its guard saw expire is not reported as released.
+                // Report losses first, so that a lock that its guard saw expire is not reported
+                // as released.
                 self.renew();
                 let hold = self.holds.remove(&request).ok_or(LostReason::Expired.into());
                 let released = hold.map(|hold| self.settle(&hold.cell));

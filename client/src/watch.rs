@@ -1,7 +1,8 @@
 //! Lock watches, which deliver states in order and without duplicates, even across a failover.
 //!
-//! Servers do not replay history. After a failover, the new server sends a full snapshot of the watched locks, and [`Watch`]
-//! yields only the locks that differ from what the caller has already seen.
+//! Servers do not replay history. After a failover, the new server sends a full snapshot of the
+//! watched locks, and [`Watch`] yields only the locks that differ from what the caller has
+//! already seen.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
@@ -22,7 +23,8 @@ use crate::net::transport::{Query, QueryResponse, WatchedStates};
 use crate::session::hold::HoldAction;
 use crate::session::tickets::AcquireId;
 
-/// A watch on one lock, or on all locks with a name prefix. See [`Client::watch`](crate::Client::watch).
+/// A watch on one lock, or on all locks with a name prefix. See
+/// [`Client::watch`](crate::Client::watch).
 ///
 /// Dropping a `Watch` cancels it.
 ///
@@ -68,7 +70,8 @@ impl Watch {
         let mut known = KnownLocks::default();
         let checked = match &what {
             What::ResourceId(name) => {
-                // A placeholder hash makes the first state count as a change, even if the lock is free.
+                // A placeholder hash makes the first state count as a change, even if the lock
+                // is free.
                 known.hashes.insert(name.clone(), 0);
                 limits::names(std::slice::from_ref(name))
             }
@@ -94,10 +97,12 @@ impl Watch {
         }
     }
 
-    /// Waits for the next state. [`waiters`](LockInfo::waiters) is always empty, but the holder and waiter counts are accurate.
+    /// Waits for the next state. [`waiters`](LockInfo::waiters) is always empty, but the holder and
+    /// waiter counts are accurate.
     ///
-    /// The states of a lock arrive in order, but intermediate states are skipped if you fall behind. While no server is
-    /// reachable, this keeps waiting. The last state may therefore be stale, so do not rely on it for mutual exclusion.
+    /// The states of a lock arrive in order, but intermediate states are skipped if you fall
+    /// behind. While no server is reachable, this keeps waiting. The last state may therefore be
+    /// stale, so do not rely on it for mutual exclusion.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -112,8 +117,9 @@ impl Watch {
     ///
     /// # Errors
     ///
-    /// All errors are permanent: [`Error::Closed`], [`Error::InvalidArgument`] for an invalid lock name or prefix, or
-    /// [`Error::PermissionDenied`]. If a server has too many watches, the client logs one warning and keeps retrying.
+    /// All errors are permanent: [`Error::Closed`], [`Error::InvalidArgument`] for an invalid lock
+    /// name or prefix, or [`Error::PermissionDenied`]. If a server has too many watches, the client
+    /// logs one warning and keeps retrying.
     ///
     /// # Cancel safety
     ///
@@ -244,7 +250,8 @@ mod tests {
         };
         assert_eq!(changes(true, &[("a", 1), ("b", 2)], false), expected(&[("a", 1), ("b", 2)]));
         assert_eq!(changes(false, &[("c", 3)], true), expected(&[("c", 3)]));
-        // After a failover, the new snapshot omits `b`, which is reported as free only once the snapshot is complete.
+        // After a failover, the new snapshot omits `b`, which is reported as free only once the
+        // snapshot is complete.
         assert_eq!(changes(true, &[("a", 1)], false), expected(&[]));
         assert_eq!(changes(false, &[("c", 4)], true), expected(&[("c", 4), ("b", 0)]));
         assert_eq!(changes(false, &[], true), expected(&[]));

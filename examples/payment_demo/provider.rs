@@ -1,4 +1,5 @@
-//! A fake payment provider. Like a real one, it charges once per idempotency key, and cannot check fencing tokens.
+//! A fake payment provider. Like a real one, it charges once per idempotency key, and cannot check
+//! fencing tokens.
 
 use std::collections::BTreeMap;
 

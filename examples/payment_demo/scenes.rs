@@ -1,4 +1,5 @@
-//! Runs the recipe from `payment_processor.rs` through staged failures, and checks the ledger against the provider.
+//! Runs the recipe from `payment_processor.rs` through staged failures, and checks the ledger
+//! against the provider.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -138,7 +139,8 @@ impl Shop {
         Ok(())
     }
 
-    /// Takes the steps of `pay` one by one. Like a paused process, the holder neither renews nor checks its lease.
+    /// Takes the steps of `pay` one by one. Like a paused process, the holder neither renews nor
+    /// checks its lease.
     async fn pause_holder(&self) -> Result<()> {
         let (paused, next) =
             (self.processor(1, SHORT_TTL).await?, self.processor(2, SHORT_TTL).await?);

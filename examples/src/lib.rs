@@ -1,5 +1,5 @@
-//! Starts a local cluster so that the examples run without any setup. Your own application does not need
-//! this: pass your servers' addresses to [`raftlock::Client::connect`].
+//! Starts a local cluster so that the examples run without any setup. Your own application does not
+//! need this: pass your servers' addresses to [`raftlock::Client::connect`].
 
 #![warn(missing_docs)]
 

@@ -7,17 +7,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::FencingToken;
 
-/// A resource protected by fencing tokens. Works like a [`Mutex`], but rejects any token lower than the highest it has seen.
+/// A resource protected by fencing tokens. Works like a [`Mutex`], but rejects any token lower than
+/// the highest it has seen.
 ///
 /// - The check and the write are atomic: no other token is accepted while a [`FencedGuard`] exists.
 /// - The same token is accepted repeatedly, so a holder can write more than once.
-/// - Use one `Fenced` per resource, protected by a single lock. Fencing tokens increase across all locks in a cluster, so a token
-///   from a different lock could shut out the legitimate holder.
-/// - A panic does not poison the value. The next holder finds it as it was left, just as if the previous holder had crashed
-///   midway.
+/// - Use one `Fenced` per resource, protected by a single lock. Fencing tokens increase across all
+///   locks in a cluster, so a token from a different lock could shut out the legitimate holder.
+/// - A panic does not poison the value. The next holder finds it as it was left, just as if the
+///   previous holder had crashed midway.
 ///
-/// The highest token is only kept in memory. If the resource outlives the process, as a file or a device does, persist the token
-/// with the resource and restore it using [`with_token`](Fenced::with_token). For databases, see [`sql`](crate::sql).
+/// The highest token is only kept in memory. If the resource outlives the process, as a file or a
+/// device does, persist the token with the resource and restore it using
+/// [`with_token`](Fenced::with_token). For databases, see [`sql`](crate::sql).
 #[derive(Debug)]
 pub struct Fenced<T>(Mutex<HighestSeen<T>>);
 
@@ -33,17 +35,19 @@ impl<T> Fenced<T> {
         Fenced::with_token(resource, FencingToken::from(0))
     }
 
-    /// Wraps a resource that has already seen `highest`, such as the token stored with a file's last write.
+    /// Wraps a resource that has already seen `highest`, such as the token stored with a file's
+    /// last write.
     pub fn with_token(resource: T, highest: FencingToken) -> Fenced<T> {
         Fenced(Mutex::new(HighestSeen { highest, resource }))
     }
 
-    /// Checks the fencing token and grants access to the resource. Blocks while another thread holds the guard, so do not hold
-    /// the guard across an `await`.
+    /// Checks the fencing token and grants access to the resource. Blocks while another thread
+    /// holds the guard, so do not hold the guard across an `await`.
     ///
     /// # Errors
     ///
-    /// [`Stale`] if a higher token has been seen. The lock has passed to another holder, so stop and do not retry.
+    /// [`Stale`] if a higher token has been seen. The lock has passed to another holder, so stop
+    /// and do not retry.
     pub fn lock(&self, token: FencingToken) -> Result<FencedGuard<'_, T>, Stale> {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if token < seen.highest {

@@ -4,8 +4,8 @@ use std::error::Error;
 use std::fmt;
 use std::str::FromStr;
 
-/// A number that increases with every grant in the cluster. Send it to the protected resource, which should reject any token
-/// lower than the highest it has seen.
+/// A number that increases with every grant in the cluster. Send it to the protected resource,
+/// which should reject any token lower than the highest it has seen.
 ///
 /// ```
 /// # use raftlock_fence::FencingToken;
@@ -19,8 +19,8 @@ use std::str::FromStr;
 pub struct FencingToken(u64);
 
 impl FencingToken {
-    /// The HTTP header or gRPC metadata key that carries a fencing token to the resource. The value is the token in decimal:
-    /// write it with `to_string`, and read it with `parse`.
+    /// The HTTP header or gRPC metadata key that carries a fencing token to the resource. The value
+    /// is the token in decimal: write it with `to_string`, and read it with `parse`.
     pub const HEADER: &str = "raftlock-token";
 
     /// Returns the token as an integer.
@@ -50,7 +50,8 @@ impl From<FencingToken> for u64 {
     }
 }
 
-/// Converts a token for storage in a SQL database. A cluster only issues tokens below 2^63; larger values saturate to `i64::MAX`.
+/// Converts a token for storage in a SQL database. A cluster only issues tokens below 2^63; larger
+/// values saturate to `i64::MAX`.
 impl From<FencingToken> for i64 {
     fn from(token: FencingToken) -> i64 {
         i64::try_from(token.0).unwrap_or(i64::MAX)
@@ -63,7 +64,8 @@ impl fmt::Display for FencingToken {
     }
 }
 
-/// Parses a token sent by a client. Rejects 0, which means "no token" on the wire, and values that do not fit in an `i64`.
+/// Parses a token sent by a client. Rejects 0, which means "no token" on the wire, and values that
+/// do not fit in an `i64`.
 impl FromStr for FencingToken {
     type Err = InvalidToken;
 

@@ -1,8 +1,10 @@
-//! Computes the earliest time at which a request can have arrived. The gateway needs this for delayed releases: the client may
-//! have given up on the release and acquired the lock again, so a lock granted after the release arrived must not be freed.
+//! Computes the earliest time at which a request can have arrived. The gateway needs this for
+//! delayed releases: the client may have given up on the release and acquired the lock again, so a
+//! lock granted after the release arrived must not be freed.
 //!
-//! The time at which a request is read can be much too late, because requests wait in their sockets while the gateway is frozen
-//! or overloaded. So the gateway keeps a [`Watermark`]: a time such that all input that arrived before it has been read.
+//! The time at which a request is read can be much too late, because requests wait in their sockets
+//! while the gateway is frozen or overloaded. So the gateway keeps a [`Watermark`]: a time such
+//! that all input that arrived before it has been read.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,14 +16,16 @@ use tokio::time::{Instant, sleep};
 /// How often an idle gateway advances the watermark. A request can seem this much older than it is.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The number of event loop turns within which every readable socket is read. The watermark trails by this many turns.
+/// The number of event loop turns within which every readable socket is read. The watermark trails
+/// by this many turns.
 ///
-/// Each turn polls the operating system once. In the worst case, after the process was frozen, the first poll fails with `EINTR`,
-/// the second returns tokio's maximum of 1,024 sockets, and the third returns the rest. The fourth turn is for a connection whose
-/// task has just yielded.
+/// Each turn polls the operating system once. In the worst case, after the process was frozen, the
+/// first poll fails with `EINTR`, the second returns tokio's maximum of 1,024 sockets, and the
+/// third returns the rest. The fourth turn is for a connection whose task has just yielded.
 const TURNS: usize = 4;
 
-/// The sleep that replaces a yield on a multithreaded runtime, where yielding does not wait for the tasks of other threads.
+/// The sleep that replaces a yield on a multithreaded runtime, where yielding does not wait for the
+/// tasks of other threads.
 const PARALLEL_TURN: Duration = Duration::from_millis(1);
 
 /// If [`TURNS`] turns take less than this, the event loop has no backlog.
@@ -32,11 +36,13 @@ const CAUGHT_UP: Duration = Duration::from_millis(10);
 pub struct Arrival {
     /// The request's last byte arrived no earlier than this.
     pub earliest: Instant,
-    /// Every command that started after the gateway had read the request has at least this sequence number.
+    /// Every command that started after the gateway had read the request has at least this
+    /// sequence number.
     pub sequence: u64,
 }
 
-/// The time up to which the event loop has read all input, so any further input arrived later. Does not advance during a stall.
+/// The time up to which the event loop has read all input, so any further input arrived later. Does
+/// not advance during a stall.
 #[derive(Clone)]
 pub struct Watermark(Arc<Mutex<Instant>>);
 
@@ -45,7 +51,8 @@ impl Watermark {
         Watermark(Arc::new(Mutex::new(Instant::now())))
     }
 
-    /// Advances the watermark. Must run as a task of its own, on the runtime of the connections. Never returns.
+    /// Advances the watermark. Must run as a task of its own, on the runtime of the connections.
+    /// Never returns.
     pub async fn advance(self) {
         let has_one_thread = Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
         let mut turns = [*self.time(); TURNS];
@@ -67,8 +74,9 @@ impl Watermark {
     }
 }
 
-/// Bounds the arrival time of one socket's input. The bound is normally the watermark. But while the gateway has paused reading
-/// from this socket, older input may be waiting in it, so the bound stays at the start of the pause.
+/// Bounds the arrival time of one socket's input. The bound is normally the watermark. But while
+/// the gateway has paused reading from this socket, older input may be waiting in it, so the bound
+/// stays at the start of the pause.
 #[derive(Clone)]
 pub struct ArrivalClock {
     watermark: Watermark,

@@ -1,4 +1,5 @@
-//! The Redis commands on keys, as a client or a script sends them. They change only a [`Draft`], a local copy of the keys.
+//! The Redis commands on keys, as a client or a script sends them. They change only a [`Draft`], a
+//! local copy of the keys.
 
 use std::time::Duration;
 
@@ -88,8 +89,9 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
         ("keys" | "scan" | "dbsize", _) => {
             return Err(Rejection::NotALock("to list locks, use `raftlock list`".to_owned()).into());
         }
-        // Typical cache commands. An unknown command gets the code `ERR`, which the PHP client phpredis does not raise as an
-        // exception. These get `NOTALOCK`, so that the application notices.
+        // Typical cache commands. An unknown command gets the code `ERR`, which the PHP client
+        // phpredis does not raise as an exception. These get `NOTALOCK`, so that the
+        // application notices.
         ("incr" | "incrby" | "decr" | "decrby" | "flushdb" | "flushall", _) => {
             let why = format!("'{command}' is not a lock command; keep your cache in Redis");
             return Err(Rejection::NotALock(why).into());
@@ -98,8 +100,8 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
     })
 }
 
-/// Returns the key if the command is a `SET NX` without `GET`. Its reply does not depend on the current value, so the gateway can
-/// call `Lock` without reading the lock first.
+/// Returns the key if the command is a `SET NX` without `GET`. Its reply does not depend on the
+/// current value, so the gateway can call `Lock` without reading the lock first.
 pub fn blind_acquire<'a>(command: &str, arguments: &'a [Word]) -> Option<&'a Word> {
     let ("set", [key, _, options @ ..]) = (command, arguments) else { return None };
     let options = SetOptions::parse(options).ok()?;
@@ -172,8 +174,8 @@ fn set(
     value: &[u8],
     options: &SetOptions<'_>,
 ) -> Result<Reply, Stop> {
-    // A lock library's script checks a key before it writes it. An unconditional write without such a check comes from an
-    // application that uses Redis as a cache.
+    // A lock library's script checks a key before it writes it. An unconditional write without such
+    // a check comes from an application that uses Redis as a cache.
     if options.condition == Condition::Always && !draft.has_used(key)? {
         let why = "unconditional writes are not supported, because RaftLock stores only locks; use SET NX for locks, and keep your cache in Redis";
         return Err(Rejection::NotALock(why.to_owned()).into());
@@ -247,7 +249,8 @@ fn unsupported(command: &str, option: &[u8]) -> Rejection {
     ))
 }
 
-/// The substring for `GETRANGE`. Both indexes are inclusive, and negative indexes count from the end.
+/// The substring for `GETRANGE`. Both indexes are inclusive, and negative indexes count from
+/// the end.
 fn range(value: &[u8], first: i64, last: i64) -> &[u8] {
     if last < first && first < 0 {
         return &[];

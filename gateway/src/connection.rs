@@ -1,5 +1,6 @@
-//! Serves one Redis client: reads requests, starts their commands, and writes the replies in order. Reading continues while
-//! commands run, so that the arrival time of each request is recorded accurately.
+//! Serves one Redis client: reads requests, starts their commands, and writes the replies in order.
+//! Reading continues while commands run, so that the arrival time of each request is
+//! recorded accurately.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -24,7 +25,8 @@ pub const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 /// The largest request before authentication: `HELLO` with a JWT.
 const ANONYMOUS_REQUEST_BYTES_MAX: usize = raftlock::auth_token::TOKEN_BYTES_MAX + (2 << 10);
 
-/// How long input is discarded after the last reply. Closing a socket with unread input resets it, which can destroy that reply.
+/// How long input is discarded after the last reply. Closing a socket with unread input resets it,
+/// which can destroy that reply.
 const LINGER: Duration = Duration::from_secs(1);
 
 struct ClientLoop<'a> {
@@ -40,15 +42,18 @@ struct ClientLoop<'a> {
 
 enum NextRequest {
     Concurrent(KeyCommand),
-    /// A request such as `AUTH` or `SELECT`, which may change the connection's state. It waits until all earlier replies are
-    /// written. `Err` is sent to the client, and then the connection is closed.
+    /// A request such as `AUTH` or `SELECT`, which may change the connection's state. It waits
+    /// until all earlier replies are written. `Err` is sent to the client, and then the connection
+    /// is closed.
     Serial(Result<RedisRequest, Rejection>),
 }
 
-/// Serves one client until it disconnects or `stop` is canceled. A command that has started always runs to completion.
+/// Serves one client until it disconnects or `stop` is canceled. A command that has started always
+/// runs to completion.
 ///
-/// A client may send a release and disconnect without waiting for the reply. That release must still run. So after a write to the
-/// client fails, buffered commands keep starting for up to [`PATIENCE`]. Only unsent acquires are canceled.
+/// A client may send a release and disconnect without waiting for the reply. That release must
+/// still run. So after a write to the client fails, buffered commands keep starting for up to
+/// [`PATIENCE`]. Only unsent acquires are canceled.
 pub async fn serve(
     stream: Connection,
     clock: ArrivalClock,
@@ -87,7 +92,8 @@ impl ClientLoop<'_> {
             let idle_until =
                 unwritable_until.or(self.anonymous_since.map(|since| since + HANDSHAKE_LIMIT));
             let can_reply = self.outbox.is_empty();
-            // Poll the input first, so that an acquire notices if its client has already disconnected.
+            // Poll the input first, so that an acquire notices if its client has already
+            // disconnected.
             tokio::select! {
                 biased;
                 () = self.inbox.read() => {}
@@ -103,7 +109,8 @@ impl ClientLoop<'_> {
                     }
                 }
                 () = &mut stopped, if is_idle => {}
-                // Close without an error, which a library would take for the reply to its next command.
+                // Close without an error, which a library would take for the reply to its
+                // next command.
                 () = self.session.reauth_overdue(), if is_idle => return,
                 () = async { sleep_until(idle_until.expect("the precondition")).await }, if is_idle && idle_until.is_some() => {}
             }
@@ -130,7 +137,8 @@ impl ClientLoop<'_> {
             Some(NextRequest::Serial(request))
                 if self.window.is_empty() && self.outbox.is_empty() =>
             {
-                // Boxed, so that this large future does not increase the size of every connection's task.
+                // Boxed, so that this large future does not increase the size of every
+                // connection's task.
                 Box::pin(self.execute_serial(request)).await;
                 return true;
             }

@@ -1,6 +1,6 @@
-//! Remembers the locks that a connection has just failed to acquire. Redis libraries wait for a lock by polling with `SET NX`.
-//! For such a poll, the gateway reads the lock, and tries to acquire it only if it is free. That is cheaper, because even a
-//! failed acquire writes to the Raft log.
+//! Remembers the locks that a connection has just failed to acquire. Redis libraries wait for a
+//! lock by polling with `SET NX`. For such a poll, the gateway reads the lock, and tries to acquire
+//! it only if it is free. That is cheaper, because even a failed acquire writes to the Raft log.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

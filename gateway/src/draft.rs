@@ -1,5 +1,5 @@
-//! Each run of a command or script works on a [`Draft`]: local copies of the keys that it uses. Afterwards, its writes are
-//! translated into lock operations. Nothing here does I/O.
+//! Each run of a command or script works on a [`Draft`]: local copies of the keys that it uses.
+//! Afterwards, its writes are translated into lock operations. Nothing here does I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,7 +89,8 @@ pub struct Acquisition {
     pub is_default_ttl: bool,
 }
 
-/// Maps a key to its lock name. The database number becomes a suffix, so that permissions by prefix apply in every database.
+/// Maps a key to its lock name. The database number becomes a suffix, so that permissions by prefix
+/// apply in every database.
 pub fn lock_name(key: &[u8], database: u16) -> Result<String, Rejection> {
     let name = match str::from_utf8(key) {
         Ok(key) if key.is_empty() || key.contains(char::is_control) => None,
@@ -120,8 +121,8 @@ impl Draft {
         }))
     }
 
-    /// Fails with [`Stop::NeedsLocks`] if any of the keys is not in the snapshot. Lists all such keys, so that they are read
-    /// concurrently.
+    /// Fails with [`Stop::NeedsLocks`] if any of the keys is not in the snapshot. Lists all such
+    /// keys, so that they are read concurrently.
     pub fn need<'a>(&self, keys: impl ExactSizeIterator<Item = &'a Word>) -> Result<(), Stop> {
         check_key_count(keys.len())?;
         let mut names: Vec<_> =
@@ -143,9 +144,9 @@ impl Draft {
 
     /// Translates the writes into lock operations.
     ///
-    /// Changes to several locks are applied one at a time, not atomically, so a run can fail halfway. Three kinds of runs
-    /// tolerate that: those that acquire every key they used, renew every key they used, or only release. Any other mix of
-    /// changes is rejected.
+    /// Changes to several locks are applied one at a time, not atomically, so a run can fail
+    /// halfway. Three kinds of runs tolerate that: those that acquire every key they used, renew
+    /// every key they used, or only release. Any other mix of changes is rejected.
     pub fn into_changes(self, ttl_if_missing: Option<Duration>) -> Result<Changes, Rejection> {
         let (used, mut acquisitions, mut updates) = (self.keys.len(), Vec::new(), Vec::new());
         for (name, key) in self.keys {
@@ -165,8 +166,9 @@ impl Draft {
                 (Some(hold), None) => updates.push((name, hold, HoldUpdate::Release)),
                 (Some(hold), Some(value)) if value == hold.value => {
                     let update = match key.expiry {
-                        // The script has read the PTTL, and may have computed the new TTL from it. The gateway's PTTL is up to
-                        // `CLOCK_LAG` too low, so add that back. Otherwise the lease could be shorter than in Redis.
+                        // The script has read the PTTL, and may have computed the new TTL from it.
+                        // The gateway's PTTL is up to `CLOCK_LAG` too low, so add that back.
+                        // Otherwise the lease could be shorter than in Redis.
                         _ if key.has_shown_lease => {
                             HoldUpdate::Extend((ttl()? + CLOCK_LAG).min(TTL_MAX))
                         }

@@ -47,10 +47,12 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Opens the listening socket. On a loopback address or a Unix socket, this does not need the cluster.
+    /// Opens the listening socket. On a loopback address or a Unix socket, this does not need
+    /// the cluster.
     ///
     /// # Errors
-    /// A setting is invalid, or it would let clients on other machines use locks without a valid password.
+    /// A setting is invalid, or it would let clients on other machines use locks without a
+    /// valid password.
     pub async fn bind(settings: Settings) -> Result<Gateway, StartError> {
         let Settings { listen, mut environment, .. } = settings;
         let tls =
@@ -107,8 +109,9 @@ impl Gateway {
         self.listener.address()
     }
 
-    /// Serves clients until `shutdown` completes, then finishes their running commands. Locks stay held: their clients can renew
-    /// and release them through any gateway. Dropping the future closes all connections immediately.
+    /// Serves clients until `shutdown` completes, then finishes their running commands. Locks stay
+    /// held: their clients can renew and release them through any gateway. Dropping the future
+    /// closes all connections immediately.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) {
         let (mut shutdown, stop, mut connections) =
             (pin!(shutdown), CancellationToken::new(), JoinSet::new());
@@ -154,8 +157,9 @@ impl Gateway {
         let _ = timeout(SHUTDOWN_LIMIT, finish).await;
     }
 
-    /// Accepts the next connection. Requests can arrive while a connection waits in the accept queue, so `backlog` records when
-    /// that queue was last empty, as a lower bound on their arrival time.
+    /// Accepts the next connection. Requests can arrive while a connection waits in the accept
+    /// queue, so `backlog` records when that queue was last empty, as a lower bound on their
+    /// arrival time.
     async fn accept(&self, backlog: &mut ArrivalClock) -> Accepted {
         coop::consume_budget().await;
         if let Some(accepted) = coop::unconstrained(self.listener.accept()).now_or_never() {

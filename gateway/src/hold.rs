@@ -8,11 +8,13 @@ use raftlock_proto::REDIS_VALUE_KEY;
 use raftlock_proto::v1::{GetLockResponse, LockHolder, Mode};
 use tokio::time::Instant;
 
-/// The maximum size of a value. Even in base64, it fits into a lock's 4 KiB of metadata together with the other entries.
+/// The maximum size of a value. Even in base64, it fits into a lock's 4 KiB of metadata together
+/// with the other entries.
 pub const VALUE_BYTES_MAX: usize = 3_000;
 
-/// How much a read can overstate the remaining lease, because the cluster's clock lags behind real time. That clock advances only
-/// when a log entry is applied. Entries are written at least every 200 ms, and each adds at most 400 ms.
+/// How much a read can overstate the remaining lease, because the cluster's clock lags behind real
+/// time. That clock advances only when a log entry is applied. Entries are written at least every
+/// 200 ms, and each adds at most 400 ms.
 pub const CLOCK_LAG: Duration = Duration::from_millis(400);
 
 // Gateways of different versions serve the same locks, so these metadata keys never change.
@@ -20,16 +22,18 @@ const TEXT_VALUE: &str = REDIS_VALUE_KEY;
 const BINARY_VALUE: &str = "redis-value-base64";
 /// The TTL in milliseconds that `--ttl-if-missing` gave the lock.
 const DEFAULT_TTL: &str = "redis-default-ttl";
-/// Before state machine version 3, the gateway extends a lease by resending its `Lock` call. If the lease has just expired, that
-/// call acquires the lock again, and no client knows about the new grant. To detect this, the call stores the fencing token that
-/// it means to renew under this key. A holder with a different token is such an accidental grant.
+/// Before state machine version 3, the gateway extends a lease by resending its `Lock` call. If the
+/// lease has just expired, that call acquires the lock again, and no client knows about the new
+/// grant. To detect this, the call stores the fencing token that it means to renew under this key.
+/// A holder with a different token is such an accidental grant.
 const RENEWED_TOKEN: &str = "redis-token";
 
 /// The size of each number in a [`Stamp`]. A client ID has room for 24 characters of base64.
 pub const STAMP_BITS: u32 = 48;
 const STAMP_BYTES: usize = STAMP_BITS as usize / 8;
 
-/// One grant of a lock, seen as a Redis key. The value never changes while the fencing token stays the same.
+/// One grant of a lock, seen as a Redis key. The value never changes while the fencing token stays
+/// the same.
 #[derive(Clone, Debug)]
 pub struct Hold {
     pub value: Vec<u8>,
@@ -53,7 +57,8 @@ pub struct Claim {
     pub metadata: BTreeMap<String, String>,
 }
 
-/// Identifies one attempt to acquire a lock. It is stored in the client ID, so a read shows where a hold comes from.
+/// Identifies one attempt to acquire a lock. It is stored in the client ID, so a read shows where a
+/// hold comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
     pub gateway: u64,
@@ -61,7 +66,8 @@ pub struct Stamp {
     pub sequence: u64,
 }
 
-/// Identifies the last acquire or renewal of a lease. A `Renew` that passes an outdated version cannot shorten the lease.
+/// Identifies the last acquire or renewal of a lease. A `Renew` that passes an outdated version
+/// cannot shorten the lease.
 #[derive(Clone, Copy, Debug)]
 pub struct IssuedVersion {
     pub number: u64,
@@ -78,18 +84,20 @@ impl IssuedVersion {
     }
 }
 
-/// A hold was certainly granted before `time` if its `granted_by` precedes the result. The leader measures a hold's age on its own
-/// clock, and NTP can slow this host's clock by a twelfth, which makes the hold look older.
+/// A hold was certainly granted before `time` if its `granted_by` precedes the result. The leader
+/// measures a hold's age on its own clock, and NTP can slow this host's clock by a twelfth, which
+/// makes the hold look older.
 pub fn certainly_before(time: Instant) -> Instant {
     time - time.elapsed() / 8
 }
 
 impl Claim {
-    /// Every claim on a lock needs a new stamp. With the current holder's `client_id`, a `Lock` call would count as a retry and
-    /// succeed.
+    /// Every claim on a lock needs a new stamp. With the current holder's `client_id`, a `Lock`
+    /// call would count as a retry and succeed.
     pub fn new(client: &str, stamp: Stamp, value: &[u8], default_ttl: Option<Duration>) -> Claim {
         let numbers = [stamp.gateway, stamp.connection, stamp.sequence].map(u64::to_le_bytes);
-        // The servers report an owner as `PRINCIPAL/CLIENT_ID`, so the client ID must not contain a slash.
+        // The servers report an owner as `PRINCIPAL/CLIENT_ID`, so the client ID must not contain
+        // a slash.
         let mut client_id = client.replace('/', "_") + "#";
         numbers.iter().for_each(|number| {
             BASE64_URL_SAFE.encode_string(&number[..STAMP_BYTES], &mut client_id)
@@ -130,7 +138,8 @@ impl Claim {
 }
 
 impl Hold {
-    /// Interprets the response to a read that was sent at `sent`. Returns `None` if the lock is free.
+    /// Interprets the response to a read that was sent at `sent`. Returns `None` if the lock
+    /// is free.
     pub fn read(lock: GetLockResponse, sent: Instant) -> Option<Hold> {
         let Some(mut holder) = lock.holders.into_iter().max_by_key(|holder| holder.remaining_ms)
         else {
@@ -142,7 +151,8 @@ impl Hold {
         let ago = |ms: i64| {
             now.checked_sub(Duration::from_millis(ms.max(0).cast_unsigned())).unwrap_or(now)
         };
-        // The cluster's clock never runs faster than real time, so `held_ms` is a lower bound too, apart from 1 ms of rounding.
+        // The cluster's clock never runs faster than real time, so `held_ms` is a lower bound too,
+        // apart from 1 ms of rounding.
         let granted_by = ago(ages.grant_ms.max(holder.held_ms.saturating_sub(1)));
         let version = IssuedVersion::new(ages.lease_version, ago(ages.lease_version_ms), false);
         let Some(value) = redis_value(&holder) else {
@@ -169,8 +179,8 @@ impl Hold {
         })
     }
 
-    /// A hold that Redis clients can see but not change, such as one that was not acquired through a gateway. Its value is a
-    /// placeholder.
+    /// A hold that Redis clients can see but not change, such as one that was not acquired through
+    /// a gateway. Its value is a placeholder.
     pub fn opaque(owner: &str, token: u64) -> Hold {
         let value = format!("raftlock:{owner}:{token}").into_bytes();
         let now = Instant::now();

@@ -1,4 +1,5 @@
-//! A client's input: its requests, when each arrived, and whether the client has closed the connection.
+//! A client's input: its requests, when each arrived, and whether the client has closed
+//! the connection.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -17,8 +18,8 @@ use crate::resp::{Framer, REQUEST_BYTES_MAX, Word};
 /// The minimum free buffer space for one read. Most requests are much smaller.
 const READ_BYTES: usize = 2 << 10;
 
-/// The maximum number of arrivals kept for buffered input, which is enough for a buffer full of releases. Further input reuses the
-/// last arrival, which is still a lower bound.
+/// The maximum number of arrivals kept for buffered input, which is enough for a buffer full of
+/// releases. Further input reuses the last arrival, which is still a lower bound.
 const ARRIVALS_MAX: usize = 1_024;
 
 pub struct RedisRequest {
@@ -35,8 +36,8 @@ pub struct Inbox {
     order: Arc<Order>,
     /// How many bytes were read so far.
     read_bytes: u64,
-    /// One entry for each chunk of buffered input: the stream offset at which it ends, and its arrival. Every buffered byte
-    /// belongs to a chunk.
+    /// One entry for each chunk of buffered input: the stream offset at which it ends, and its
+    /// arrival. Every buffered byte belongs to a chunk.
     arrivals: VecDeque<(u64, Arrival)>,
     /// The buffered input is known to be less than one request.
     is_incomplete: bool,
@@ -78,7 +79,8 @@ impl Inbox {
         self.has_ended
     }
 
-    /// Reads once. Never completes if the buffer is full, or after the end of the input. Cancel safe.
+    /// Reads once. Never completes if the buffer is full, or after the end of the input.
+    /// Cancel safe.
     pub async fn read(&mut self) {
         if self.has_ended || self.input.len() >= REQUEST_BYTES_MAX && !self.is_incomplete {
             self.clock.pause();

@@ -1,4 +1,5 @@
-//! A gateway that lets Redis lock libraries use a RaftLock cluster. The `raftlock redis` command runs it.
+//! A gateway that lets Redis lock libraries use a RaftLock cluster. The `raftlock redis` command
+//! runs it.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), raftlock_redis::StartError> {
@@ -9,8 +10,9 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A key is an exclusive lock, its value is in the lock's metadata, and its time to live is the lease. The gateway is an ordinary client
-//! of the cluster and stores no locks, so any number of gateways can serve the same ones. It rejects whatever is not a lock operation.
+//! A key is an exclusive lock, its value is in the lock's metadata, and its time to live is the
+//! lease. The gateway is an ordinary client of the cluster and stores no locks, so any number of
+//! gateways can serve the same ones. It rejects whatever is not a lock operation.
 //!
 //! # Structure
 //!

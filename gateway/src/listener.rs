@@ -1,4 +1,5 @@
-//! The socket on which Redis clients connect, and the TLS configurations for those clients and for the servers.
+//! The socket on which Redis clients connect, and the TLS configurations for those clients and for
+//! the servers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -53,10 +54,11 @@ impl Listener {
 
 /// The listener of a gateway that is starting.
 pub enum PendingListener {
-    /// Only public addresses. The port stays closed while the gateway checks the servers, because a TCP readiness probe would
-    /// otherwise pass for a gateway that may never start.
+    /// Only public addresses. The port stays closed while the gateway checks the servers, because a
+    /// TCP readiness probe would otherwise pass for a gateway that may never start.
     Closed(Vec<SocketAddr>),
-    /// Any other address. If a name has both loopback and public addresses, only binding shows which one is used.
+    /// Any other address. If a name has both loopback and public addresses, only binding shows
+    /// which one is used.
     Open(Listener),
 }
 
@@ -78,7 +80,8 @@ impl PendingListener {
         };
         let addresses = look_up(address).await.map_err(hint)?;
 
-        // If no address can be bound, report the error now. Otherwise unreachable servers would hide it.
+        // If no address can be bound, report the error now. Otherwise unreachable servers would
+        // hide it.
         if addresses.iter().all(is_public) && !addresses.iter().all(fails_to_bind) {
             return Ok(PendingListener::Closed(addresses));
         }
@@ -107,7 +110,8 @@ fn is_public(address: &SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback()
 }
 
-/// Whether `address` is in use, is not local, or needs a privilege. Does not listen, so the port stays closed.
+/// Whether `address` is in use, is not local, or needs a privilege. Does not listen, so the port
+/// stays closed.
 fn fails_to_bind(address: &SocketAddr) -> bool {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     // On a host without IPv6, `listen` may still fall back to IPv4.
@@ -118,7 +122,8 @@ fn fails_to_bind(address: &SocketAddr) -> bool {
     socket.bind(*address).is_err()
 }
 
-/// The TLS configuration for serving Redis clients. They authenticate with a password, not with a certificate.
+/// The TLS configuration for serving Redis clients. They authenticate with a password, not with a
+/// certificate.
 pub fn server_config(files: &TlsFiles) -> io::Result<Arc<ServerConfig>> {
     let (chain, key) = files
         .identity()?
@@ -130,7 +135,8 @@ pub fn server_config(files: &TlsFiles) -> io::Result<Arc<ServerConfig>> {
     config.map(Arc::new).map_err(tls::wrong_key)
 }
 
-/// The TLS configuration for connecting to the servers without presenting the gateway's certificate.
+/// The TLS configuration for connecting to the servers without presenting the gateway's
+/// certificate.
 pub fn ca_only_config(files: &TlsFiles) -> io::Result<Arc<ClientConfig>> {
     let config =
         ClientConfig::builder_with_provider(tls::provider()).with_protocol_versions(&[&TLS13]);
@@ -157,7 +163,8 @@ mod unix {
     }
 
     impl SocketFile {
-        /// Listens on `path`. Replaces a stale socket that a killed gateway has left behind, but no other file.
+        /// Listens on `path`. Replaces a stale socket that a killed gateway has left behind, but no
+        /// other file.
         pub async fn bind(path: &str) -> io::Result<SocketFile> {
             if fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
                 && UnixStream::connect(path)

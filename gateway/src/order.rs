@@ -1,14 +1,18 @@
-//! Orders the commands on one lock across all connections of this gateway. A client that times out closes its connection, and
-//! continues on another. Its next command must not overtake the one that it abandoned.
+//! Orders the commands on one lock across all connections of this gateway. A client that times out
+//! closes its connection, and continues on another. Its next command must not overtake the one that
+//! it abandoned.
 //!
-//! A *reducer* is a command that may release a lock or shorten its lease. A later command that confirmed the lock before the
-//! reducer took effect would leave its client with a false belief. So commands wait for earlier reducers.
+//! A *reducer* is a command that may release a lock or shorten its lease. A later command that
+//! confirmed the lock before the reducer took effect would leave its client with a false belief. So
+//! commands wait for earlier reducers.
 //!
-//! Only a read shows whether a command will reduce: most conditional releases of a contended lock change nothing. So every
-//! command starts as a reducer, reads immediately, and steps aside if its plan is harmless. It waits only before it commits or
-//! replies, and reads again if the lock was reduced in the meantime. Waiting before the read would serialize all pollers.
+//! Only a read shows whether a command will reduce: most conditional releases of a contended lock
+//! change nothing. So every command starts as a reducer, reads immediately, and steps aside if its
+//! plan is harmless. It waits only before it commits or replies, and reads again if the lock was
+//! reduced in the meantime. Waiting before the read would serialize all pollers.
 //!
-//! Waits cannot deadlock: a command waits only for commands with lower numbers, and for `Lock` calls that have been sent.
+//! Waits cannot deadlock: a command waits only for commands with lower numbers, and for `Lock`
+//! calls that have been sent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +23,8 @@ use tokio::sync::watch;
 use crate::hold::{Claim, Hold, STAMP_BITS, Stamp};
 use crate::origin::CommandOrigin;
 
-/// The distance between two numbers. A command's attempts to acquire use the numbers that follow its own.
+/// The distance between two numbers. A command's attempts to acquire use the numbers that follow
+/// its own.
 pub const NUMBER_STEP: u64 = 32;
 
 pub struct Order {
@@ -65,7 +70,8 @@ enum CommandRole {
 struct QueueEntry {
     name: String,
     queue: watch::Sender<LockQueue>,
-    /// [`LockQueue::reductions`] when the command joined. `None` once it has waited for the earlier reducers.
+    /// [`LockQueue::reductions`] when the command joined. `None` once it has waited for the
+    /// earlier reducers.
     reductions: Option<u64>,
     /// The acquires that were in flight when the command joined, until it has read the lock.
     acquires: BTreeMap<u64, Arc<CommandOrigin>>,
@@ -76,7 +82,8 @@ struct QueueEntry {
 pub enum Provenance {
     /// An earlier command of the same connection.
     OwnConnection,
-    /// Another acquire of this gateway. It is abandoned if its connection has closed, and the command has waited for it.
+    /// Another acquire of this gateway. It is abandoned if its connection has closed, and the
+    /// command has waited for it.
     OwnGateway {
         sequence: u64,
         is_abandoned: bool,
@@ -91,7 +98,8 @@ impl Order {
             aws_lc_rs::rand::fill(&mut bytes).expect("AWS-LC aborts rather than fail");
             u64::from_be_bytes(bytes) >> (u64::BITS - bits)
         };
-        // The random start keeps claims unique even if two gateways get the same ID. The rest of the range lasts for years.
+        // The random start keeps claims unique even if two gateways get the same ID. The rest of
+        // the range lasts for years.
         Order {
             gateway: random(STAMP_BITS),
             sequence: random(STAMP_BITS - 8).into(),
@@ -156,7 +164,8 @@ impl Place {
         std::mem::take(&mut self.has_waited)
     }
 
-    /// Notes that the command is about to release or shorten its locks. If it has stepped aside, later commands wait for it again.
+    /// Notes that the command is about to release or shorten its locks. If it has stepped aside,
+    /// later commands wait for it again.
     pub fn begin_reduction(&mut self) {
         if std::mem::replace(&mut self.role, CommandRole::Reducing) == CommandRole::Harmless {
             for QueueEntry { queue, .. } in &self.entries {
@@ -165,7 +174,8 @@ impl Place {
         }
     }
 
-    /// Lets later commands proceed, because this one has finished reducing its locks, or will not reduce them.
+    /// Lets later commands proceed, because this one has finished reducing its locks, or will not
+    /// reduce them.
     pub fn step_aside(&mut self) {
         let role = std::mem::replace(&mut self.role, CommandRole::Harmless);
         for QueueEntry { queue, .. } in
@@ -188,7 +198,8 @@ impl Place {
         place
     }
 
-    /// Waits until no earlier reducer is left. Returns the locks that may have been reduced since they were read.
+    /// Waits until no earlier reducer is left. Returns the locks that may have been reduced since
+    /// they were read.
     pub async fn follow_reducers(&mut self) -> Vec<String> {
         let mut reduced = Vec::new();
         for QueueEntry { name, queue, reductions, .. } in &mut self.entries {
@@ -203,9 +214,9 @@ impl Place {
         reduced
     }
 
-    /// Waits for the earlier `Lock` calls of connections that have closed, unless `hold` shows that another acquire has the lock.
-    /// Redlock libraries send a release after an acquire has timed out, and that release must find the hold. Returns false if the
-    /// lock must be read again.
+    /// Waits for the earlier `Lock` calls of connections that have closed, unless `hold` shows that
+    /// another acquire has the lock. Redlock libraries send a release after an acquire has timed
+    /// out, and that release must find the hold. Returns false if the lock must be read again.
     pub async fn follow_abandoned_acquires(&mut self, name: &str, hold: Option<&Hold>) -> bool {
         let Some(entry) = self.entries.iter_mut().find(|entry| entry.name == name) else {
             return true;
@@ -228,7 +239,8 @@ impl Place {
         false
     }
 
-    /// Notes that the command is about to send its `Lock` calls. Returns the stamp for their claims.
+    /// Notes that the command is about to send its `Lock` calls. Returns the stamp for
+    /// their claims.
     pub fn begin_acquire(&mut self, origin: &Arc<CommandOrigin>) -> Stamp {
         let sequence = *self.acquire.insert(self.number + self.attempts);
         self.attempts += 1;
@@ -292,7 +304,8 @@ fn change_silently<T>(queue: &watch::Sender<LockQueue>, change: impl FnOnce(&mut
 async fn wait_for(queue: &watch::Sender<LockQueue>, is_over: impl Fn(&LockQueue) -> bool) -> bool {
     let must_wait = !is_over(&queue.borrow());
     if must_wait {
-        // This cannot fail, because `queue` is a sender. Boxed, to keep the future of every command small.
+        // This cannot fail, because `queue` is a sender. Boxed, to keep the future of every
+        // command small.
         let _ = Box::pin(queue.subscribe().wait_for(is_over)).await;
     }
     must_wait

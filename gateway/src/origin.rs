@@ -8,7 +8,8 @@ use crate::contention::ContendedLocks;
 pub struct CommandOrigin {
     pub has_hung_up: AtomicBool,
     pub contended: ContendedLocks,
-    /// Identifies the connection in its claims. Its releases may free those holds, whatever their age.
+    /// Identifies the connection in its claims. Its releases may free those holds, whatever
+    /// their age.
     identity: AtomicU64,
 }
 

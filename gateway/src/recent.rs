@@ -1,7 +1,9 @@
-//! A cache of the locks that were acquired through this gateway. Releasing such a lock needs no read.
+//! A cache of the locks that were acquired through this gateway. Releasing such a lock needs
+//! no read.
 //!
-//! The cache also stores when each lock was requested, and its last known *lease version*. Those prove a hold's age when the leader
-//! cannot, because it runs an older release or has just restarted.
+//! The cache also stores when each lock was requested, and its last known *lease version*. Those
+//! prove a hold's age when the leader cannot, because it runs an older release or has
+//! just restarted.
 //!
 //! Stale entries are harmless, because the cluster still checks the fencing token and the version.
 
@@ -13,11 +15,12 @@ use tokio::time::Instant;
 use crate::cluster::{Credentials, Lease};
 use crate::hold::{Hold, IssuedVersion};
 
-/// The maximum number of entries. Expired locks leave their entries behind, so the map is cleared when it is full.
+/// The maximum number of entries. Expired locks leave their entries behind, so the map is cleared
+/// when it is full.
 const GRANTS_MAX: usize = 8_192;
 
-/// The longest value that is cached. Libraries use random values of a few dozen bytes, and longer values are not worth the
-/// memory.
+/// The longest value that is cached. Libraries use random values of a few dozen bytes, and longer
+/// values are not worth the memory.
 const VALUE_BYTES_MAX: usize = 128;
 
 #[derive(Default)]
@@ -29,7 +32,8 @@ struct Remembered {
     /// `None` if the lock was only renewed through this gateway.
     granted_by: Option<Instant>,
     version: Option<IssuedVersion>,
-    /// The credentials that acquired the lock, and its state. `None` if the state is not cached, so that a release must read it.
+    /// The credentials that acquired the lock, and its state. `None` if the state is not cached, so
+    /// that a release must read it.
     hold: Option<(Credentials, Hold)>,
 }
 
@@ -38,8 +42,8 @@ impl RecentGrants {
         let (name, version) = (lease.name.clone(), lease.version);
         let hold = lease.into_hold(value);
         let (token, granted_by) = (hold.token, Some(hold.granted_by));
-        // Do not cache a lock whose TTL came from `--ttl-if-missing`: `TTL` replies -1 for it, which becomes wrong when any
-        // gateway sets an explicit TTL.
+        // Do not cache a lock whose TTL came from `--ttl-if-missing`: `TTL` replies -1 for it,
+        // which becomes wrong when any gateway sets an explicit TTL.
         let hold = (hold.value.len() <= VALUE_BYTES_MAX && !hold.has_default_ttl())
             .then(|| (credentials.clone(), hold));
         insert(&mut self.grants(), name, Remembered { token, granted_by, version, hold });
@@ -69,7 +73,8 @@ impl RecentGrants {
         self.grants().get(name).filter(|known| known.token == token)?.version
     }
 
-    /// Returns the cached lock only for the credentials that acquired it: other clients may lack the permission to read it.
+    /// Returns the cached lock only for the credentials that acquired it: other clients may lack
+    /// the permission to read it.
     pub fn hold(&self, name: &str, credentials: &Credentials) -> Option<Hold> {
         let grants = self.grants();
         let (holder, hold) = grants.get(name)?.hold.as_ref()?;

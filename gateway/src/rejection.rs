@@ -8,15 +8,16 @@ use tokio::time::Instant;
 /// How much of a client's own text an error quotes.
 const QUOTED_CHARS_MAX: usize = 200;
 
-/// The maximum number of rejections logged per [`LOG_PERIOD`]: enough to show each problem of an application that has just
-/// migrated from Redis.
+/// The maximum number of rejections logged per [`LOG_PERIOD`]: enough to show each problem of an
+/// application that has just migrated from Redis.
 const LOG_LINES_MAX: u32 = 10;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// Why a command failed.
 ///
-/// The code `ERR` is only for unknown commands and for what Redis rejects too, because applications can miss it. The PHP client
-/// phpredis returns `false` for `ERR` instead of throwing, and Laravel takes that to mean "someone else holds the lock".
+/// The code `ERR` is only for unknown commands and for what Redis rejects too, because applications
+/// can miss it. The PHP client phpredis returns `false` for `ERR` instead of throwing, and Laravel
+/// takes that to mean "someone else holds the lock".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// Redis would reject the command with the same message.
@@ -78,8 +79,8 @@ pub fn quoted(text: &[u8]) -> String {
     text.chars().take(QUOTED_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-/// Logs rejections for the operator. Applications may never see them, because Redlock libraries report every error as "the lock
-/// is taken".
+/// Logs rejections for the operator. Applications may never see them, because Redlock libraries
+/// report every error as "the lock is taken".
 #[derive(Default)]
 pub struct RejectionLog(Mutex<LogPeriod>);
 

@@ -1,11 +1,12 @@
 //! The Redis protocol: requests are arrays of bulk strings, and replies are RESP2 or RESP3.
 //!
-//! The decoder of the redis-protocol crate is not suited to untrusted input: it recurses into nested arrays, trusts declared
-//! lengths and rescans incomplete input. So [`Framer`] first finds the end of a request in one pass, and the decoder sees only
-//! complete, flat requests.
+//! The decoder of the redis-protocol crate is not suited to untrusted input: it recurses into
+//! nested arrays, trusts declared lengths and rescans incomplete input. So [`Framer`] first finds
+//! the end of a request in one pass, and the decoder sees only complete, flat requests.
 //!
-//! Inline commands (plain lines of text) are accepted only for health checks. Any other line closes the connection. Otherwise a
-//! web page could make a browser send an HTTP request to this port, with commands in its body.
+//! Inline commands (plain lines of text) are accepted only for health checks. Any other line closes
+//! the connection. Otherwise a web page could make a browser send an HTTP request to this port,
+//! with commands in its body.
 
 use bytes::{Buf, BytesMut};
 use redis_protocol::resp2::types::{BorrowedFrame, OwnedFrame};
@@ -16,10 +17,12 @@ use crate::rejection::Rejection;
 /// The largest request: room for the largest script and its arguments.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// The maximum number of [`Word`]s in a request: enough for a script with 64 keys and a few arguments for each.
+/// The maximum number of [`Word`]s in a request: enough for a script with 64 keys and a few
+/// arguments for each.
 pub const WORDS_MAX: usize = 256;
 
-/// The maximum number of digits in a length: more than any valid length needs, but too few to overflow.
+/// The maximum number of digits in a length: more than any valid length needs, but too few
+/// to overflow.
 const DIGITS_MAX: usize = 9;
 
 /// Room for the type, the length or number, and the line ends of one encoded value.
@@ -80,7 +83,8 @@ impl Reply {
                 out.extend(format!("*{}\r\n", items.len()).bytes());
                 items.iter().for_each(|item| item.encode(protocol, out));
             }
-            // Encoded here because redis-protocol's maps are unordered, and some clients read the fields of HELLO by position.
+            // Encoded here because redis-protocol's maps are unordered, and some clients read the
+            // fields of HELLO by position.
             Reply::Map(fields) => {
                 let header = match protocol {
                     Protocol::Resp2 => format!("*{}\r\n", 2 * fields.len()),
@@ -130,11 +134,13 @@ pub fn keyword(word: &[u8]) -> String {
     word.iter().take(BYTES_MAX).map(printable).collect()
 }
 
-/// Splits a connection's input into requests. Remembers how far it has scanned, so its cost is linear however the input arrives.
+/// Splits a connection's input into requests. Remembers how far it has scanned, so its cost is
+/// linear however the input arrives.
 #[derive(Default)]
 pub struct Framer {
     scanned: usize,
-    /// How many words of the current request remain to be scanned. `None` until its `*COUNT` line has been read.
+    /// How many words of the current request remain to be scanned. `None` until its `*COUNT` line
+    /// has been read.
     missing: Option<usize>,
 }
 
@@ -142,7 +148,8 @@ impl Framer {
     /// Removes the first request from `input`, if it is complete. A request has at least one word.
     ///
     /// # Errors
-    /// The input is malformed, or declares more than `bytes_max` bytes. The connection cannot be used any further.
+    /// The input is malformed, or declares more than `bytes_max` bytes. The connection cannot be
+    /// used any further.
     pub fn next(
         &mut self,
         input: &mut BytesMut,
@@ -212,7 +219,8 @@ impl Framer {
     }
 }
 
-/// Reads a line such as `$12\r\n`. Returns the number in it and the line's size in bytes, or `None` if it is incomplete.
+/// Reads a line such as `$12\r\n`. Returns the number in it and the line's size in bytes, or `None`
+/// if it is incomplete.
 fn header(input: &[u8], marker: u8) -> Result<Option<(usize, usize)>, Rejection> {
     let Some((first, rest)) = input.split_first() else { return Ok(None) };
     let digits = rest.iter().take(DIGITS_MAX).take_while(|byte| byte.is_ascii_digit()).count();

@@ -1,5 +1,5 @@
-//! Replies to Redis Sentinel lookups. Each gateway names itself as the primary, so a client with a list of sentinels uses the first gateway
-//! that is healthy.
+//! Replies to Redis Sentinel lookups. Each gateway names itself as the primary, so a client with a
+//! list of sentinels uses the first gateway that is healthy.
 
 use std::net::SocketAddr;
 
@@ -15,8 +15,8 @@ const PRIMARY_NAME: &str = "mymaster";
 pub struct Primary {
     pub host: String,
     pub port: u16,
-    /// The gateway is unhealthy. It reports the primary as down, because an error would keep redis-py from asking the next
-    /// sentinel.
+    /// The gateway is unhealthy. It reports the primary as down, because an error would keep
+    /// redis-py from asking the next sentinel.
     pub is_down: bool,
 }
 
@@ -46,9 +46,10 @@ impl Primary {
     }
 }
 
-/// The host to report as the primary. Prefers the name that the client sent in its TLS handshake (SNI), because the client will
-/// check the certificate against the reported host. That name is untrusted, so it must resolve to `reached`, the address that the
-/// client connected to. The fallback is the IP address.
+/// The host to report as the primary. Prefers the name that the client sent in its TLS handshake
+/// (SNI), because the client will check the certificate against the reported host. That name is
+/// untrusted, so it must resolve to `reached`, the address that the client connected to. The
+/// fallback is the IP address.
 pub async fn own_host(reached: SocketAddr, tls_name: Option<&str>, deadline: Instant) -> String {
     let ip = reached.ip().to_canonical();
     if let Some(name) = tls_name

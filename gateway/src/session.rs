@@ -25,15 +25,17 @@ use crate::transaction::Transaction;
 use crate::window::{Executed, Scope, Vacancy, Window};
 use crate::work::{ParsedRequest, Program};
 
-/// The Redis version that the gateway reports. From 8.4 on, the .NET client StackExchange.Redis uses `DELEX` and `SET IFEQ` for
-/// locks. With a lower version it would use `MULTI`, which the gateway does not support.
+/// The Redis version that the gateway reports. From 8.4 on, the .NET client StackExchange.Redis
+/// uses `DELEX` and `SET IFEQ` for locks. With a lower version it would use `MULTI`, which the
+/// gateway does not support.
 const REDIS_VERSION: &str = "8.4.0";
 
-/// A client's name is truncated to this length, because it becomes part of the lock owner, which is limited to 256 bytes.
+/// A client's name is truncated to this length, because it becomes part of the lock owner, which is
+/// limited to 256 bytes.
 const NAME_BYTES_MAX: usize = 100;
 
-/// How long a client may run scripts before its password is checked again. The servers check the password on every lock call, but
-/// a script may make no such call.
+/// How long a client may run scripts before its password is checked again. The servers check the
+/// password on every lock call, but a script may make no such call.
 const PASSWORD_TRUST: Duration = Duration::from_secs(1);
 
 /// How long a connection stays open after its password was rejected, so that the client can send
@@ -46,7 +48,8 @@ pub struct Shared {
     pub health: Health,
     pub scripts: Arc<Scripts>,
     pub admission: Admission,
-    /// Permits for pipelined commands, which start while an earlier command of their connection is still running.
+    /// Permits for pipelined commands, which start while an earlier command of their connection is
+    /// still running.
     pub pipelined: Arc<Semaphore>,
     pub order: Arc<Order>,
     pub releaser: Releaser,
@@ -70,7 +73,8 @@ pub struct KeyCommand {
 
 pub enum Handled {
     Replied(Reply),
-    /// The request is a command on keys that has yet to run. Its script, if any, is loaded, and the password has been checked.
+    /// The request is a command on keys that has yet to run. Its script, if any, is loaded, and the
+    /// password has been checked.
     Prepared(KeyCommand),
 }
 
@@ -157,7 +161,8 @@ impl Session {
         self.origin.has_hung_up.store(true, Ordering::Relaxed);
     }
 
-    /// Prepares a request that can run concurrently with others. Returns `None` if the request needs [`execute`](Self::execute).
+    /// Prepares a request that can run concurrently with others. Returns `None` if the request
+    /// needs [`execute`](Self::execute).
     pub fn key_command(
         &self,
         RedisRequest { words, arrived }: &RedisRequest,
@@ -252,7 +257,8 @@ impl Session {
         if self.has_timed_out
             && let Some(credentials) = &self.credentials
         {
-            // If this gateway is partitioned, close the connection. Only that makes a Sentinel client look for another gateway.
+            // If this gateway is partitioned, close the connection. Only that makes a Sentinel
+            // client look for another gateway.
             let is_partitioned = self.shared.health.check(credentials, PATIENCE).is_err();
             self.is_over |= is_partitioned && self.shared.is_sentinel.load(Ordering::Relaxed);
         }
@@ -275,9 +281,10 @@ impl Session {
         }
     }
 
-    /// The deadline of a command. The timeout normally starts now, so that waiting in a long pipeline does not count. But in an
-    /// outage, each pipelined command would then wait for a full timeout, one after another. So if the previous command timed
-    /// out, the timeout starts at the request's arrival.
+    /// The deadline of a command. The timeout normally starts now, so that waiting in a long
+    /// pipeline does not count. But in an outage, each pipelined command would then wait for a full
+    /// timeout, one after another. So if the previous command timed out, the timeout starts at the
+    /// request's arrival.
     fn deadline(&self, arrived: Arrival) -> Instant {
         let start = if self.has_timed_out { arrived.earliest } else { Instant::now() };
         start + PATIENCE
@@ -401,8 +408,8 @@ impl Session {
                 ("id", []) => Reply::Integer(self.id),
                 (other, _) => return Err(Rejection::unknown_subcommand(other)),
             },
-            // Close the connection, or the following commands would run immediately while the client believes that they are
-            // queued.
+            // Close the connection, or the following commands would run immediately while the
+            // client believes that they are queued.
             ("multi", _) => {
                 self.is_over = true;
                 return Err(Rejection::NotALock(

@@ -8,14 +8,16 @@ use std::time::Duration;
 use raftlock::environment::{ClientEnvironment, Connection, look_up};
 use tokio::net::TcpStream;
 
-/// The default listen address. Its port is not 6379, so that a cache client does not connect to the gateway by accident.
+/// The default listen address. Its port is not 6379, so that a cache client does not connect to the
+/// gateway by accident.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:6380";
 
 /// The settings of a [`Gateway`](crate::Gateway). They correspond to the flags of `raftlock redis`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Settings {
-    /// `HOST:PORT`, or the path of a Unix socket, which must contain a slash. Port 0 picks a free port.
+    /// `HOST:PORT`, or the path of a Unix socket, which must contain a slash. Port 0 picks a
+    /// free port.
     pub listen: String,
     /// A certificate directory for serving TLS to Redis clients.
     pub listen_tls: Option<PathBuf>,
@@ -23,7 +25,8 @@ pub struct Settings {
     pub insecure: bool,
     /// The TTL for locks that are acquired without one. If this is `None`, such locks are rejected.
     pub ttl_if_missing: Option<Duration>,
-    /// The maximum number of concurrent Redis clients. Each can make the gateway buffer a request and a reply.
+    /// The maximum number of concurrent Redis clients. Each can make the gateway buffer a request
+    /// and a reply.
     pub connections_max: usize,
     /// The servers, as `HOST:PORT`.
     pub endpoints: Vec<String>,

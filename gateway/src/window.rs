@@ -1,7 +1,8 @@
-//! Runs the pipelined commands of one connection concurrently, and returns their results in the order of the requests.
+//! Runs the pipelined commands of one connection concurrently, and returns their results in the
+//! order of the requests.
 //!
-//! Commands start in order. A command starts only when every earlier command on one of its locks has its reply, so the commands on one
-//! lock behave as if the connection were serial.
+//! Commands start in order. A command starts only when every earlier command on one of its locks
+//! has its reply, so the commands on one lock behave as if the connection were serial.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,14 +16,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use crate::rejection::Rejection;
 use crate::resp::Reply;
 
-/// The maximum number of locks that one connection's commands use at a time. It is half of the gateway-wide limit in
-/// `admission.rs`, to leave room for other clients. Locks are counted rather than commands, because each lock can need a call to
-/// the cluster.
+/// The maximum number of locks that one connection's commands use at a time. It is half of the
+/// gateway-wide limit in `admission.rs`, to leave room for other clients. Locks are counted rather
+/// than commands, because each lock can need a call to the cluster.
 const CONNECTION_KEYS_MAX: usize = 128;
 
-/// The maximum number of locks that pipelined commands use at a time, across all connections. Each connection's oldest command is
-/// exempt. This bounds memory, because every running command can buffer a request and a reply. The value equals the default
-/// connection limit, so pipelining at most doubles the number of those buffers.
+/// The maximum number of locks that pipelined commands use at a time, across all connections. Each
+/// connection's oldest command is exempt. This bounds memory, because every running command can
+/// buffer a request and a reply. The value equals the default connection limit, so pipelining at
+/// most doubles the number of those buffers.
 pub const PIPELINED_KEYS_MAX: usize = 4_096;
 
 pub type Executed = Result<Reply, Rejection>;
@@ -87,7 +89,8 @@ impl Window {
         self.slots.is_empty()
     }
 
-    /// Returns permission to start a command with this scope, or `None` if it must wait for an earlier command's reply.
+    /// Returns permission to start a command with this scope, or `None` if it must wait for an
+    /// earlier command's reply.
     pub fn vacancy(&self, scope: &Scope) -> Option<Vacancy> {
         if self.is_empty() {
             return Some(Vacancy(None));
@@ -127,7 +130,8 @@ impl Window {
         self.slots.push_back(Slot { names: scope.names, turn: sender, result: None, _room: room });
     }
 
-    /// Polls the running commands. If `can_reply` is set, returns the results that are ready, in request order.
+    /// Polls the running commands. If `can_reply` is set, returns the results that are ready, in
+    /// request order.
     pub fn poll_results(
         &mut self,
         context: &mut Context<'_>,
@@ -174,7 +178,8 @@ impl Position {
         names.iter().all(|name| reserved.by_name.get(name) == Some(&self.number))
     }
 
-    /// Keeps later commands from starting, so that this one can use locks outside its scope once it has its [`turn`](Self::turn).
+    /// Keeps later commands from starting, so that this one can use locks outside its scope once it
+    /// has its [`turn`](Self::turn).
     ///
     /// # Errors
     /// A later command on one of the locks has started already.

@@ -1,11 +1,15 @@
-//! A [`ParsedRequest`] is a command or script with its arguments. A dry run executes the request on copies of the locks, to find out
-//! what the request would change. Nothing here calls the cluster. For `SET job abc NX PX 5000`:
+//! A [`ParsedRequest`] is a command or script with its arguments. A dry run executes the request on
+//! copies of the locks, to find out what the request would change. Nothing here calls the cluster.
+//! For `SET job abc NX PX 5000`:
 //!
-//! 1. On an empty snapshot, the dry run stops with `Stop::NeedsLocks(["job"])`, which tells the caller what to read.
+//! 1. On an empty snapshot, the dry run stops with `Stop::NeedsLocks(["job"])`, which tells the
+//!    caller what to read.
 //! 2. If the snapshot shows `job` as held, the [`DryRun`] has the reply nil and no changes.
-//! 3. If `job` is free, it has the reply `OK` and `Changes::Acquire`. `transaction` acquires the lock, and only then sends the reply.
+//! 3. If `job` is free, it has the reply `OK` and `Changes::Acquire`. `transaction` acquires the
+//!    lock, and only then sends the reply.
 //!
-//! For a plain `SET NX`, `transaction` saves the read by assuming that the lock is free: see [`ParsedRequest::blind_acquire`].
+//! For a plain `SET NX`, `transaction` saves the read by assuming that the lock is free: see
+//! [`ParsedRequest::blind_acquire`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -51,7 +55,8 @@ impl ParsedRequest {
         Ok(DryRun { reply, changes: draft.into_changes(self.ttl_if_missing)?, has_shown_lease })
     }
 
-    /// The locks that a command uses, or that a script declares in `KEYS`. Empty for an invalid command.
+    /// The locks that a command uses, or that a script declares in `KEYS`. Empty for an
+    /// invalid command.
     pub fn declared_names(&self) -> Vec<String> {
         match &self.program {
             Program::Command(command, arguments) => {
@@ -87,7 +92,8 @@ impl ParsedRequest {
         invocation.input.as_ref().map_or(0, |(keys, _)| keys.len())
     }
 
-    /// Returns false if the request would acquire nothing even if all its locks were free. A positive result for a script is cached.
+    /// Returns false if the request would acquire nothing even if all its locks were free. A
+    /// positive result for a script is cached.
     pub async fn may_acquire(&self) -> bool {
         let is_known = match &self.program {
             Program::Script(_, invocation) => Some(&invocation.script.is_acquire),
@@ -115,13 +121,15 @@ impl ParsedRequest {
         true
     }
 
-    /// The lock name, if the request is a `SET NX` that can be executed without reading the lock first.
+    /// The lock name, if the request is a `SET NX` that can be executed without reading the
+    /// lock first.
     pub fn blind_acquire(&self) -> Option<String> {
         let Program::Command(command, arguments) = &self.program else { return None };
         lock_name(commands::blind_acquire(command, arguments)?, self.database).ok()
     }
 
-    /// The lock name, if the request could be a compare-and-delete. For a script, this is its first key.
+    /// The lock name, if the request could be a compare-and-delete. For a script, this is its
+    /// first key.
     pub fn conditional_release(&self) -> Option<String> {
         let key = match &self.program {
             Program::Command(command, arguments) => {
@@ -135,12 +143,12 @@ impl ParsedRequest {
         lock_name(key, self.database).ok()
     }
 
-    /// Whether a retry of the request might recognize the locks of an earlier attempt as its own, as reentrant scripts and `SET NX
-    /// GET` do.
+    /// Whether a retry of the request might recognize the locks of an earlier attempt as its own,
+    /// as reentrant scripts and `SET NX GET` do.
     ///
-    /// The gateway does not know what a reply means, so it compares two dry runs: one with the locks held under the client's own
-    /// value, and one under another value. The request counts as reentrant unless both give the same reply, and that reply differs
-    /// from `success`.
+    /// The gateway does not know what a reply means, so it compares two dry runs: one with the
+    /// locks held under the client's own value, and one under another value. The request counts as
+    /// reentrant unless both give the same reply, and that reply differs from `success`.
     pub async fn is_reentrant(
         &self,
         locks: &[Acquisition],
@@ -153,7 +161,8 @@ impl ParsedRequest {
         own == *success || self.reply_if_held(locks, snapshot, other_value).await != Some(own)
     }
 
-    /// The reply if each lock were held with the value `derive(value)`. `None` if that run fails or changes something.
+    /// The reply if each lock were held with the value `derive(value)`. `None` if that run fails or
+    /// changes something.
     async fn reply_if_held(
         &self,
         locks: &[Acquisition],
@@ -179,7 +188,8 @@ impl ParsedRequest {
     }
 }
 
-/// Returns a value that differs from `value` in every byte, because some scripts compare only a prefix.
+/// Returns a value that differs from `value` in every byte, because some scripts compare only
+/// a prefix.
 fn other_value(value: &[u8]) -> Vec<u8> {
     value.iter().map(|byte| !byte).chain([0]).collect()
 }

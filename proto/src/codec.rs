@@ -1,5 +1,6 @@
-//! A protobuf codec for tonic whose send buffers start small and grow on demand. Messages are encoded and decoded in contiguous
-//! memory, because going through tonic's buffer types would add a bounds check and a cursor update for every field.
+//! A protobuf codec for tonic whose send buffers start small and grow on demand. Messages are
+//! encoded and decoded in contiguous memory, because going through tonic's buffer types would add a
+//! bounds check and a cursor update for every field.
 
 use std::marker::PhantomData;
 
@@ -8,11 +9,13 @@ use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// The initial size of a send buffer, which fits an acquire or a release. tonic's default of 8 KiB would waste server memory on
-/// mostly idle connections. Receive buffers keep the default size, because smaller ones would cost CPU time under load.
+/// The initial size of a send buffer, which fits an acquire or a release. tonic's default of 8 KiB
+/// would waste server memory on mostly idle connections. Receive buffers keep the default size,
+/// because smaller ones would cost CPU time under load.
 const BUFFER_BYTES: usize = 512;
 
-/// Encoded messages are passed to the transport once this many bytes are buffered. This is tonic's default.
+/// Encoded messages are passed to the transport once this many bytes are buffered. This is
+/// tonic's default.
 const YIELD_THRESHOLD_BYTES: usize = 32 * 1024;
 
 /// The codec used by the generated clients and services.
@@ -44,7 +47,8 @@ where
     }
 }
 
-/// An encoder that reserves space for the whole message up front, so that a large message grows the buffer only once.
+/// An encoder that reserves space for the whole message up front, so that a large message grows the
+/// buffer only once.
 #[derive(Debug)]
 pub struct WireEncoder<T>(PhantomData<T>);
 
@@ -60,7 +64,8 @@ impl<T: Message> Encoder for WireEncoder<T> {
         let mut left = &mut room[..len];
         message.encode_raw(&mut left);
         assert!(left.is_empty(), "the encoded size must match `encoded_len`");
-        // SAFETY: `len` bytes were reserved, and the assertion above shows that all of them were written.
+        // SAFETY: `len` bytes were reserved, and the assertion above shows that all of them
+        // were written.
         unsafe { to.advance_mut(len) };
         Ok(())
     }

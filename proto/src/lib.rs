@@ -1,10 +1,12 @@
 //! Protobuf messages and gRPC stubs for RaftLock, a distributed lock service.
 //!
-//! [`v1`] is the client API, and [`peer`] is the internal API between servers. Both are backward compatible: fields, methods and enum
-//! values are only ever added, and a test checks them against the released version.
+//! [`v1`] is the client API, and [`peer`] is the internal API between servers. Both are backward
+//! compatible: fields, methods and enum values are only ever added, and a test checks them against
+//! the released version.
 //!
-//! The code is generated from `raftlock/v1/*.proto` and checked in, so building this crate does not require `protoc`. With the `generate`
-//! feature, `tests/generated.rs` regenerates the code and fails if the checked-in copy is stale.
+//! The code is generated from `raftlock/v1/*.proto` and checked in, so building this crate does not
+//! require `protoc`. With the `generate` feature, `tests/generated.rs` regenerates the code and
+//! fails if the checked-in copy is stale.
 
 mod codec;
 pub mod limits;
@@ -27,7 +29,8 @@ pub mod peer {
 /// The `request_id` of all calls of the Redis gateway.
 pub const REDIS_REQUEST_ID: &str = "redis";
 
-/// The metadata key under which the Redis gateway stores a key's value. The key for a binary value also starts with this text.
+/// The metadata key under which the Redis gateway stores a key's value. The key for a binary value
+/// also starts with this text.
 pub const REDIS_VALUE_KEY: &str = "redis-value";
 
 /// The maximum number of holders, and of waiters, to fetch when displaying a lock.
@@ -40,7 +43,8 @@ impl v1::GetLockResponse {
             .map(|(count, have)| SHOWN_MAX.min(count as usize).saturating_sub(have))
     }
 
-    /// Returns the request for the next page of holders and waiters, or `None` if this response has all of them or 1,000 of each.
+    /// Returns the request for the next page of holders and waiters, or `None` if this response has
+    /// all of them or 1,000 of each.
     pub fn rest(&self) -> Option<v1::GetLockRequest> {
         (self.missing() != [0, 0]).then(|| v1::GetLockRequest {
             resource_id: self.resource_id.clone(),
@@ -50,8 +54,8 @@ impl v1::GetLockResponse {
         })
     }
 
-    /// Appends the holders and waiters from the response to [`rest`](Self::rest). Returns `false` if nothing was added, because the
-    /// remaining holders and waiters have left in the meantime.
+    /// Appends the holders and waiters from the response to [`rest`](Self::rest). Returns `false`
+    /// if nothing was added, because the remaining holders and waiters have left in the meantime.
     pub fn add(&mut self, rest: v1::GetLockResponse) -> bool {
         let [holders, waiters] = self.missing();
         let before = self.holders.len() + self.waiters.len();
@@ -64,22 +68,28 @@ impl v1::GetLockResponse {
 /// The encoded file descriptor set of [`v1`], for gRPC server reflection.
 pub const DESCRIPTOR: &[u8] = include_bytes!("gen/descriptor.bin");
 
-/// Response metadata key for the responding server's cluster ID. Set on responses of the `RaftLock` service.
+/// Response metadata key for the responding server's cluster ID. Set on responses of the
+/// `RaftLock` service.
 pub const CLUSTER_ID_KEY: &str = "raftlock-cluster-id";
 
-/// Response metadata key for the leader's client address (`host:port`). A follower sets it when accepting a session stream. If that address
-/// is one of its endpoints, a client can connect to the leader directly and save a hop.
+/// Response metadata key for the leader's client address (`host:port`). A follower sets it when
+/// accepting a session stream. If that address is one of its endpoints, a client can connect to the
+/// leader directly and save a hop.
 pub const LEADER_KEY: &str = "raftlock-leader";
 
-/// Request metadata key that disables forwarding: a follower rejects the request instead of passing it to the leader.
+/// Request metadata key that disables forwarding: a follower rejects the request instead of passing
+/// it to the leader.
 pub const NO_FORWARD_KEY: &str = "raftlock-no-forward";
 
-/// Request metadata key, set by a proxy that sends many clients' auth tokens over one connection, so that one client's JWT cannot
-/// disrupt the others. The server then keeps the connection open when this request's JWT expires. It also rejects a JWT that has
-/// expired or has an unknown signing key with `UNAUTHENTICATED`, never with `UNAVAILABLE`, which would make the proxy reconnect.
+/// Request metadata key, set by a proxy that sends many clients' auth tokens over one connection,
+/// so that one client's JWT cannot disrupt the others. The server then keeps the connection open
+/// when this request's JWT expires. It also rejects a JWT that has expired or has an unknown
+/// signing key with `UNAUTHENTICATED`, never with `UNAVAILABLE`, which would make the
+/// proxy reconnect.
 pub const SHARED_CONNECTION_KEY: &str = "raftlock-shared-connection";
 
-/// Maximum encoded size of a `SessionRequest`, in bytes. One log batch has room for 16 requests of this size.
+/// Maximum encoded size of a `SessionRequest`, in bytes. One log batch has room for 16 requests of
+/// this size.
 pub const SESSION_REQUEST_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum encoded size of a `SessionResponse`, in bytes.

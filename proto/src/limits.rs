@@ -1,4 +1,5 @@
-//! Default limits that a client can check before sending a request. A cluster may be configured with stricter limits.
+//! Default limits that a client can check before sending a request. A cluster may be configured
+//! with stricter limits.
 
 use std::time::Duration;
 
@@ -16,10 +17,12 @@ pub const BATCH_OPERATIONS_MAX: usize = 256;
 pub const TTL_MIN: Duration = Duration::from_secs(1);
 /// Maximum lease TTL.
 pub const TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum lock delay: the time for which a lock stays unavailable after its holder's lease expires.
+/// Maximum lock delay: the time for which a lock stays unavailable after its holder's
+/// lease expires.
 pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Minimum retention period of a done mark, which keeps the lock of a finished job from being acquired again.
+/// Minimum retention period of a done mark, which keeps the lock of a finished job from being
+/// acquired again.
 pub const KEEP_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum retention period of a done mark: 366 days, long enough for a yearly job.

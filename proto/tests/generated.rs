@@ -1,6 +1,7 @@
-//! The code in `src/gen` is generated from `raftlock/v1/*.proto` and checked in, so that building RaftLock or its SDK does not
-//! require protoc. This test regenerates the code and fails if the checked-in copy differs.
-//! `UPDATE_GENERATED=1 cargo test -p raftlock-proto --features generate` updates the checked-in copy.
+//! The code in `src/gen` is generated from `raftlock/v1/*.proto` and checked in, so that building
+//! RaftLock or its SDK does not require protoc. This test regenerates the code and fails if the
+//! checked-in copy differs. `UPDATE_GENERATED=1 cargo test -p raftlock-proto --features generate`
+//! updates the checked-in copy.
 #![cfg(feature = "generate")]
 
 use std::fs;
@@ -45,8 +46,8 @@ fn generate(root: &Path, out: &Path) {
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())
         .expect("they refer to each other");
     fs::write(out.join("wire"), lines(&pool)).expect("a writable directory");
-    // Reflection serves only the public file, and needs no comments. The descriptor is written here because tonic-prost-build
-    // does not write one when it is given compiled files.
+    // Reflection serves only the public file, and needs no comments. The descriptor is written here
+    // because tonic-prost-build does not write one when it is given compiled files.
     let mut public = descriptors.clone();
     public.file.retain(|file| !file.name().ends_with("peer.proto"));
     for file in &mut public.file {
@@ -67,12 +68,12 @@ fn generate(root: &Path, out: &Path) {
         .expect("it can be written");
 }
 
-/// Methods added after the first release. They get default bodies, so that existing service implementations, such as test fakes,
-/// still compile.
+/// Methods added after the first release. They get default bodies, so that existing service
+/// implementations, such as test fakes, still compile.
 const LATER_METHODS: [&str; 5] = ["history", "teams", "batch", "annotate", "set_log_level"];
 
-/// Replaces the associated stream type of `Batch` with a boxed stream. An associated type cannot have a default, so existing
-/// service implementations would not compile without defining it.
+/// Replaces the associated stream type of `Batch` with a boxed stream. An associated type cannot
+/// have a default, so existing service implementations would not compile without defining it.
 fn with_boxed_batch_stream(mut code: String) -> String {
     const BOXED: &str = "tonic::codegen::BoxStream<super::BatchResponse>";
     let begin = code
@@ -83,7 +84,8 @@ fn with_boxed_batch_stream(mut code: String) -> String {
     code.replace("Self::BatchStream", BOXED).replace("T::BatchStream", BOXED)
 }
 
-/// Adds a default body to a service trait's method. tonic's own option for default stubs would change the types of all streams.
+/// Adds a default body to a service trait's method. tonic's own option for default stubs would
+/// change the types of all streams.
 fn with_default(mut code: String, method: &str) -> String {
     let begin = code.find(&format!("  async fn {method}(")).expect("a trait has it");
     let end = begin + code[begin..].find(';').expect("it has no body");
@@ -94,8 +96,8 @@ fn with_default(mut code: String, method: &str) -> String {
     code
 }
 
-/// Describes the wire format, with one line per field, enum value and method. A test in `tests/harness/src/released.rs` compares
-/// these lines with those of the released version.
+/// Describes the wire format, with one line per field, enum value and method. A test in
+/// `tests/harness/src/released.rs` compares these lines with those of the released version.
 fn lines(pool: &DescriptorPool) -> String {
     let fields = pool.all_messages().flat_map(|message| {
         let line = |field: FieldDescriptor| {

@@ -23,7 +23,8 @@ pub const HTTP_PORT: u16 = 50053;
 pub enum HttpListen {
     /// Do not open an HTTP port.
     Off,
-    /// Listen on [`HTTP_PORT`] on localhost if that port is free, so that several servers can share a host.
+    /// Listen on [`HTTP_PORT`] on localhost if that port is free, so that several servers can share
+    /// a host.
     DefaultIfFree,
     /// Listen on this address. The server fails to start if the address is in use.
     At(String),
@@ -32,80 +33,92 @@ pub enum HttpListen {
 /// A server's configuration. Start with [`Config::new`] and override the fields you need.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The server's name, shown in logs and in `raftlock members`. A replacement server may reuse its predecessor's name.
+    /// The server's name, shown in logs and in `raftlock members`. A replacement server may reuse
+    /// its predecessor's name.
     pub node_name: String,
-    /// The directory for the Raft log, vote and snapshots. It must be on a local disk and used by this server only. It
-    /// contains the server's identity: never copy it or restore it from a backup.
+    /// The directory for the Raft log, vote and snapshots. It must be on a local disk and used by
+    /// this server only. It contains the server's identity: never copy it or restore it from
+    /// a backup.
     pub data_dir: PathBuf,
-    /// Whether to open a client port. An embedded server does not need one to serve its own process.
+    /// Whether to open a client port. An embedded server does not need one to serve its
+    /// own process.
     pub public_port: bool,
     /// The address to listen on for clients.
     pub listen: String,
     /// The address that clients use to reach this server, if different from `listen`.
     pub advertise: Option<String>,
-    /// The address to listen on for other servers. Without TLS, anyone who can connect to it can control the whole cluster.
+    /// The address to listen on for other servers. Without TLS, anyone who can connect to it can
+    /// control the whole cluster.
     pub peer_listen: String,
     /// The address that other servers use to reach this server, if different from `peer_listen`.
     pub peer_advertise: Option<String>,
     /// The HTTP port for `/livez`, `/readyz` and `/metrics`. It does not expose lock names.
     pub http_listen: HttpListen,
-    /// The certificate directory, used for all ports: `ca.crt`, `tls.crt`, `tls.key` and optionally `crl.pem`, as created by
-    /// `raftlock cert`. Clients need a certificate signed by a CA in `ca.crt`. The certificates of other servers must also
-    /// contain the name `peer.CLUSTER.raftlock`. You can replace the files without a restart.
+    /// The certificate directory, used for all ports: `ca.crt`, `tls.crt`, `tls.key` and optionally
+    /// `crl.pem`, as created by `raftlock cert`. Clients need a certificate signed by a CA in
+    /// `ca.crt`. The certificates of other servers must also contain the name
+    /// `peer.CLUSTER.raftlock`. You can replace the files without a restart.
     pub tls: Option<PathBuf>,
-    /// Also accept plaintext connections, and fall back to plaintext for servers that do not use TLS. Use this to migrate a
-    /// running cluster to TLS one server at a time.
+    /// Also accept plaintext connections, and fall back to plaintext for servers that do not use
+    /// TLS. Use this to migrate a running cluster to TLS one server at a time.
     pub tls_optional: bool,
-    /// The ACL file, described in `docs/operations/authorization.md`. You can replace it without a restart. Without an ACL
-    /// file, every client can use every lock.
+    /// The ACL file, described in `docs/operations/authorization.md`. You can replace it without a
+    /// restart. Without an ACL file, every client can use every lock.
     pub auth: Option<PathBuf>,
-    /// Allow listening without TLS on addresses that other hosts can reach. Use this only on a trusted network.
+    /// Allow listening without TLS on addresses that other hosts can reach. Use this only on a
+    /// trusted network.
     pub insecure: bool,
-    /// The cluster name. Servers with different cluster names never communicate, so give each cluster a unique name.
+    /// The cluster name. Servers with different cluster names never communicate, so give each
+    /// cluster a unique name.
     pub cluster_name: String,
-    /// Peer addresses of the servers to bootstrap or join a cluster with. The list may include this server. A host name with
-    /// several addresses stands for all of those servers, and is resolved again on each attempt.
+    /// Peer addresses of the servers to bootstrap or join a cluster with. The list may include this
+    /// server. A host name with several addresses stands for all of those servers, and is resolved
+    /// again on each attempt.
     pub seeds: Vec<String>,
-    /// The number of new servers that bootstrap the cluster together. If unset, a server whose seeds include other servers
-    /// waits to join an existing cluster, and any other server bootstraps a single-server cluster. If one seed resolves to
-    /// several servers, count all of them: DNS may not list them all yet.
+    /// The number of new servers that bootstrap the cluster together. If unset, a server whose
+    /// seeds include other servers waits to join an existing cluster, and any other server
+    /// bootstraps a single-server cluster. If one seed resolves to several servers, count all of
+    /// them: DNS may not list them all yet.
     pub bootstrap_expect: Option<usize>,
-    /// The number of voters in a cluster that this server bootstraps. Must be odd: 3 voters tolerate one failure, 5 tolerate
-    /// two.
+    /// The number of voters in a cluster that this server bootstraps. Must be odd: 3 voters
+    /// tolerate one failure, 5 tolerate two.
     pub voters: u32,
-    /// The initial limits of a cluster that this server bootstraps. Limits are replicated, so an existing cluster keeps its
-    /// own; change them with `raftlock limits`.
+    /// The initial limits of a cluster that this server bootstraps. Limits are replicated, so an
+    /// existing cluster keeps its own; change them with `raftlock limits`.
     pub limits: Limits,
     /// The TTL for unary lock requests that do not specify one.
     pub default_ttl: Duration,
-    /// New grants get fencing tokens above this number. Set it above every fencing token that a previous cluster issued for
-    /// the same resources. An existing cluster applies it when this server is the leader and the state machine version is at
-    /// least 3.
+    /// New grants get fencing tokens above this number. Set it above every fencing token that a
+    /// previous cluster issued for the same resources. An existing cluster applies it when this
+    /// server is the leader and the state machine version is at least 3.
     pub token_floor: u64,
-    /// How long to wait before bootstrapping a cluster, or before taking over from the other cluster after a split brain, so that
-    /// the previous cluster's leases expire first. Zero disables takeover. Ignored on ordinary restarts.
+    /// How long to wait before bootstrapping a cluster, or before taking over from the other
+    /// cluster after a split brain, so that the previous cluster's leases expire first. Zero
+    /// disables takeover. Ignored on ordinary restarts.
     pub grant_after: Duration,
-    /// Take a snapshot after this many bytes of log. Each entry counts as at least 1 KiB. Larger values slow down restarts;
-    /// smaller values cause more disk writes.
+    /// Take a snapshot after this many bytes of log. Each entry counts as at least 1 KiB. Larger
+    /// values slow down restarts; smaller values cause more disk writes.
     pub snapshot_log_bytes: u64,
     /// The heartbeat interval. It may be shorter than the round-trip time between servers.
     pub heartbeat: Duration,
-    /// The minimum election timeout, at least five heartbeats. If the leader's host or network fails, failover takes 1.5 to
-    /// 2 times the maximum election timeout. If only the leader's process exits, the followers elect a new leader
-    /// immediately.
+    /// The minimum election timeout, at least five heartbeats. If the leader's host or network
+    /// fails, failover takes 1.5 to 2 times the maximum election timeout. If only the leader's
+    /// process exits, the followers elect a new leader immediately.
     pub election_min: Duration,
-    /// The maximum election timeout. It must exceed half the fsync time, and also two round trips between servers plus one heartbeat
-    /// interval.
+    /// The maximum election timeout. It must exceed half the fsync time, and also two round trips
+    /// between servers plus one heartbeat interval.
     pub election_max: Duration,
-    /// The size of the ballast file, which reserves space that can be freed when the disk is full. 0 disables it.
+    /// The size of the ballast file, which reserves space that can be freed when the disk is full.
+    /// 0 disables it.
     pub ballast_bytes: u64,
-    /// Automatically remove a member that has been dead for this long. A dead voter is replaced by a learner that has caught
-    /// up. Choose a value well above the duration of any restart. With `None`, only operators remove members.
+    /// Automatically remove a member that has been dead for this long. A dead voter is replaced by
+    /// a learner that has caught up. Choose a value well above the duration of any restart. With
+    /// `None`, only operators remove members.
     pub remove_dead_after: Option<Duration>,
     /// Allow a data directory on a file system that loses its data on reboot. For tests and demos.
     pub allow_volatile_data: bool,
-    /// Record the full lock history in a file of about this many bytes in `data_dir`. With `None`, the server keeps only the
-    /// last 1,000 lost or revoked locks, in memory.
+    /// Record the full lock history in a file of about this many bytes in `data_dir`. With `None`,
+    /// the server keeps only the last 1,000 lost or revoked locks, in memory.
     pub history_bytes: Option<u64>,
     /// Enable gRPC reflection on the client port, for tools such as grpcurl.
     pub reflection: bool,
@@ -120,7 +133,8 @@ pub struct IssuerKeys {
     pub file: PathBuf,
 }
 
-/// Parses `ISSUER=FILE`. OpenID Connect forbids a query in an issuer URL, so the first `=` is the separator.
+/// Parses `ISSUER=FILE`. OpenID Connect forbids a query in an issuer URL, so the first `=` is
+/// the separator.
 impl FromStr for IssuerKeys {
     type Err = String;
 
@@ -145,10 +159,12 @@ pub const VOTERS_MAX: u32 = 9;
 /// The default minimum election timeout.
 const ELECTION_MIN: Duration = Duration::from_millis(300);
 
-/// The lower bound of `remove_dead_after`, so that a member is not removed while it merely restarts.
+/// The lower bound of `remove_dead_after`, so that a member is not removed while it
+/// merely restarts.
 const REMOVE_DEAD_AFTER_MIN: Duration = Duration::from_secs(10);
 
-/// The minimum size of the history file. The file is split into 16 partitions, and each needs room for a useful number of rows.
+/// The minimum size of the history file. The file is split into 16 partitions, and each needs room
+/// for a useful number of rows.
 const HISTORY_BYTES_MIN: u64 = 1 << 20;
 
 /// An invalid configuration value.

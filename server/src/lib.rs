@@ -1,11 +1,12 @@
-//! The RaftLock server as a library: a Raft-replicated lock table served over gRPC. The `raftlock` binary (`server/cli`) is
-//! built on this crate.
+//! The RaftLock server as a library: a Raft-replicated lock table served over gRPC. The `raftlock`
+//! binary (`server/cli`) is built on this crate.
 //!
-//! Use [`Node::builder`] to embed a server in your application, and [`Node::client`] to get an SDK client connected to it.
-//! [`Coordinator`] offers a simpler API that manages locks by name. To run a whole cluster in a test, use the
-//! `raftlock-testing` crate.
+//! Use [`Node::builder`] to embed a server in your application, and [`Node::client`] to get an SDK
+//! client connected to it. [`Coordinator`] offers a simpler API that manages locks by name. To run
+//! a whole cluster in a test, use the `raftlock-testing` crate.
 //!
-//! `ARCHITECTURE.md` in the repository traces a request through this crate's modules and lists the invariants.
+//! `ARCHITECTURE.md` in the repository traces a request through this crate's modules and lists
+//! the invariants.
 
 #![warn(missing_docs)]
 
@@ -63,7 +64,8 @@ pub mod fuzz_entry_points {
     pub use crate::raft::codec::{Reread, reread};
 }
 
-/// The leader's handling of session streams, exposed so that tests can run the SDK against a leader without a Raft log.
+/// The leader's handling of session streams, exposed so that tests can run the SDK against a leader
+/// without a Raft log.
 #[doc(hidden)]
 pub mod session_streams {
     pub use crate::leader::{

@@ -1,4 +1,5 @@
-//! Servers that restart at a different address. The cluster identifies a server by its data directory, not by its address.
+//! Servers that restart at a different address. The cluster identifies a server by its data
+//! directory, not by its address.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ fn lock(name: &str) -> LockRequest {
     }
 }
 
-/// Assigns new ports to a server that is down. The ports stay reserved until the returned value is dropped.
+/// Assigns new ports to a server that is down. The ports stay reserved until the returned value
+/// is dropped.
 fn relocate(cluster: &mut TestCluster, at: usize) -> FreePorts {
     let ports = FreePorts::take(2);
     let config = &mut cluster.configs[at];
@@ -56,7 +58,8 @@ async fn the_membership_is_updated_when_a_server_restarts_at_a_new_address() {
     wait_for_current_addresses(&cluster).await;
     cluster.client(moved).await.lock(lock("after")).await.expect("it reaches the leader");
 
-    // The new address is stored in the membership, so a server that restarts while the moved server is down still knows it.
+    // The new address is stored in the membership, so a server that restarts while the moved server
+    // is down still knows it.
     eventually("the server has caught up", async || {
         (cluster.status(moved).applied_index == cluster.status(leader).applied_index).then_some(())
     })
@@ -66,8 +69,8 @@ async fn the_membership_is_updated_when_a_server_restarts_at_a_new_address() {
     cluster.restart(other).await;
     wait_for_current_addresses(&cluster).await;
 
-    // Stop the leader, and move the third server too. The next leader is then certain to have moved, and clients must be given
-    // its new address.
+    // Stop the leader, and move the third server too. The next leader is then certain to have
+    // moved, and clients must be given its new address.
     cluster.restart(moved).await;
     cluster.kill(leader).await;
     cluster.kill(other).await;
@@ -102,7 +105,8 @@ async fn a_server_that_advertises_an_unreachable_address_keeps_its_old_one() {
                 .expect("up");
             admin.change_members(transfer.clone()).await.expect("the transfer succeeds");
         }
-        // Three seconds is longer than the cluster takes to record a new address, or to notice that a member is missing.
+        // Three seconds is longer than the cluster takes to record a new address, or to notice that
+        // a member is missing.
         let until = tokio::time::Instant::now() + Duration::from_secs(3);
         while tokio::time::Instant::now() < until {
             let status = cluster.status(leader);

@@ -1,5 +1,5 @@
-//! `Annotate` replaces the metadata of a lock that was acquired with a unary call. Updates are ordered by the holder's sequence
-//! numbers, and require state machine version 3.
+//! `Annotate` replaces the metadata of a lock that was acquired with a unary call. Updates are
+//! ordered by the holder's sequence numbers, and require state machine version 3.
 
 use lock_table::RULES_NEWEST;
 use raftlock_harness::cluster::TestCluster;

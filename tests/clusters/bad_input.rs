@@ -1,4 +1,5 @@
-//! Invalid requests and exceeded limits: each gets the documented error, and the server continues to serve.
+//! Invalid requests and exceeded limits: each gets the documented error, and the server continues
+//! to serve.
 
 use std::time::Duration;
 
@@ -26,8 +27,8 @@ fn good(name: &str) -> LockRequest {
     }
 }
 
-/// Checks that every bad Lock request fails with INVALID_ARGUMENT and a message that contains `expected`, and that a good one is
-/// granted afterwards.
+/// Checks that every bad Lock request fails with INVALID_ARGUMENT and a message that contains
+/// `expected`, and that a good one is granted afterwards.
 async fn assert_rejected(
     cluster: &TestCluster,
     bad: impl IntoIterator<Item = LockRequest>,
@@ -129,7 +130,8 @@ async fn invalid_utf8_is_rejected() {
         .expect("it listens");
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.expect("connected");
-    // Three payloads: field 1 with invalid UTF-8, field 1 with a lone surrogate, and bytes that are not protobuf at all.
+    // Three payloads: field 1 with invalid UTF-8, field 1 with a lone surrogate, and bytes that are
+    // not protobuf at all.
     for bytes in
         [&[0x0a, 0x02, 0xff, 0xfe][..], &[0x0a, 0x03, 0xed, 0xa0, 0x80][..], &[0xff; 7][..]]
     {
@@ -478,7 +480,8 @@ async fn acquires_are_rejected_while_the_proposal_queue_is_full() {
     let peers: Vec<String> =
         cluster.configs.iter().map(|config| config.peer_listen.clone()).collect();
     cluster.switchboard.isolate(&peers[leader], &peers);
-    // The partitioned leader cannot commit, so commands pile up in its queue. A message that does not fit is rejected as a whole.
+    // The partitioned leader cannot commit, so commands pile up in its queue. A message that does
+    // not fit is rejected as a whole.
     let mut ticket = 0;
     let busy = async {
         loop {
@@ -560,7 +563,8 @@ async fn without_a_quorum_calls_fail_with_retryable_errors() {
     for peer in &peers {
         cluster.switchboard.isolate(peer, &peers);
     }
-    // If the old leader has proposed the command, the outcome is unknown. Otherwise it was not executed.
+    // If the old leader has proposed the command, the outcome is unknown. Otherwise it was
+    // not executed.
     let mut request = tonic::Request::new(good("k"));
     request.set_timeout(Duration::from_secs(1));
     let status = cluster.client(leader).await.lock(request).await.expect_err("no quorum");

@@ -1,4 +1,5 @@
-//! The `Batch` call, and handovers between unary clients. A *handover* is a release together with the grant to the next waiter.
+//! The `Batch` call, and handovers between unary clients. A *handover* is a release together with
+//! the grant to the next waiter.
 
 use raftlock_harness::batch;
 use raftlock_harness::cluster::{TestCluster, calm, eventually, soon};

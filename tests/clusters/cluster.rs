@@ -1,5 +1,5 @@
-//! The basics of a three-server cluster: every server accepts requests, acknowledged locks survive crashes, nothing is served
-//! without a quorum, and a lagging follower catches up from a snapshot.
+//! The basics of a three-server cluster: every server accepts requests, acknowledged locks survive
+//! crashes, nothing is served without a quorum, and a lagging follower catches up from a snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -201,16 +201,19 @@ async fn a_server_without_a_quorum_serves_neither_writes_nor_reads() {
     })
     .await;
     assert!(granted.success);
-    // All servers crash. Only the former leader restarts: although it has the newest log and vote, it must not serve alone.
+    // All servers crash. Only the former leader restarts: although it has the newest log and vote,
+    // it must not serve alone.
     let alone = cluster.leader().await;
     for at in 0..3 {
         cluster.kill(at).await;
     }
     cluster.restart(alone).await;
-    // An unready server retires used connections, which can cancel the next call on one. So each call gets its own connection.
+    // An unready server retires used connections, which can cancel the next call on one. So each
+    // call gets its own connection.
     let client = || cluster.client(alone);
     let watched = tokio::time::Instant::now();
-    // Keep checking until the server has had time to campaign: more than twice the longest election timeout of 3 s.
+    // Keep checking until the server has had time to campaign: more than twice the longest election
+    // timeout of 3 s.
     while watched.elapsed() < Duration::from_secs(7) {
         let read = client()
             .await
@@ -273,12 +276,13 @@ async fn a_clock_that_runs_too_fast_is_reported_in_the_status() {
             .into_inner()
             .success
     );
-    // Each server compares its own clock with cluster time, which follows the leader's clock. The lock above keeps cluster time
-    // advancing. If the server with the fast clock is the leader, the others see cluster time run ahead. If that server is a
-    // follower, it sees cluster time lag, and the others see no difference.
+    // Each server compares its own clock with cluster time, which follows the leader's clock. The
+    // lock above keeps cluster time advancing. If the server with the fast clock is the leader, the
+    // others see cluster time run ahead. If that server is a follower, it sees cluster time lag,
+    // and the others see no difference.
     //
-    // On a busy machine, a stalled leader can distort one comparison. The servers compare every few seconds, so the test waits
-    // until all results are as expected.
+    // On a busy machine, a stalled leader can distort one comparison. The servers compare every few
+    // seconds, so the test waits until all results are as expected.
     eventually("every server reports its clock comparison", async || {
         let leads = |at| cluster.status(at).node.is_some_and(|server| server.role == "leader");
         let wrong_leads = leads(0);

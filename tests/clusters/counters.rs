@@ -1,5 +1,5 @@
-//! Counter metrics. Grants, waits and session ends are counted once per cluster, although every server applies them. Elections
-//! are counted too, but leadership transfers are not.
+//! Counter metrics. Grants, waits and session ends are counted once per cluster, although every
+//! server applies them. Elections are counted too, but leadership transfers are not.
 
 use raftlock_harness::cluster::{TestCluster, eventually};
 use raftlock_harness::http::get;
@@ -36,8 +36,8 @@ async fn counts(cluster: &TestCluster, at: usize) -> [u64; ROUND.len()] {
     ROUND.map(|(name, _)| value(&metrics, name).unwrap_or_else(|| panic!("no {name}: {metrics}")))
 }
 
-/// Waits until the counters, summed over all servers, match `rounds` rounds. Fails immediately if a sum is too high, because
-/// counters never decrease.
+/// Waits until the counters, summed over all servers, match `rounds` rounds. Fails immediately if a
+/// sum is too high, because counters never decrease.
 async fn wait_for_rounds(cluster: &TestCluster, rounds: u64) {
     let expected = ROUND.map(|(_, count)| count * rounds);
     eventually(&format!("{expected:?}"), async || {
@@ -63,8 +63,8 @@ async fn wait_for_one_waiter(cluster: &TestCluster) {
     .await;
 }
 
-/// Causes two grants and four waits through one server. One wait is granted, one times out, one is canceled, and one expires with
-/// its session.
+/// Causes two grants and four waits through one server. One wait is granted, one times out, one is
+/// canceled, and one expires with its session.
 async fn round(cluster: &TestCluster, at: usize) {
     let mut client = cluster.client(at).await;
     let unlock = |owner: &str| UnlockRequest {
@@ -145,7 +145,8 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     round(&cluster, follower).await;
     wait_for_rounds(&cluster, 1).await;
     assert_eq!(counts(&cluster, follower).await, [0; ROUND.len()]);
-    // A call is counted by the server that the client is connected to, and not again by the leader that executes it.
+    // A call is counted by the server that the client is connected to, and not again by the leader
+    // that executes it.
     for (at, succeeded, canceled) in [(follower, 3, 1), (leader, 0, 0)] {
         let metrics = metrics(&cluster, at).await;
         let count = |code| {
@@ -162,7 +163,8 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     round(&cluster, leader).await;
     wait_for_rounds(&cluster, 2).await;
 
-    // After a restart, the former leader replays the batches that it proposed, and must not count them again.
+    // After a restart, the former leader replays the batches that it proposed, and must not count
+    // them again.
     cluster.kill(leader).await;
     cluster.restart(leader).await;
     eventually("the server has caught up", async || {
@@ -174,7 +176,8 @@ async fn grants_waits_and_ended_sessions_are_counted_once() {
     cluster.end().await;
 }
 
-/// An alert is based on the number of elections. It must not fire when an operator transfers leadership.
+/// An alert is based on the number of elections. It must not fire when an operator
+/// transfers leadership.
 #[tokio::test]
 async fn losing_the_leader_counts_as_an_election_but_a_transfer_does_not() {
     let mut cluster = start().await;

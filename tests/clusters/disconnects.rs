@@ -1,5 +1,5 @@
-//! How a waiting unary `Lock` call ends: the caller disconnects, the server shuts down, or the lock is granted. (For admin calls
-//! whose caller disconnects, see `tests/sim/src/world/operator.rs`.)
+//! How a waiting unary `Lock` call ends: the caller disconnects, the server shuts down, or the lock
+//! is granted. (For admin calls whose caller disconnects, see `tests/sim/src/world/operator.rs`.)
 
 use raftlock_harness::cluster::{TestCluster, eventually};
 use raftlock_harness::http::metric;
@@ -30,8 +30,8 @@ async fn a_waiter_that_disconnects_from_any_server_leaves_the_queue() {
         waiting.abort();
         eventually("the waiter has left the queue", waiters(0)).await;
     }
-    // A waiter also leaves the queue if its server merely stops renewing its 10 s lease. No lease expired, which proves that the
-    // servers actively canceled the waits.
+    // A waiter also leaves the queue if its server merely stops renewing its 10 s lease. No lease
+    // expired, which proves that the servers actively canceled the waits.
     let port = cluster.node(leader).http_address().expect("the HTTP port is open");
     assert_eq!(metric(port, "raftlock_session_ends_total{cause=\"expired\"}").await, 0);
     cluster.end().await;
@@ -51,8 +51,8 @@ async fn a_waiter_gets_an_error_response_when_its_server_shuts_down() {
     assert_eq!(reason(&rejected), "NOT_SERVING");
 }
 
-/// The lock table initially grants a waiter only a short lease, in case the caller is gone. The leader must extend that lease
-/// before it responds.
+/// The lock table initially grants a waiter only a short lease, in case the caller is gone. The
+/// leader must extend that lease before it responds.
 #[tokio::test]
 async fn a_waiter_that_stays_connected_is_granted_its_full_ttl() {
     let cluster = TestCluster::start(3).await;

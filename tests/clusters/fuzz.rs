@@ -1,5 +1,6 @@
-//! Sends mutated and forged requests to the gRPC methods of a real server. Each must get a documented status code, and the server
-//! must continue to serve. (`tests/sim/run fuzz` tests the decoders.)
+//! Sends mutated and forged requests to the gRPC methods of a real server. Each must get a
+//! documented status code, and the server must continue to serve. (`tests/sim/run fuzz` tests
+//! the decoders.)
 
 use std::time::Duration;
 
@@ -15,11 +16,12 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-/// The number of mutated requests per method. Each takes between a fraction of a millisecond and the duration of a commit.
+/// The number of mutated requests per method. Each takes between a fraction of a millisecond and
+/// the duration of a commit.
 const INPUTS: usize = 300;
 
-/// The status codes that a server may return for any request. INTERNAL and UNKNOWN would be server bugs. A waiting call may
-/// exceed its deadline.
+/// The status codes that a server may return for any request. INTERNAL and UNKNOWN would be server
+/// bugs. A waiting call may exceed its deadline.
 const ALLOWED_CODES: [Code; 9] = [
     Code::Ok,
     Code::InvalidArgument,
@@ -76,7 +78,8 @@ async fn connected(address: &str) -> Grpc<Channel> {
     grpc
 }
 
-/// Sends mutations of the `valid` requests to a method. Returns how many were rejected as malformed.
+/// Sends mutations of the `valid` requests to a method. Returns how many were rejected
+/// as malformed.
 async fn send_mutations(
     grpc: &mut Grpc<Channel>,
     rng: &mut fastrand::Rng,
@@ -180,8 +183,9 @@ async fn mutated_session_messages_get_a_response_or_close_the_stream() {
     cluster.end().await;
 }
 
-/// First fuzzes the messages that any peer may send: pings, and discovery, which needs no envelope (the sender's identity). Then
-/// fuzzes Raft messages from another cluster. Raft messages from members are out of scope, because Raft trusts its members.
+/// First fuzzes the messages that any peer may send: pings, and discovery, which needs no envelope
+/// (the sender's identity). Then fuzzes Raft messages from another cluster. Raft messages from
+/// members are out of scope, because Raft trusts its members.
 #[tokio::test]
 async fn mutated_peer_messages_do_no_harm() {
     let cluster = TestCluster::start(1).await;

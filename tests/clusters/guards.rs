@@ -1,5 +1,5 @@
-//! The SDK's `LockGuard` against a real cluster: an application that blocks its thread, futures dropped at critical moments, and
-//! a process that exits right after dropping its guard.
+//! The SDK's `LockGuard` against a real cluster: an application that blocks its thread, futures
+//! dropped at critical moments, and a process that exits right after dropping its guard.
 
 use std::time::{Duration, Instant};
 
@@ -75,7 +75,8 @@ async fn an_acquire_that_is_dropped_leaves_neither_waiter_nor_holder() {
     .await;
     guard.release().await.expect("released");
 
-    // The future is dropped at about the moment of its grant: the release of the lock and the drop race, fifty times.
+    // The future is dropped at about the moment of its grant: the release of the lock and the drop
+    // race, fifty times.
     for round in 0..50u64 {
         let guard = holder.lock("k").await.expect("granted");
         let queued = tokio::spawn({
@@ -192,8 +193,8 @@ async fn a_lock_delay_postpones_the_next_grant_after_a_loss_but_not_after_a_rele
         .collect();
     let next = Client::connect(others.join(",")).await.expect("the other servers respond");
 
-    // A lock delay keeps a lock unavailable for a while after its holder has lost it. It must not apply after a normal release.
-    // If it did, a delay this long would make the test time out.
+    // A lock delay keeps a lock unavailable for a while after its holder has lost it. It must not
+    // apply after a normal release. If it did, a delay this long would make the test time out.
     let guard = first.lock("k").lock_delay(PATIENCE).await.expect("granted");
     let granted = async || {
         let guard = soon("the next grant", next.lock("k").acquire()).await.expect("granted");

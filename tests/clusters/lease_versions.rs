@@ -1,6 +1,7 @@
-//! Each grant and renewal returns a `lease_version`, which the next unary `Renew` passes back. A delayed `Renew` is recognized by
-//! its outdated version, and cannot shorten the lease. Nor can a `Renew` that gives `at_least_ms` instead of a TTL. Before state
-//! machine version 3, both fields have no effect.
+//! Each grant and renewal returns a `lease_version`, which the next unary `Renew` passes back. A
+//! delayed `Renew` is recognized by its outdated version, and cannot shorten the lease. Nor can a
+//! `Renew` that gives `at_least_ms` instead of a TTL. Before state machine version 3, both fields
+//! have no effect.
 
 use lock_table::RULES_NEWEST;
 use raftlock_harness::cluster::TestCluster;

@@ -1,5 +1,6 @@
-//! Faulty links between servers: packet loss in one direction, and a temporary partition. Nothing acknowledged is lost, the
-//! leader stays the same, and the affected follower catches up automatically.
+//! Faulty links between servers: packet loss in one direction, and a temporary partition. Nothing
+//! acknowledged is lost, the leader stays the same, and the affected follower catches up
+//! automatically.
 
 use std::time::Duration;
 
@@ -69,7 +70,8 @@ async fn a_partitioned_follower_rejoins_without_an_election() {
     let (leader, term) = leader_and_term(&cluster).await;
     let follower = cluster.follower().await;
     cluster.switchboard.isolate(&cluster.peers()[follower], &cluster.peers());
-    // The partition lasts 7 s, more than twice the longest election timeout. The follower must not raise its term.
+    // The partition lasts 7 s, more than twice the longest election timeout. The follower must not
+    // raise its term.
     let mut client = cluster.client(leader).await;
     for n in 0..70 {
         client.lock(lock(&format!("k{n}"))).await.expect("the other two are a quorum");

@@ -1,5 +1,5 @@
-//! Low disk space: the server rejects new locks with `DISK_LOW` but still serves existing ones, and leadership moves to a server
-//! with enough space.
+//! Low disk space: the server rejects new locks with `DISK_LOW` but still serves existing ones, and
+//! leadership moves to a server with enough space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -95,7 +95,8 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
     let status = cluster.status(0);
     assert!(status.disk_low && status.ready, "{status:?}");
     assert_eq!(status.disk_free_bytes, 20 << 20);
-    // Requests on session streams are rejected too: both an acquire in an open session, and opening a new session.
+    // Requests on session streams are rejected too: both an acquire in an open session, and opening
+    // a new session.
     let error = sdk.lock("new").wait(Duration::from_secs(5)).await.expect_err("rejected");
     assert!(format!("{error:?}").contains("DISK_LOW"), "{error:?}");
     let other = Client::connect(&cluster.endpoints()).await.expect("connecting opens no session");
@@ -103,7 +104,8 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
     assert!(format!("{error:?}").contains("DISK_LOW"), "{error:?}");
     eventually("the ballast file is deleted", async || (!ballast.exists()).then_some(())).await;
 
-    // A retry gets the grant of the original request. If it were rejected, the client would hold the lock without knowing it.
+    // A retry gets the grant of the original request. If it were rejected, the client would hold
+    // the lock without knowing it.
     let again = client.lock(lock("old", "a")).await.expect("a retry is accepted").into_inner();
     assert!(again.success && again.message.contains("already held"), "{again:?}");
     assert_eq!(stream.session().await, session, "a retried open returns the same session");
@@ -126,7 +128,8 @@ async fn a_server_low_on_disk_rejects_new_locks_and_serves_existing_ones() {
     assert!(client.unlock(unlock).await.expect("released").into_inner().success);
     sdk.close().await;
 
-    // The check has hysteresis: the server recovers only when free space is well above the threshold.
+    // The check has hysteresis: the server recovers only when free space is well above
+    // the threshold.
     let low = 33 << 20;
     disks.set(0, low + low / 2 + (64 << 20));
     eventually("the free space is checked", async || {
@@ -160,8 +163,9 @@ async fn leadership_moves_to_a_server_with_enough_disk_space() {
     .await;
     assert!(granted.success, "the server with the low disk forwards to the leader");
 
-    // The leader crashes. Of the two remaining servers, the one with free space becomes the leader. If that takes longer than an
-    // election timeout, as on a busy machine, the server with the low disk is elected first and then transfers leadership.
+    // The leader crashes. Of the two remaining servers, the one with free space becomes the leader.
+    // If that takes longer than an election timeout, as on a busy machine, the server with the low
+    // disk is elected first and then transfers leadership.
     let third = (0..3).find(|at| *at != first && *at != second).expect("there are three");
     cluster.kill(second).await;
     eventually("the server with free space is the leader", async || {
@@ -170,7 +174,8 @@ async fn leadership_moves_to_a_server_with_enough_disk_space() {
     })
     .await;
 
-    // When all servers are low on space, the cluster still elects a leader and serves existing locks.
+    // When all servers are low on space, the cluster still elects a leader and serves
+    // existing locks.
     disks.set(third, 1 << 20);
     eventually("both are low", async || cluster.status(third).disk_low.then_some(())).await;
     cluster.restart(second).await;

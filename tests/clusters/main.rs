@@ -1,4 +1,5 @@
-//! Integration tests for in-process clusters over real TCP. Each server has its own ports and data directory.
+//! Integration tests for in-process clusters over real TCP. Each server has its own ports and
+//! data directory.
 
 use raftlock_harness::raw;
 

@@ -1,4 +1,5 @@
-//! Membership changes over real TCP and on real files. The other cases are in `tests/sim/tests/scenarios/members.rs`.
+//! Membership changes over real TCP and on real files. The other cases are in
+//! `tests/sim/tests/scenarios/members.rs`.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A partition of real TCP connections. The other cases are in `tests/sim/tests/scenarios/partitions.rs`.
+//! A partition of real TCP connections. The other cases are in
+//! `tests/sim/tests/scenarios/partitions.rs`.
 
 use raftlock_harness::cluster::{TestCluster, soon};
 

@@ -1,5 +1,5 @@
-//! Identity checks on the peer port. A message has no effect if it is addressed to another server, comes from another cluster, or
-//! comes from a server whose disk was wiped, cloned or rolled back.
+//! Identity checks on the peer port. A message has no effect if it is addressed to another server,
+//! comes from another cluster, or comes from a server whose disk was wiped, cloned or rolled back.
 
 use std::time::Duration;
 
@@ -48,7 +48,8 @@ fn cluster_id(cluster: &TestCluster, at: usize) -> Vec<u8> {
         .collect()
 }
 
-/// A valid envelope (the identity header of a peer message) for server `at`, from an unknown sender.
+/// A valid envelope (the identity header of a peer message) for server `at`, from an
+/// unknown sender.
 fn envelope(cluster: &TestCluster, at: usize) -> Envelope {
     Envelope {
         cluster_id: cluster_id(cluster, at).into(),
@@ -174,8 +175,8 @@ async fn a_snapshot_with_a_bad_checksum_and_an_oversized_message_are_rejected() 
     cluster.end().await;
 }
 
-/// A wiped server restarts with a new ID. It neither votes nor acknowledges entries under its old ID, although the cluster still
-/// lists that ID. The cluster works without it.
+/// A wiped server restarts with a new ID. It neither votes nor acknowledges entries under its old
+/// ID, although the cluster still lists that ID. The cluster works without it.
 #[tokio::test]
 async fn a_wiped_server_never_responds_under_its_old_id() {
     let mut cluster = TestCluster::start(3).await;
@@ -253,8 +254,9 @@ async fn restored(
     (server, failed)
 }
 
-/// An old copy replaces the real data directory. Its boot counter (the number of starts) is lower than the one that the peers
-/// have seen, and they tell the server so. The server stops with an error that says what to do, and refuses to start again.
+/// An old copy replaces the real data directory. Its boot counter (the number of starts) is lower
+/// than the one that the peers have seen, and they tell the server so. The server stops with an
+/// error that says what to do, and refuses to start again.
 #[tokio::test]
 async fn a_server_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     let mut cluster = TestCluster::start(3).await;
@@ -285,8 +287,9 @@ async fn a_server_on_a_rolled_back_disk_stops_and_says_what_to_do() {
     cluster.end().await;
 }
 
-/// A follower's data directory is replaced by a copy that was made since its last start. Comparing boot counters cannot detect
-/// that. But the copy lacks log entries that the follower has already acknowledged to the leader, which reveals the rollback.
+/// A follower's data directory is replaced by a copy that was made since its last start. Comparing
+/// boot counters cannot detect that. But the copy lacks log entries that the follower has already
+/// acknowledged to the leader, which reveals the rollback.
 #[tokio::test]
 async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continues() {
     let mut cluster = TestCluster::start(3).await;
@@ -319,8 +322,8 @@ async fn a_follower_that_lost_acknowledged_entries_stops_and_the_leader_continue
     cluster.end().await;
 }
 
-/// Two servers start from copies of one disk, and the second cannot find the first, which has moved. The peers reject the second
-/// one to contact them, which then stops.
+/// Two servers start from copies of one disk, and the second cannot find the first, which has
+/// moved. The peers reject the second one to contact them, which then stops.
 #[tokio::test]
 async fn the_second_of_two_clones_stops() {
     let mut cluster = TestCluster::start(3).await;

@@ -1,5 +1,6 @@
-//! A server that stays unready closes its client connections gracefully, so that a load balancer can send the clients to another
-//! server. A connection with a session stream stays open: that client is told on the stream to switch servers.
+//! A server that stays unready closes its client connections gracefully, so that a load balancer
+//! can send the clients to another server. A connection with a session stream stays open: that
+//! client is told on the stream to switch servers.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::raw::reason;
 
-/// A gRPC client that is bound to one TCP connection, as in the SDK. New calls fail once the server has sent GOAWAY.
+/// A gRPC client that is bound to one TCP connection, as in the SDK. New calls fail once the server
+/// has sent GOAWAY.
 async fn one_connection(address: &str) -> RaftLockClient<Channel> {
     let mut socket =
         Some(TokioIo::new(TcpStream::connect(address).await.expect("the server listens")));

@@ -1,4 +1,5 @@
-//! Behavior at scale: a session with thousands of locks, thousands of waiting calls on a follower, and very large read responses.
+//! Behavior at scale: a session with thousands of locks, thousands of waiting calls on a follower,
+//! and very large read responses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_session_with_many_locks_resumes_through_a_follower() {
-    // A client that resumes its session is sent a list of its locks, here in ten messages. That exercises flow control, because
-    // the leader pauses after eight unread messages.
+    // A client that resumes its session is sent a list of its locks, here in ten messages. That
+    // exercises flow control, because the leader pauses after eight unread messages.
     const LOCKS: u64 = 10_000;
     const PER_MESSAGE: u64 = 1_000;
     let cluster = TestCluster::start(3).await;
@@ -47,7 +48,8 @@ async fn a_session_with_many_locks_resumes_through_a_follower() {
     let held = again.resume(session).await;
     assert!(held.iter().map(|held| held.ticket).eq(1..=LOCKS), "{} tickets", held.len());
 
-    // Resuming a large session is expensive, so if several resumes arrive together, the leader responds only to the last.
+    // Resuming a large session is expensive, so if several resumes arrive together, the leader
+    // responds only to the last.
     const TOGETHER: u64 = 1_000;
     let secret = || vec![7; 16].into();
     let resume = |key| {
@@ -93,7 +95,8 @@ async fn a_follower_limits_waiting_calls_so_that_other_calls_still_reach_the_lea
         let status = response.expect("the channel is open").expect_err("no slot is left");
         assert_eq!((status.code(), &*reason(&status)), (Code::Unavailable, "QUEUE_BUSY"));
     }
-    // Calls and sessions that do not wait still succeed. The leader may reject them until it has queued the waiters.
+    // Calls and sessions that do not wait still succeed. The leader may reject them until it has
+    // queued the waiters.
     let granted = eventually("a call that does not wait succeeds", async || {
         match client.lock(lock("free", "a")).await {
             Err(status) if reason(&status) == "QUEUE_BUSY" => None,
@@ -116,8 +119,8 @@ async fn a_follower_limits_waiting_calls_so_that_other_calls_still_reach_the_lea
     cluster.end().await;
 }
 
-/// Reads a lock whose holders have a megabyte of metadata, and lists many locks with long names. Neither may exceed the client's
-/// message size limit.
+/// Reads a lock whose holders have a megabyte of metadata, and lists many locks with long names.
+/// Neither may exceed the client's message size limit.
 #[tokio::test]
 async fn very_large_lock_states_and_listings_can_be_read() {
     const HOLDERS: usize = 300;

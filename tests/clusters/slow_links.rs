@@ -1,4 +1,5 @@
-//! Clusters with default timeouts on slow or partially partitioned networks. The simulation covers many more such networks.
+//! Clusters with default timeouts on slow or partially partitioned networks. The simulation covers
+//! many more such networks.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Large snapshots: taking or sending one does not block clients, and an interrupted transfer resumes where it stopped.
+//! Large snapshots: taking or sending one does not block clients, and an interrupted transfer
+//! resumes where it stopped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use tonic::transport::Channel;
 /// Bytes of metadata in each lock, close to the maximum.
 const METADATA_BYTES: usize = 4_000;
 
-/// Number of locks in the table. Its snapshot has about 6 MB: many chunks, but small enough for a debug build, which checks the
-/// table after each batch.
+/// Number of locks in the table. Its snapshot has about 6 MB: many chunks, but small enough for a
+/// debug build, which checks the table after each batch.
 const LOCKS: usize = 1_500;
 
 fn heavy(number: usize) -> LockRequest {
@@ -30,8 +31,9 @@ fn heavy(number: usize) -> LockRequest {
     }
 }
 
-/// Starts a cluster, stops a follower, and fills the lock table until that follower can catch up only from a large snapshot.
-/// Returns the cluster and the indexes of the leader and the stopped follower.
+/// Starts a cluster, stops a follower, and fills the lock table until that follower can catch up
+/// only from a large snapshot. Returns the cluster and the indexes of the leader and the
+/// stopped follower.
 async fn loaded(timers: impl Fn(&mut Config)) -> (TestCluster, usize, usize) {
     let change = |config: &mut Config| {
         config.snapshot_log_bytes = 1 << 19;
@@ -49,8 +51,8 @@ async fn loaded(timers: impl Fn(&mut Config)) -> (TestCluster, usize, usize) {
         "a snapshot covers all locks, and the entries that the follower needs are purged",
         async || {
             load(&client, 50).await;
-            // The leader checks only twice a second whether a snapshot is due. Pause, so that the log does not grow much in
-            // between.
+            // The leader checks only twice a second whether a snapshot is due. Pause, so that the
+            // log does not grow much in between.
             tokio::time::sleep(Duration::from_millis(100)).await;
             let status = cluster.status(leader);
             (status.purged_index > had && status.snapshot_index >= all).then_some(())
@@ -118,14 +120,16 @@ async fn caught_up(cluster: &TestCluster, server: usize, index: u64) {
     .await;
 }
 
-/// The link is cut whenever it has carried half the size of the snapshot. A transfer that restarted from the beginning would
-/// never finish.
+/// The link is cut whenever it has carried half the size of the snapshot. A transfer that restarted
+/// from the beginning would never finish.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_snapshot_transfer_resumes_where_it_stopped() {
-    /// The link carries 3 MB between two cuts. About 2 MB of that goes to log entries and to the four snapshot chunks that are
-    /// lost in transit. The rest delivers at least two of the snapshot's roughly 24 chunks.
+    /// The link carries 3 MB between two cuts. About 2 MB of that goes to log entries and to the
+    /// four snapshot chunks that are lost in transit. The rest delivers at least two of the
+    /// snapshot's roughly 24 chunks.
     const CUTS_MAX: usize = 12;
-    // The test uses short timeouts, because the leader notices a broken link only after an election timeout.
+    // The test uses short timeouts, because the leader notices a broken link only after an
+    // election timeout.
     let (mut cluster, leader, down) = loaded(lively).await;
     let (from, to) = (cluster.peers()[leader].clone(), cluster.peers()[down].clone());
     let applied = cluster.status(leader).applied_index;

@@ -1,8 +1,10 @@
-//! Split brain: servers that each ran as a single-server cluster later discover each other through their seeds. A server that
-//! starts and finds another cluster *yields* to it, which means that it does not serve clients.
+//! Split brain: servers that each ran as a single-server cluster later discover each other through
+//! their seeds. A server that starts and finds another cluster *yields* to it, which means that it
+//! does not serve clients.
 //!
-//! If the other cluster is later wiped or removed from the seeds, the server can *take over*. It waits for `--grant-after` so
-//! that the other cluster's leases expire, raises its fencing tokens above that cluster's, and starts serving.
+//! If the other cluster is later wiped or removed from the seeds, the server can *take over*. It
+//! waits for `--grant-after` so that the other cluster's leases expire, raises its fencing tokens
+//! above that cluster's, and starts serving.
 
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -65,7 +67,8 @@ impl Hosts {
         Hosts { cluster, _dir: dir, _ports: ports }
     }
 
-    /// Runs a server as a single-server cluster, acquires and releases `locks` locks to lengthen its log, and stops it.
+    /// Runs a server as a single-server cluster, acquires and releases `locks` locks to lengthen
+    /// its log, and stops it.
     async fn run_alone(&mut self, at: usize, locks: usize) {
         let config = Config { seeds: Vec::new(), ..self.configs[at].clone() };
         let mut alone = TestCluster::launch(config).await;
@@ -115,7 +118,8 @@ impl Hosts {
         .await;
     }
 
-    /// Waits until one server is ready and all others report that they yield to it. Returns its index.
+    /// Waits until one server is ready and all others report that they yield to it. Returns
+    /// its index.
     async fn wait_until_one_serves(&self) -> usize {
         let first =
             eventually("one server is ready", async || self.serving().first().copied()).await;
@@ -132,7 +136,8 @@ impl Hosts {
         first
     }
 
-    /// Follows the recovery steps that the servers log: wipes every server except `first`, so that they join its cluster.
+    /// Follows the recovery steps that the servers log: wipes every server except `first`, so that
+    /// they join its cluster.
     async fn wipe_and_rejoin(&mut self, first: usize) {
         for at in (0..self.nodes.len()).filter(|at| *at != first) {
             self.stop(at).await;
@@ -194,8 +199,9 @@ async fn only_one_of_three_clones_of_a_single_server_serves() {
     hosts.end().await;
 }
 
-/// Sets up a split brain in which n1 serves and n2 has yielded. n2 is on state machine version 2, and its data says that the
-/// client `cron` holds the lock `nightly`. Also returns n1's latest fencing token, which is higher than all of n2's.
+/// Sets up a split brain in which n1 serves and n2 has yielded. n2 is on state machine version 2,
+/// and its data says that the client `cron` holds the lock `nightly`. Also returns n1's latest
+/// fencing token, which is higher than all of n2's.
 async fn split_brain() -> (Hosts, u64) {
     let mut hosts = Hosts::new(2).await;
     let config = Config { seeds: Vec::new(), ..hosts.configs[1].clone() };
@@ -223,7 +229,8 @@ async fn split_brain() -> (Hosts, u64) {
     (hosts, token)
 }
 
-/// Checks that n2 serves again only after a restart with `--grant-after`. Returns its first fencing token after that takeover.
+/// Checks that n2 serves again only after a restart with `--grant-after`. Returns its first fencing
+/// token after that takeover.
 async fn check_takeover(hosts: &mut Hosts) -> u64 {
     hosts.wait_for_reason(1, "with --grant-after").await;
     // n2 remembers that it yielded, even after a restart and the loss of the other cluster.
@@ -262,7 +269,8 @@ async fn a_takeover_from_a_wiped_server_waits_for_its_leases_and_exceeds_its_tok
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grant_after_delays_a_takeover_from_a_removed_seed_but_not_later_restarts() {
     let (mut hosts, _) = split_brain().await;
-    // After a power failure, n2 starts before n1. It must still yield, because clients may hold locks granted by n1.
+    // After a power failure, n2 starts before n1. It must still yield, because clients may hold
+    // locks granted by n1.
     hosts.stop(0).await;
     hosts.stop(1).await;
     hosts.restart(1).await;
@@ -313,7 +321,8 @@ async fn a_single_server_serves_despite_foreign_unreachable_or_silent_seeds() {
     hosts.end().await;
 }
 
-/// A resolver that delays all lookups until the given time. It resolves `seed.test` to the loopback address.
+/// A resolver that delays all lookups until the given time. It resolves `seed.test` to the
+/// loopback address.
 #[derive(Debug)]
 struct SlowResolver(Instant);
 

@@ -1,5 +1,6 @@
-//! `--token-floor`, the lower bound for new fencing tokens, on an existing cluster. Raising the floor requires state machine
-//! version 3. `tests/sim/tests/scenarios/upgrades.rs` tests a floor that has to wait for that upgrade.
+//! `--token-floor`, the lower bound for new fencing tokens, on an existing cluster. Raising the
+//! floor requires state machine version 3. `tests/sim/tests/scenarios/upgrades.rs` tests a floor
+//! that has to wait for that upgrade.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,8 +12,8 @@ use raftlock_server::node::Environment;
 
 use crate::raw::lock;
 
-/// Restarts all servers with this floor. Also sets `--grant-after` to an hour. That delay is only for disaster recovery, so it
-/// must not hold up this restart.
+/// Restarts all servers with this floor. Also sets `--grant-after` to an hour. That delay is only
+/// for disaster recovery, so it must not hold up this restart.
 async fn restart_with(cluster: &mut TestCluster, token_floor: u64) {
     for at in 0..cluster.nodes.len() {
         cluster.kill(at).await;

@@ -1,4 +1,5 @@
-//! A leadership transfer over real TCP. The other cases are in `tests/sim/tests/scenarios/transfers.rs`.
+//! A leadership transfer over real TCP. The other cases are in
+//! `tests/sim/tests/scenarios/transfers.rs`.
 
 use std::time::Duration;
 
@@ -11,20 +12,21 @@ use raftlock_proto::v1::{ChangeMembersRequest, SetLimit};
 async fn leadership_can_be_transferred_to_a_server_that_has_just_restarted() {
     let mut cluster = TestCluster::start_with(3, |config| {
         config.heartbeat = Duration::from_millis(10);
-        // The election timeout also limits each step of a transfer, and a busy disk can take seconds to persist a vote.
+        // The election timeout also limits each step of a transfer, and a busy disk can take
+        // seconds to persist a vote.
         config.election_max = PATIENCE / 4;
     })
     .await;
     for _ in 0..5 {
         let (leader, target) = (cluster.leader().await, cluster.follower().await);
         cluster.stop(target).await;
-        // Let a heartbeat fail. The leader then waits a while before it redials the connection that carries heartbeats and
-        // transfer requests. Log replication has its own connection, so the target can catch up during that wait. A transfer at
-        // that moment must still succeed.
+        // Let a heartbeat fail. The leader then waits a while before it redials the connection that
+        // carries heartbeats and transfer requests. Log replication has its own connection, so the
+        // target can catch up during that wait. A transfer at that moment must still succeed.
         tokio::time::sleep(3 * cluster.configs[target].heartbeat).await;
         cluster.restart(target).await;
-        // Append exactly one log entry, by setting a limit. With a lock, the leader would keep appending entries to time its
-        // lease.
+        // Append exactly one log entry, by setting a limit. With a lock, the leader would keep
+        // appending entries to time its lease.
         change(
             &cluster,
             Change::Limit(SetLimit { name: "table_bytes_max".into(), value: 256 << 20 }),

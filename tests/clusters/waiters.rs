@@ -37,8 +37,8 @@ async fn spawn_retrying_waiter(cluster: &TestCluster, at: usize, owner: &'static
     })
 }
 
-/// Starts a cluster in which `holder` holds the lock `k` and two waiters queue for it in order. Each waiter is given as its
-/// server's offset from the leader's index, and its owner name.
+/// Starts a cluster in which `holder` holds the lock `k` and two waiters queue for it in order.
+/// Each waiter is given as its server's offset from the leader's index, and its owner name.
 async fn start(waiters: [(usize, &'static str); 2]) -> (TestCluster, usize, [Waiting; 2]) {
     let cluster = TestCluster::start_with(3, lively).await;
     let leader = cluster.leader().await;
@@ -100,7 +100,8 @@ async fn calls_keep_waiting_when_the_leader_crashes() {
     assert_fifo_grants(cluster, (leader + 1) % 3, ["first", "second"], waiting).await;
 }
 
-/// Shuts down the first waiter's server. That waiter is told to retry, does so on another server, and is still served first.
+/// Shuts down the first waiter's server. That waiter is told to retry, does so on another server,
+/// and is still served first.
 async fn check_queue_position_survives_shutdown(from_leader: usize) {
     let (mut cluster, leader, [first, second]) =
         start([(from_leader, "first"), (2, "second")]).await;

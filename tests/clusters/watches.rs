@@ -1,4 +1,5 @@
-//! Watches on a real cluster: a watcher never sees a lock's fencing token decrease, and converges on the state of the lock table.
+//! Watches on a real cluster: a watcher never sees a lock's fencing token decrease, and converges
+//! on the state of the lock table.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +75,8 @@ async fn watchers_on_all_servers_converge_on_the_state_of_the_lock_table() {
     let (tables, table) = tokio::sync::watch::channel(None::<Tokens>);
     let mut idle = client_of(&all).await.watch_all("k");
     for at in 0..3 {
-        // Each client has only this server as its endpoint, so it reconnects when the server restarts.
+        // Each client has only this server as its endpoint, so it reconnects when the
+        // server restarts.
         let client = client_of(&cluster.configs[at].listen).await;
         let mut table = table.clone();
         watchers.spawn(async move {
@@ -129,7 +131,8 @@ async fn watchers_on_all_servers_converge_on_the_state_of_the_lock_table() {
     cluster.end().await;
 }
 
-/// Acquires a lock and returns its fencing token, as a measure of how many grants the cluster has made.
+/// Acquires a lock and returns its fencing token, as a measure of how many grants the cluster
+/// has made.
 async fn cluster_token(client: &Client) -> u64 {
     eventually("a grant", async || Some(client.lock("probe").await.ok()?.token().get())).await
 }

@@ -1,8 +1,9 @@
-//! Exposes the SDK's futures as objects that Python can poll from a thread, an event loop or a greenlet.
+//! Exposes the SDK's futures as objects that Python can poll from a thread, an event loop or
+//! a greenlet.
 //!
-//! The SDK's thread renews the leases, so it must never wait for Python's global interpreter lock (GIL). When a call is ready,
-//! that thread only makes a socket (the *doorbell*) readable, and Python then polls the call. This needs no extra thread or
-//! runtime.
+//! The SDK's thread renews the leases, so it must never wait for Python's global interpreter lock
+//! (GIL). When a call is ready, that thread only makes a socket (the *doorbell*) readable, and
+//! Python then polls the call. This needs no extra thread or runtime.
 
 use std::future::Future;
 use std::io::{Read, Write};
@@ -30,8 +31,8 @@ pub struct Call {
     warning: Option<PendingWarning>,
 }
 
-/// A warning that a call has produced but not yet logged. Python's log handlers may block or raise, so they must not run inside
-/// the future, or on an event loop.
+/// A warning that a call has produced but not yet logged. Python's log handlers may block or raise,
+/// so they must not run inside the future, or on an event loop.
 pub type PendingWarning = Arc<Mutex<Option<String>>>;
 
 impl Call {
@@ -56,8 +57,9 @@ impl Call {
 
 #[pymethods]
 impl Call {
-    /// Returns `(result,)` if the call has completed, and otherwise `None`. `number` is Python's ID for this call. When the call
-    /// should be polled again, `doorbell` becomes readable and reports that number.
+    /// Returns `(result,)` if the call has completed, and otherwise `None`. `number` is Python's ID
+    /// for this call. When the call should be polled again, `doorbell` becomes readable and reports
+    /// that number.
     #[pyo3(signature = (doorbell, number))]
     fn poll(
         &self,
@@ -97,14 +99,17 @@ impl Call {
 pub struct Doorbell(Arc<DoorbellState>);
 
 struct DoorbellState {
-    /// The numbers of the calls to poll. While this list is not empty, the socket contains exactly one byte.
+    /// The numbers of the calls to poll. While this list is not empty, the socket contains exactly
+    /// one byte.
     numbers: Mutex<Vec<u64>>,
-    /// This struct owns both ends of the socket, so the reader cannot close first. A write would then raise SIGPIPE.
+    /// This struct owns both ends of the socket, so the reader cannot close first. A write would
+    /// then raise SIGPIPE.
     writer: UnixStream,
     reader: UnixStream,
 }
 
-/// Returns a waker that signals `doorbell`. Without a doorbell, the waker does nothing, and the caller must poll periodically.
+/// Returns a waker that signals `doorbell`. Without a doorbell, the waker does nothing, and the
+/// caller must poll periodically.
 pub fn waker(doorbell: Option<&Doorbell>, number: u64) -> Waker {
     match doorbell {
         Some(doorbell) => Arc::new(CallWaker { doorbell: doorbell.0.clone(), number }).into(),
@@ -151,7 +156,8 @@ impl Wake for CallWaker {
     }
 }
 
-/// Locks a mutex, ignoring poisoning. The critical sections are short, and a panic in them cannot leave inconsistent state.
+/// Locks a mutex, ignoring poisoning. The critical sections are short, and a panic in them cannot
+/// leave inconsistent state.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! Converts values and errors between the SDK and Python. The Python classes are in `raftlock/_types.py`.
+//! Converts values and errors between the SDK and Python. The Python classes are in
+//! `raftlock/_types.py`.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use raftlock::{
     Error, Holder, LockInfo, LockSummary, LostReason, Mode, Revocation, Schedule, Waiter,
 };
 
-/// Converts a number of seconds or a `timedelta`. `what` is the argument's name, for error messages.
+/// Converts a number of seconds or a `timedelta`. `what` is the argument's name, for
+/// error messages.
 pub fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
     let seconds = value.call_method0("total_seconds").unwrap_or_else(|_| value.clone());
     let wrong = |_| {
@@ -99,7 +101,8 @@ fn class_name(error: &Error) -> &'static str {
         Error::Closed => "ClientClosed",
         Error::QueueFull(_) | Error::LimitReached(_) => "LimitReached",
         Error::PermissionDenied(_) => "PermissionDenied",
-        // The client tried to mark the lock done until its lease expired, and no server responded. The lock is therefore lost.
+        // The client tried to mark the lock done until its lease expired, and no server responded.
+        // The lock is therefore lost.
         Error::MayRunAgain(why) if matches!(**why, Error::Unavailable(_)) => "LockLost",
         Error::MayRunAgain(why) => class_name(why),
         _ => "RaftLockError",

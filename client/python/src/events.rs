@@ -1,5 +1,6 @@
-//! Passes the SDK's events to a Python thread, which logs them or calls the event hook. The SDK's thread only queues the events
-//! and signals a [`Doorbell`], a socket on which the Python thread waits.
+//! Passes the SDK's events to a Python thread, which logs them or calls the event hook. The SDK's
+//! thread only queues the events and signals a [`Doorbell`], a socket on which the Python
+//! thread waits.
 
 use std::sync::Mutex;
 use std::task::{Context, Poll};
@@ -11,7 +12,8 @@ use raftlock::{EventReceiver, LockEvent};
 use crate::call::{Doorbell, lock, waker};
 use crate::process::OfProcess;
 
-/// The maximum number of events that one call to `take` converts. Converting holds the GIL, which blocks other Python threads.
+/// The maximum number of events that one call to `take` converts. Converting holds the GIL, which
+/// blocks other Python threads.
 const TAKEN_MAX: usize = 256;
 
 /// One queue of events. In a forked child it is empty and closed.
@@ -26,8 +28,8 @@ impl EventQueue {
 
 #[pymethods]
 impl EventQueue {
-    /// Returns the next events as a list of dicts, or `None` after the client's last event. If the list is empty, `doorbell` is
-    /// signaled when an event arrives.
+    /// Returns the next events as a list of dicts, or `None` after the client's last event. If the
+    /// list is empty, `doorbell` is signaled when an event arrives.
     #[pyo3(signature = (doorbell))]
     fn take<'py>(
         &self,

@@ -11,7 +11,8 @@ use crate::call::{Call, lock};
 use crate::convert::{self, duration};
 use crate::process::OfProcess;
 
-/// Owns the SDK's guard until the lock is released. Garbage-collecting this object also releases the lock.
+/// Owns the SDK's guard until the lock is released. Garbage-collecting this object also releases
+/// the lock.
 #[pyclass(frozen, module = "raftlock._raftlock")]
 pub struct Guard {
     #[pyo3(get)]
@@ -21,8 +22,9 @@ pub struct Guard {
     held: OfProcess<Mutex<Option<LockGuard>>>,
     /// Set while a `with` block is open.
     block: OfProcess<Mutex<Option<Work>>>,
-    /// The error text for an *overdue* lock: one that has exceeded its maximum hold time. `take_overdue` removes the guard from
-    /// `held` and saves the text here, so that later calls still report the lock as lost rather than released.
+    /// The error text for an *overdue* lock: one that has exceeded its maximum hold time.
+    /// `take_overdue` removes the guard from `held` and saves the text here, so that later calls
+    /// still report the lock as lost rather than released.
     overdue: OnceLock<String>,
 }
 
@@ -45,7 +47,8 @@ impl Guard {
             && self.block.get().is_some_and(|block| lock(block).is_some())
     }
 
-    /// Calls the closure with the guard. Fails if the guard has been released or belongs to the parent process.
+    /// Calls the closure with the guard. Fails if the guard has been released or belongs to the
+    /// parent process.
     fn ask<T>(&self, py: Python<'_>, ask: impl FnOnce(&LockGuard) -> T) -> PyResult<T> {
         let held = self.held.get().ok_or_else(|| convert::inherited(py))?;
         let output = lock(held).as_ref().map(ask);
@@ -59,8 +62,8 @@ impl Guard {
         }
     }
 
-    /// Takes the guard if it has exceeded its maximum hold time. Such a guard reports its lock as lost, but the cluster keeps the
-    /// lock held until it is released or its lease expires.
+    /// Takes the guard if it has exceeded its maximum hold time. Such a guard reports its lock as
+    /// lost, but the cluster keeps the lock held until it is released or its lease expires.
     fn take_overdue(&self) -> Option<LockGuard> {
         let is_overdue =
             |guard: &mut LockGuard| guard.state() == GuardState::Lost(LostReason::MaxHold);
@@ -69,8 +72,9 @@ impl Guard {
         Some(guard)
     }
 
-    /// Takes the guard in order to release it. Fails if the lock is lost, and leaves the guard in place so that Python can still
-    /// read its state. The exceptions are still held on the cluster: an overdue lock, and one that is kept for a block.
+    /// Takes the guard in order to release it. Fails if the lock is lost, and leaves the guard in
+    /// place so that Python can still read its state. The exceptions are still held on the cluster:
+    /// an overdue lock, and one that is kept for a block.
     fn take(&self, py: Python<'_>) -> PyResult<LockGuard> {
         if let Err(lost) = self.check(py)
             && !self.is_kept_for_block(py)
@@ -156,14 +160,16 @@ impl Guard {
         let _ = self.ask(py, |guard| guard.expire(reason));
     }
 
-    /// If the lock is overdue, drops the guard without releasing the lock. Python calls this after canceling the work that the
-    /// lock protects. Threads started by that work may still be running, so the lock must stay held until its lease expires.
+    /// If the lock is overdue, drops the guard without releasing the lock. Python calls this after
+    /// canceling the work that the lock protects. Threads started by that work may still be
+    /// running, so the lock must stay held until its lease expires.
     fn abandon_if_overdue(&self) {
         drop(self.take_overdue().map(LockGuard::for_aborted_work));
     }
 
-    /// Records that the block's work has returned or failed. Raises `LockLost` if the lock was lost first, or if the work has noticed
-    /// that the client is closed. Otherwise the lock can still be released or marked done, until `end_block`.
+    /// Records that the block's work has returned or failed. Raises `LockLost` if the lock was lost
+    /// first, or if the work has noticed that the client is closed. Otherwise the lock can still be
+    /// released or marked done, until `end_block`.
     fn complete_block(&self, py: Python<'_>) -> PyResult<()> {
         let Some(block) = self.block.get() else { return Err(convert::inherited(py)) };
         if lock(block).take_if(|work| work.complete().is_err()).is_some() {
@@ -172,12 +178,14 @@ impl Guard {
         Ok(())
     }
 
-    /// Lets a closed client free the lock. Without an earlier `complete_block`, the work counts as canceled.
+    /// Lets a closed client free the lock. Without an earlier `complete_block`, the work counts
+    /// as canceled.
     fn end_block(&self) {
         drop(self.take_block());
     }
 
-    /// Drops the guard unless the lock is lost. After canceled work, the SDK then releases the lock when its lock delay has passed.
+    /// Drops the guard unless the lock is lost. After canceled work, the SDK then releases the lock
+    /// when its lock delay has passed.
     fn discard(&self, py: Python<'_>) {
         self.end_block();
         drop(self.take(py));

@@ -1,8 +1,10 @@
-//! The native module of the Python package. It wraps the Rust SDK, exposing its calls as objects that Python polls.
+//! The native module of the Python package. It wraps the Rust SDK, exposing its calls as objects
+//! that Python polls.
 //!
-//! The public API is in `raftlock/_client.py` (threads) and `raftlock/_aio.py` (asyncio). `call` lets Python wait for the SDK's
-//! futures, `process` handles forks, and `convert` creates Python values and exceptions. `events` feeds the logger and the event
-//! hook, and `stub` controls the stub client in `raftlock.testing`.
+//! The public API is in `raftlock/_client.py` (threads) and `raftlock/_aio.py` (asyncio). `call`
+//! lets Python wait for the SDK's futures, `process` handles forks, and `convert` creates Python
+//! values and exceptions. `events` feeds the logger and the event hook, and `stub` controls the
+//! stub client in `raftlock.testing`.
 
 mod call;
 mod convert;
@@ -28,8 +30,8 @@ use process::OfProcess;
 struct Client {
     settings: ClientBuilder,
     is_stub: bool,
-    /// A forked child cannot inherit this mutex in a locked state: it is locked only while holding the GIL, and forking also
-    /// requires the GIL.
+    /// A forked child cannot inherit this mutex in a locked state: it is locked only while holding
+    /// the GIL, and forking also requires the GIL.
     started: Mutex<Option<OfProcess<Started>>>,
 }
 
@@ -39,7 +41,8 @@ struct Started {
 }
 
 impl Client {
-    /// Returns the SDK client, creating it on first use and again after a fork. Until then, there is no thread or connection.
+    /// Returns the SDK client, creating it on first use and again after a fork. Until then, there
+    /// is no thread or connection.
     fn started(&self, py: Python<'_>) -> PyResult<raftlock::Client> {
         if let Some(started) = lock(&self.started).as_ref().and_then(OfProcess::get) {
             return Ok(started.client.clone());
@@ -90,8 +93,8 @@ impl Client {
         if let Some(limit) = default_max_hold {
             settings = settings.default_max_hold(convert::limit(&limit, "default_max_hold")?);
         }
-        // If the timeout equals the default, leave it unset. The SDK counts the first DNS lookup against any timeout that was set
-        // explicitly, but not against its default.
+        // If the timeout equals the default, leave it unset. The SDK counts the first DNS lookup
+        // against any timeout that was set explicitly, but not against its default.
         let connect_timeout =
             connect_timeout.map(|timeout| duration(&timeout, "connect_timeout")).transpose()?;
         if let Some(timeout) =
@@ -124,8 +127,8 @@ impl Client {
         Ok(Client { settings, is_stub: stub, started: Mutex::default() })
     }
 
-    /// Starts the client in this process, and returns the event queues for its logger and hook. Returns an empty list if the
-    /// client is already started.
+    /// Starts the client in this process, and returns the event queues for its logger and hook.
+    /// Returns an empty list if the client is already started.
     fn start(&self, py: Python<'_>, logs_all: bool, has_hook: bool) -> PyResult<Vec<EventQueue>> {
         if self.is_started() {
             return Ok(Vec::new());
@@ -269,20 +272,23 @@ struct Watch(OfProcess<Arc<tokio::sync::Mutex<raftlock::Watch>>>);
 
 #[pymethods]
 impl Watch {
-    /// Waits for the next state. If several threads are waiting, each state goes to only one of them.
+    /// Waits for the next state. If several threads are waiting, each state goes to only one
+    /// of them.
     fn next(&self, py: Python<'_>) -> PyResult<Call> {
         let watch = self.0.get().ok_or_else(|| convert::inherited(py))?.clone();
         Ok(Call::new(async move { watch.lock().await.next().await }, convert::lock_info))
     }
 }
 
-/// Validates `keep`, the time for which a lock stays marked done, so that an invalid value fails before the work starts.
+/// Validates `keep`, the time for which a lock stays marked done, so that an invalid value fails
+/// before the work starts.
 #[pyfunction]
 fn check_keep(py: Python<'_>, keep: Bound<'_, PyAny>) -> PyResult<()> {
     raftlock::check_keep(duration(&keep, "keep")?).map_err(|error| convert::error(py, &error))
 }
 
-/// Returns how many seconds to keep a periodic job's lock marked done, for a run that started `elapsed` ago.
+/// Returns how many seconds to keep a periodic job's lock marked done, for a run that started
+/// `elapsed` ago.
 #[pyfunction]
 fn keep_of_run(schedule: ScheduleArguments<'_>, elapsed: Bound<'_, PyAny>) -> PyResult<f64> {
     Ok(convert::schedule(schedule)?.keep(duration(&elapsed, "elapsed")?).as_secs_f64())

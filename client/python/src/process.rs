@@ -2,8 +2,9 @@
 
 use raftlock::process::ProcessId;
 
-/// A value that belongs to the process that created it. A forked child inherits a copy but not the SDK's thread, which may have
-/// held mutexes inside the value during the fork. The child can neither use nor drop its copy safely, so the copy is leaked.
+/// A value that belongs to the process that created it. A forked child inherits a copy but not the
+/// SDK's thread, which may have held mutexes inside the value during the fork. The child can
+/// neither use nor drop its copy safely, so the copy is leaked.
 pub struct OfProcess<T> {
     value: Option<T>,
     process: ProcessId,

@@ -2,7 +2,8 @@
 
 use pyo3::prelude::*;
 
-/// A handle to the stub. Python creates a new handle for every call, so a handle is never used across a fork.
+/// A handle to the stub. Python creates a new handle for every call, so a handle is never used
+/// across a fork.
 #[pyclass(frozen, module = "raftlock._raftlock")]
 pub struct Stub(raftlock::stub::Stub);
 

@@ -1,5 +1,6 @@
-//! The queue that carries lock events from the keeper (the client's background thread) to the application's event hook, and the
-//! thread that calls the hook. If the queue is full, the keeper drops events instead of waiting.
+//! The queue that carries lock events from the keeper (the client's background thread) to the
+//! application's event hook, and the thread that calls the hook. If the queue is full, the keeper
+//! drops events instead of waiting.
 //!
 //! The Python package reads these queues directly. Not part of the stable API.
 
@@ -17,8 +18,8 @@ use tracing::warn;
 use super::LockEvent;
 use crate::system::log::{Log, log};
 
-/// The queue's capacity. It absorbs a burst of tens of thousands of locks, but limits a blocked hook's backlog to a few
-/// megabytes.
+/// The queue's capacity. It absorbs a burst of tens of thousands of locks, but limits a blocked
+/// hook's backlog to a few megabytes.
 const EVENTS_MAX: usize = 65_536;
 
 /// Which events a queue gets.
@@ -26,7 +27,8 @@ const EVENTS_MAX: usize = 65_536;
 pub enum EventFilter {
     /// Every event.
     All,
-    /// All events except `Acquired` and `Released`, which avoids any overhead on acquires and releases.
+    /// All events except `Acquired` and `Released`, which avoids any overhead on acquires
+    /// and releases.
     Rare,
 }
 
@@ -40,7 +42,8 @@ pub struct EventSender {
     pub(super) delivered: CancellationToken,
 }
 
-/// The hook's side of a queue. `Client::close` waits briefly for this to be dropped, so that the hook gets the last events.
+/// The hook's side of a queue. `Client::close` waits briefly for this to be dropped, so that the
+/// hook gets the last events.
 #[derive(Debug)]
 pub struct EventReceiver {
     events: mpsc::Receiver<LockEvent>,
@@ -61,7 +64,8 @@ impl EventSender {
     pub(super) fn send(&self, event: LockEvent, log: &Log) {
         if let Err(TrySendError::Full(_)) = self.events.try_send(event) {
             let dropped = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
-            // Warn at exponentially growing intervals, so that a blocked hook does not flood the log.
+            // Warn at exponentially growing intervals, so that a blocked hook does not flood
+            // the log.
             if dropped.is_power_of_two() {
                 log!(
                     log,
@@ -131,8 +135,9 @@ pub(crate) struct HookThread {
 }
 
 impl HookThread {
-    /// If called on the hook's thread, lets the client close without waiting for the hook. `Client::close` normally waits for the
-    /// hook to finish, so a hook that closes the client would be waiting for itself.
+    /// If called on the hook's thread, lets the client close without waiting for the hook.
+    /// `Client::close` normally waits for the hook to finish, so a hook that closes the client
+    /// would be waiting for itself.
     pub(crate) fn detach_if_current(&self) {
         if std::thread::current().id() == self.id {
             self.delivered.cancel();

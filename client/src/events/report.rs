@@ -1,5 +1,5 @@
-//! Reports lock events to the application's event hook and to the log. A loss is signaled to the lock's guard before it is
-//! reported. Callers pass in the current time.
+//! Reports lock events to the application's event hook and to the log. A loss is signaled to the
+//! lock's guard before it is reported. Callers pass in the current time.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::session::lease::{BootTime, GuardCell};
 use crate::system::exit::PAUSE;
 use crate::system::log::{Log, log};
 
-/// How long closing a client waits for its hook and its log. A hook that updates metrics needs far less, even for a full queue.
+/// How long closing a client waits for its hook and its log. A hook that updates metrics needs far
+/// less, even for a full queue.
 const DELIVERY_LIMIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -32,8 +33,8 @@ impl Reporter {
         log!(self.log, DEBUG, [name], name, token, ?waited, "lock acquired");
     }
 
-    /// Applies one of the keeper's events to a hold, and sends and logs the resulting report. `why_expired` explains why the lease
-    /// was not renewed, and may be empty.
+    /// Applies one of the keeper's events to a hold, and sends and logs the resulting report.
+    /// `why_expired` explains why the lease was not renewed, and may be empty.
     pub(crate) fn apply(
         &self,
         now: BootTime,
@@ -55,7 +56,8 @@ impl Reporter {
         effects
     }
 
-    /// Like [`apply`](Self::apply), for a caller that logs one warning for all locks of a lost session.
+    /// Like [`apply`](Self::apply), for a caller that logs one warning for all locks of a
+    /// lost session.
     pub(crate) fn apply_unlogged(
         &self,
         now: BootTime,
@@ -103,8 +105,9 @@ impl Reporter {
         );
     }
 
-    /// Resolves when the hooks have received all events and the log is written, or after [`DELIVERY_LIMIT`]. Drop `self` before
-    /// awaiting the future, because a hook's thread exits only when its queue is closed.
+    /// Resolves when the hooks have received all events and the log is written, or after
+    /// [`DELIVERY_LIMIT`]. Drop `self` before awaiting the future, because a hook's thread exits
+    /// only when its queue is closed.
     pub(crate) fn delivered(&self) -> impl Future<Output = ()> + Send + use<> {
         let queues: Vec<_> = self.queues.iter().map(|queue| queue.delivered.clone()).collect();
         let log = self.log.clone();

@@ -13,12 +13,14 @@ use crate::error::Error;
 use crate::sigterm;
 
 impl LockGuard {
-    /// Runs blocking `work` on tokio's blocking pool, or on a new thread if there is no tokio runtime. The lock stays held until
-    /// `work` returns, even if the guard is dropped, the client is closed, or `main` returns. Only an explicit release, a done
-    /// mark or a loss ends the hold sooner.
+    /// Runs blocking `work` on tokio's blocking pool, or on a new thread if there is no tokio
+    /// runtime. The lock stays held until `work` returns, even if the guard is dropped, the client
+    /// is closed, or `main` returns. Only an explicit release, a done mark or a loss ends the
+    /// hold sooner.
     ///
-    /// A thread cannot be aborted, so `work` must check its cancellation token between steps. The token fires when the lock is
-    /// lost, the client is closed, or this future is dropped. A panic in `work` propagates to the caller.
+    /// A thread cannot be aborted, so `work` must check its cancellation token between steps. The
+    /// token fires when the lock is lost, the client is closed, or this future is dropped. A panic
+    /// in `work` propagates to the caller.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -31,7 +33,8 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     ///
-    /// A job needs both `?` too, because `once` and `every` count `Ok(Err(_))` as a success, and mark the lock done:
+    /// A job needs both `?` too, because `once` and `every` count `Ok(Err(_))` as a success, and
+    /// mark the lock done:
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -47,13 +50,14 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] as soon as the lock is lost or the client is closed. The thread may still be running, so drop the guard
-    /// instead of releasing it. [`Error::System`] if the thread cannot be started, or [`Error::Stopped`] if the runtime shuts down
-    /// before `work` starts.
+    /// [`Error::Lost`] as soon as the lock is lost or the client is closed. The thread may still be
+    /// running, so drop the guard instead of releasing it. [`Error::System`] if the thread cannot
+    /// be started, or [`Error::Stopped`] if the runtime shuts down before `work` starts.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future counts as a cancellation, as for [`run`](LockGuard::run). The lock delay starts after `work` returns.
+    /// Dropping the future counts as a cancellation, as for [`run`](LockGuard::run). The lock delay
+    /// starts after `work` returns.
     pub async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(CancellationToken) -> T + Send + 'static,
@@ -63,7 +67,8 @@ impl LockGuard {
                 (self.begin_work()?, self.cell.clone(), self.cancellation_token());
             let _stops_on_drop = stop.clone().drop_guard();
             let span = tracing::Span::current();
-            // Owns `running`, so that the work has ended before the caller gets its output and releases the lock.
+            // Owns `running`, so that the work has ended before the caller gets its output and
+            // releases the lock.
             let run = move || {
                 // A busy pool can start this after a loss or a cancellation.
                 cell.check()?;
@@ -90,7 +95,8 @@ fn spawn(task: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let task = Arc::new(Mutex::new(Some(task)));
     let take = move || task.lock().ok()?.take();
     let take_back = take.clone();
-    // tokio panics if it cannot start a thread. Before 1.55, it also leaves the task queued, where it would keep the lock held.
+    // tokio panics if it cannot start a thread. Before 1.55, it also leaves the task queued, where
+    // it would keep the lock held.
     match catch_unwind(AssertUnwindSafe(|| {
         runtime.spawn_blocking(move || take().map(|task| task()))
     })) {

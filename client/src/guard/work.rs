@@ -8,15 +8,18 @@ use crate::session::hold::HoldEvent;
 use crate::session::lease::GuardCell;
 use crate::session::tickets::AcquireId;
 
-/// Work that is running under a lock, from [`LockGuard::begin_work`](crate::LockGuard::begin_work) until this value is dropped.
-/// Use it for threads that you manage yourself. Otherwise, prefer [`run_blocking`](crate::LockGuard::run_blocking).
+/// Work that is running under a lock, from [`LockGuard::begin_work`](crate::LockGuard::begin_work)
+/// until this value is dropped. Use it for threads that you manage yourself. Otherwise, prefer
+/// [`run_blocking`](crate::LockGuard::run_blocking).
 ///
-/// Neither dropping the guard nor [closing the client](crate::Client::close) releases the lock before the work has ended. Work
-/// that is dropped without [`complete`](Work::complete), except by a panic, counts as canceled: the release then waits for the
+/// Neither dropping the guard nor [closing the client](crate::Client::close) releases the lock
+/// before the work has ended. Work that is dropped without [`complete`](Work::complete), except by
+/// a panic, counts as canceled: the release then waits for the
 /// [lock delay](crate::LockBuilder::lock_delay), unless it is explicit.
 ///
-/// Dropping a guard, or returning from a callback, does not fire the guard's cancellation token while a `Work` exists. A thread
-/// that keeps its `Work` until that token fires then holds the lock forever.
+/// Dropping a guard, or returning from a callback, does not fire the guard's cancellation token
+/// while a `Work` exists. A thread that keeps its `Work` until that token fires then holds the
+/// lock forever.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -38,7 +41,8 @@ pub struct Work {
     request: AcquireId,
     handle: KeeperHandle,
     is_complete: bool,
-    /// Set while a future is between two polls. A panic then comes from another future, and cancels this work.
+    /// Set while a future is between two polls. A panic then comes from another future, and cancels
+    /// this work.
     pub(crate) is_suspended: bool,
 }
 
@@ -57,8 +61,9 @@ impl Work {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was lost. Closing the client counts as a loss only if the work may have noticed, and stopped
-    /// early: that is, if the guard has reported the close, or has handed out a cancellation token.
+    /// [`Error::Lost`] if the lock was lost. Closing the client counts as a loss only if the work
+    /// may have noticed, and stopped early: that is, if the guard has reported the close, or has
+    /// handed out a cancellation token.
     pub fn complete(&mut self) -> Result<(), Error> {
         self.is_complete = true;
         self.cell.apply(HoldEvent::WorkReturned);

@@ -1,5 +1,5 @@
-//! Tracks the application's pending calls inside the keeper (the client's background thread): their states, timeouts and
-//! responses.
+//! Tracks the application's pending calls inside the keeper (the client's background thread): their
+//! states, timeouts and responses.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -24,20 +24,21 @@ use crate::session::lease::{GuardCell, Now};
 use crate::system::exit::EndStage;
 use crate::system::log::log;
 
-/// How much longer a connected client waits after its wait timeout. The cluster times out the wait too, and its response
-/// identifies the holder, which makes for a better error. This allows for a round trip and two of the 200 ms ticks at which the
-/// cluster checks timeouts.
+/// How much longer a connected client waits after its wait timeout. The cluster times out the wait
+/// too, and its response identifies the holder, which makes for a better error. This allows for a
+/// round trip and two of the 200 ms ticks at which the cluster checks timeouts.
 const WAIT_GRACE: Duration = Duration::from_millis(500);
 
 /// The delay before a failed read is retried.
 const READ_PAUSE: Duration = Duration::from_millis(100);
 
-/// The minimum timeout for one read attempt. Through a follower, a read takes up to five round trips, so a shorter timeout would
-/// cancel every attempt on a slow network.
+/// The minimum timeout for one read attempt. Through a follower, a read takes up to five round
+/// trips, so a shorter timeout would cancel every attempt on a slow network.
 const READ_ATTEMPT_MIN: Duration = Duration::from_millis(1_500);
 
-/// The average delay before an election candidate (`lead`) retries when the cluster is out of capacity. Capacity returns only
-/// when other clients release locks or an operator intervenes, so faster retries gain little.
+/// The average delay before an election candidate (`lead`) retries when the cluster is out of
+/// capacity. Capacity returns only when other clients release locks or an operator intervenes, so
+/// faster retries gain little.
 const CAPACITY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A call in progress, or a held lock.
@@ -104,8 +105,8 @@ impl CallState {
 }
 
 impl Call {
-    /// Whether the call itself needs a stream to a server. Lock operations return `false`: they belong to a session, and the
-    /// keeper keeps a stream open as long as any session exists.
+    /// Whether the call itself needs a stream to a server. Lock operations return `false`: they
+    /// belong to a session, and the keeper keeps a stream open as long as any session exists.
     pub(super) fn needs_stream(&self) -> bool {
         matches!(self.state, CallState::Connecting { .. } | CallState::Reading { .. })
     }
@@ -119,7 +120,8 @@ impl Call {
 /// The kinds of timer that a call can set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Timer {
-    /// Fires after the connect timeout, and fails the call if the client has never reached a server.
+    /// Fires after the connect timeout, and fails the call if the client has never reached
+    /// a server.
     Contact,
     /// Fires after the connect timeout, and fails a call that has no wait timeout of its own.
     Limit,
@@ -127,12 +129,14 @@ pub(super) enum Timer {
     WaitGrace,
     ReadAgain,
     PauseEnd,
-    /// Fires after a long wait in the queue, to warn if this client is waiting for a lock that it already holds.
+    /// Fires after a long wait in the queue, to warn if this client is waiting for a lock that it
+    /// already holds.
     OwnLock,
 }
 
-/// All pending timers, at most three per call, grouped by deadline. Calls that arrive in one burst share a deadline, so setting
-/// or clearing a timer usually changes only a hash set, not the tree. No group is empty.
+/// All pending timers, at most three per call, grouped by deadline. Calls that arrive in one burst
+/// share a deadline, so setting or clearing a timer usually changes only a hash set, not the tree.
+/// No group is empty.
 #[derive(Debug, Default)]
 pub(super) struct Timers(BTreeMap<Instant, FxHashSet<(AcquireId, Timer)>>);
 
@@ -155,8 +159,8 @@ impl Timers {
         self.0.first_key_value().map(|(at, _)| *at)
     }
 
-    /// Removes the first group that is due, oldest call first. The caller must check whether each timer is still set, because
-    /// handling one may clear another.
+    /// Removes the first group that is due, oldest call first. The caller must check whether each
+    /// timer is still set, because handling one may clear another.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<(Instant, Vec<(AcquireId, Timer)>)> {
         let due = self.0.first_entry().filter(|group| *group.key() <= now)?;
         let (at, group) = due.remove_entry();
@@ -218,7 +222,8 @@ impl Keeper {
                 self.unsent_reads.insert(request);
             }
             KeeperCommand::Pause { request, limit, reply } => {
-                // Add jitter, because a cluster that is out of capacity rejects all election candidates at the same time.
+                // Add jitter, because a cluster that is out of capacity rejects all election
+                // candidates at the same time.
                 let pause = self
                     .streams
                     .random
@@ -259,8 +264,8 @@ impl Keeper {
         self.calls.remove(&request).map(|call| call.state)
     }
 
-    /// Completes a call and sends `result` to its caller, if still waiting. Acquires and reads use this only to fail, because
-    /// their successful results carry a value.
+    /// Completes a call and sends `result` to its caller, if still waiting. Acquires and reads use
+    /// this only to fail, because their successful results carry a value.
     pub(super) fn respond(&mut self, request: AcquireId, result: Result<(), Error>) {
         match self.finish(request) {
             Some(
@@ -297,7 +302,8 @@ impl Keeper {
         }
     }
 
-    /// Fails all calls that are waiting for the first connection. Called when every server has rejected this client.
+    /// Fails all calls that are waiting for the first connection. Called when every server has
+    /// rejected this client.
     pub(super) fn rejected(&mut self, now: Now) {
         let auth_error = self.streams.endpoints.auth_error();
         for request in self.calls_that(|state| !matches!(state, CallState::Pausing { .. })) {
@@ -308,8 +314,9 @@ impl Keeper {
         }
     }
 
-    /// Cancels all acquires in the cluster, because the process is exiting. Their callers keep waiting, as if the locks were held
-    /// elsewhere. An error could propagate through the application and abort work that is still finishing under another lock.
+    /// Cancels all acquires in the cluster, because the process is exiting. Their callers keep
+    /// waiting, as if the locks were held elsewhere. An error could propagate through the
+    /// application and abort work that is still finishing under another lock.
     pub(super) fn end_acquires(&mut self) {
         for request in self.calls_that(|state| matches!(state, CallState::Acquiring { .. })) {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
@@ -328,8 +335,8 @@ impl Keeper {
         match stage {
             EndStage::Work => !self.calls.values().any(|call| match &call.state {
                 CallState::Holding { cell, .. } => !cell.hold().is(REPORTED),
-                // Wait until the lock is marked done, or another client would rerun the work. The call's timeout bounds this
-                // wait.
+                // Wait until the lock is marked done, or another client would rerun the work. The
+                // call's timeout bounds this wait.
                 CallState::Releasing { reply, marks_done, .. } => *marks_done && reply.is_some(),
                 _ => false,
             }),
@@ -400,9 +407,10 @@ impl Keeper {
         }
     }
 
-    /// Handles a wait that timed out on the client's clock. Cancels the request, retrying until the cluster confirms. A request
-    /// that was queued fails with [`Error::WaitTimeout`]. A request that never got a response fails with [`Error::Unavailable`],
-    /// because nothing shows that the lock was busy.
+    /// Handles a wait that timed out on the client's clock. Cancels the request, retrying until the
+    /// cluster confirms. A request that was queued fails with [`Error::WaitTimeout`]. A request
+    /// that never got a response fails with [`Error::Unavailable`], because nothing shows that the
+    /// lock was busy.
     fn stop_waiting(&mut self, now: Now, request: AcquireId) {
         let Some(Call { state: CallState::Acquiring { slot, position, .. }, .. }) =
             self.calls.get(&request)
@@ -413,7 +421,8 @@ impl Keeper {
         let rate_limited =
             self.sessions.get(slot).and_then(|session| session.tickets.rate_limited(request));
         if is_queued {
-            // An exiting process does not send acquires, so there are no endpoint failures to report.
+            // An exiting process does not send acquires, so there are no endpoint failures
+            // to report.
             let unreachable =
                 if self.exit_stage.is_some() { Vec::new() } else { self.streams.report() };
             self.not_acquired(request, LockContention::default(), unreachable);
@@ -432,7 +441,8 @@ impl Keeper {
         self.fail(request, Error::Unavailable(Box::new(unavailable)));
     }
 
-    /// Returns `error` to the caller. An acquire is canceled, whereas a release or renewal continues in the background.
+    /// Returns `error` to the caller. An acquire is canceled, whereas a release or renewal
+    /// continues in the background.
     fn fail(&mut self, request: AcquireId, error: Error) {
         let Some(call) = self.calls.get_mut(&request) else { return };
         match call.state {
@@ -555,7 +565,8 @@ impl Keeper {
             CallFailure::Again(failure) if failure.is_transport_error() => {
                 (Cause::NoNewStreams, failure)
             }
-            // Otherwise, a client with sessions fails over only when a renewal or health check fails.
+            // Otherwise, a client with sessions fails over only when a renewal or health
+            // check fails.
             _ => return,
         };
         self.streams.request_replacement(cause, failure, now.at);

@@ -1,7 +1,9 @@
-//! Shuts down the keeper (the client's background thread): closes its sessions and delivers its last events.
+//! Shuts down the keeper (the client's background thread): closes its sessions and delivers its
+//! last events.
 //!
-//! Every holder is told to stop, but a lock is kept and renewed while work is running under it. Closing a session would free all
-//! of its locks, so a session with such a lock stays open, and its other locks are released individually.
+//! Every holder is told to stop, but a lock is kept and renewed while work is running under it.
+//! Closing a session would free all of its locks, so a session with such a lock stays open, and its
+//! other locks are released individually.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +18,8 @@ use crate::session::hold::{HoldAction, HoldEvent};
 use crate::session::lease::Now;
 use crate::system::exit::EndStage;
 
-/// How long `Client::close` waits, and how long the keeper waits for the cluster's responses once all work has ended.
+/// How long `Client::close` waits, and how long the keeper waits for the cluster's responses once
+/// all work has ended.
 pub(crate) const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -24,7 +27,8 @@ pub(super) struct Closing {
     /// Dropping these senders lets the pending `Client::close` calls return.
     callers: Vec<oneshot::Sender<()>>,
     callers_until: Option<Instant>,
-    /// Set once all work has ended. The keeper exits when all sessions are closed, or at this deadline.
+    /// Set once all work has ended. The keeper exits when all sessions are closed, or at
+    /// this deadline.
     until: Option<Instant>,
 }
 
@@ -35,16 +39,17 @@ impl Closing {
 }
 
 impl Keeper {
-    /// Starts closing the client. Waiting callers get an error immediately, and guards report their locks as lost before the
-    /// cluster frees them.
+    /// Starts closing the client. Waiting callers get an error immediately, and guards report their
+    /// locks as lost before the cluster frees them.
     pub(super) fn close(&mut self, done: Option<oneshot::Sender<()>>) {
         let now = self.now();
         let closing = self.closing.get_or_insert_default();
         closing.callers.extend(done);
         closing.callers_until.get_or_insert(now.at + CLOSE_LIMIT);
-        // Check maximum hold times first. A lock that has just exceeded its limit is lost, so its lock delay (the wait before a
-        // lost lock is granted again) must apply. Closing its session would free the lock immediately. The check removes such a
-        // session from `sessions`, so that it expires instead of being closed.
+        // Check maximum hold times first. A lock that has just exceeded its limit is lost, so its
+        // lock delay (the wait before a lost lock is granted again) must apply. Closing its session
+        // would free the lock immediately. The check removes such a session from `sessions`, so
+        // that it expires instead of being closed.
         self.sessions.wake_all();
         self.end_overdue_holds(now);
         self.end_calls();
@@ -111,7 +116,8 @@ impl Keeper {
         }
     }
 
-    /// Drops the keeper, and lets `Client::close` return once the event hook and the log have received everything.
+    /// Drops the keeper, and lets `Client::close` return once the event hook and the log have
+    /// received everything.
     pub(super) async fn end(mut self) {
         let (delivered, _closing, _exit) =
             (self.reporter.delivered(), self.closing.take(), self.exit.clone());
@@ -134,7 +140,8 @@ impl Keeper {
 }
 
 impl Drop for Keeper {
-    /// Marks all guards as lost, because no lease is renewed without the keeper. Also runs if the keeper's runtime is dropped.
+    /// Marks all guards as lost, because no lease is renewed without the keeper. Also runs if the
+    /// keeper's runtime is dropped.
     fn drop(&mut self) {
         for request in self.calls_that(|_| true) {
             if let Some((_, cell)) = self.live_hold(request) {

@@ -1,4 +1,5 @@
-//! The commands that clients and guards send to the keeper (the client's background thread), and the handle that sends them.
+//! The commands that clients and guards send to the keeper (the client's background thread), and
+//! the handle that sends them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,8 +33,8 @@ pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, Error>>;
 pub(crate) type Response<T> =
     UnwrapOrElse<oneshot::Receiver<Result<T, Error>>, fn(RecvError) -> Result<T, Error>>;
 
-/// A command for the keeper. The command channel needs no capacity limit: each call or guard posts only a few commands, and the
-/// cluster's limit on locks per session bounds the number of guards.
+/// A command for the keeper. The command channel needs no capacity limit: each call or guard posts
+/// only a few commands, and the cluster's limit on locks per session bounds the number of guards.
 #[derive(Debug)]
 pub(crate) enum KeeperCommand {
     Connect {
@@ -45,8 +46,8 @@ pub(crate) enum KeeperCommand {
         wanted: AcquireRequest,
         reply: ReplySender<Acquired>,
     },
-    // Ends a hold, or cancels an acquire or a watch. `keep` is the retention period for `MarkDone`. `limit` is how long the
-    // caller waits for the reply, and defaults to the connect timeout.
+    // Ends a hold, or cancels an acquire or a watch. `keep` is the retention period for `MarkDone`.
+    // `limit` is how long the caller waits for the reply, and defaults to the connect timeout.
     End {
         request: AcquireId,
         action: HoldAction,
@@ -119,12 +120,12 @@ pub(crate) struct Acquired {
     pub endpoint: Arc<str>,
 }
 
-/// The shortest TTL with which a lock survives a leader election at the default server timeouts. To survive `g` seconds without a
-/// leader, the TTL must exceed 1.6·(g + 0.5 s).
+/// The shortest TTL with which a lock survives a leader election at the default server timeouts. To
+/// survive `g` seconds without a leader, the TTL must exceed 1.6·(g + 0.5 s).
 const TTL_SAFE: Duration = Duration::from_secs(4);
 
-/// Sends commands to the keeper. Every client, guard and pending acquire owns a handle, and the keeper exits when the last handle
-/// is dropped.
+/// Sends commands to the keeper. Every client, guard and pending acquire owns a handle, and the
+/// keeper exits when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct KeeperHandle {
     commands: mpsc::UnboundedSender<KeeperCommand>,
@@ -188,7 +189,8 @@ impl KeeperHandle {
 
     /// Posts a command that has no response. Does nothing if the keeper has exited.
     pub(crate) fn send(&self, command: KeeperCommand) {
-        // A forked child must not send commands: a thread in the parent may have held the channel's mutex during the fork.
+        // A forked child must not send commands: a thread in the parent may have held the channel's
+        // mutex during the fork.
         if self.check_process().is_ok() {
             let _ = self.commands.send(command);
         }

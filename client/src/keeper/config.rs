@@ -6,8 +6,8 @@ use crate::error::Error;
 use crate::events::queue::{EventHook, EventSender};
 use crate::system::environment::ClientEnvironment;
 
-/// A set of server endpoints, built from a comma-separated string or a list. Each endpoint is `host:port`, optionally prefixed
-/// with `http://`, or with `https://` if the client uses TLS.
+/// A set of server endpoints, built from a comma-separated string or a list. Each endpoint is
+/// `host:port`, optionally prefixed with `http://`, or with `https://` if the client uses TLS.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -86,8 +86,9 @@ impl Endpoints {
     }
 }
 
-/// Parses an endpoint into `host:port`, or fails with [`Error::InvalidArgument`]. Set `tls` if the client uses TLS. The CLI calls
-/// this to validate an endpoint before creating a client. Not part of the stable API.
+/// Parses an endpoint into `host:port`, or fails with [`Error::InvalidArgument`]. Set `tls` if the
+/// client uses TLS. The CLI calls this to validate an endpoint before creating a client. Not part
+/// of the stable API.
 #[doc(hidden)]
 pub fn address(endpoint: &str, tls: bool) -> Result<String, Error> {
     let rejected = |why: &str| Error::InvalidArgument(format!("endpoint {endpoint:?} {why}"));

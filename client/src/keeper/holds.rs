@@ -1,7 +1,9 @@
-//! Executes the actions of the state machine in `hold.rs`, and sends it the events that only the keeper sees.
+//! Executes the actions of the state machine in `hold.rs`, and sends it the events that only the
+//! keeper sees.
 //!
-//! At its maximum hold time a lock becomes *overdue*: its guard reports a loss, and its session, which no other lock shares, is
-//! no longer renewed. Nothing is sent to the cluster, which keeps the lock held until it is released or its lease expires.
+//! At its maximum hold time a lock becomes *overdue*: its guard reports a loss, and its session,
+//! which no other lock shares, is no longer renewed. Nothing is sent to the cluster, which keeps
+//! the lock held until it is released or its lease expires.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +19,8 @@ use crate::session::lease::{GuardCell, Now};
 use crate::system::log::log;
 
 impl Keeper {
-    /// Ends a hold, or cancels a pending acquire. `reply` holds the caller's reply channel and deadline.
+    /// Ends a hold, or cancels a pending acquire. `reply` holds the caller's reply channel
+    /// and deadline.
     pub(super) fn end_hold(
         &mut self,
         now: Now,
@@ -33,7 +36,8 @@ impl Keeper {
             // The call is a watch, or the lock was lost before the command arrived.
             _ => return drop(reply.map(|reply| reply.send(Err(LostReason::Expired.into())))),
         };
-        // If the caller waits for a release, the cluster's response decides the report. Nobody waits out a lock delay.
+        // If the caller waits for a release, the cluster's response decides the report. Nobody
+        // waits out a lock delay.
         if reply.is_none()
             || action == HoldAction::ReleaseAfterDelay
             || cell.hold().end != Some(LostReason::Released)
@@ -65,7 +69,8 @@ impl Keeper {
         }
     }
 
-    /// Reports how a hold ended, unless that is already reported. A loss that the guard has noticed overrides `outcome`.
+    /// Reports how a hold ended, unless that is already reported. A loss that the guard has noticed
+    /// overrides `outcome`.
     pub(super) fn settle(
         &self,
         cell: &GuardCell,
@@ -85,8 +90,9 @@ impl Keeper {
         result: &Result<(), Error>,
     ) {
         let outcome = match *result {
-            // If the response to marking a lock done goes missing, the client only learns that it no longer holds the lock:
-            // `NotHolder`. The request has almost always succeeded in that case, so do not report a loss.
+            // If the response to marking a lock done goes missing, the client only learns that it
+            // no longer holds the lock: `NotHolder`. The request has almost always succeeded in
+            // that case, so do not report a loss.
             Err(Error::Lost(LostReason::NotHolder)) if marks_done => LostReason::Released,
             // The holder had finished before the lease expired.
             Err(Error::Lost(LostReason::Expired)) if !marks_done => LostReason::Released,
@@ -137,7 +143,8 @@ impl Keeper {
         self.respond(request, Err(reason.into()));
     }
 
-    /// Explains why a lease was not renewed, using the session's state and each server's last error.
+    /// Explains why a lease was not renewed, using the session's state and each server's
+    /// last error.
     pub(super) fn why_expired(&self, session: Option<&ClientSession>) -> String {
         if let Some(why) = session.and_then(ClientSession::why_no_renewal_was_sent) {
             return why.to_owned();

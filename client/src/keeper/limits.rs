@@ -1,4 +1,5 @@
-//! Validates request arguments against the cluster's limits, so that the client can report a mistake without sending a request.
+//! Validates request arguments against the cluster's limits, so that the client can report a
+//! mistake without sending a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -61,7 +62,8 @@ pub(crate) fn terms(LeaseTerms { ttl, lock_delay }: LeaseTerms) -> Result<(), Er
     check(both <= TTL_MAX, || format!("TTL plus lock delay must be at most 24h, got {both:?}"))
 }
 
-/// Validates how long a lock stays marked done. Public for the Python package; not part of the stable API.
+/// Validates how long a lock stays marked done. Public for the Python package; not part of the
+/// stable API.
 pub fn keep(keep: Duration) -> Result<(), Error> {
     let is_valid = (KEEP_MIN..=KEEP_MAX).contains(&keep);
     check(is_valid, || {
@@ -100,8 +102,8 @@ pub(crate) fn metadata(metadata: &BTreeMap<String, String>) -> Result<(), Error>
     })
 }
 
-/// Rounds a TTL down to whole milliseconds, the protocol's unit, so that the client never counts a longer lease than it
-/// requested.
+/// Rounds a TTL down to whole milliseconds, the protocol's unit, so that the client never counts a
+/// longer lease than it requested.
 pub(crate) fn whole_millis(duration: Duration) -> Duration {
     Duration::from_millis(duration.as_millis() as u64)
 }

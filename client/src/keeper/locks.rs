@@ -1,5 +1,5 @@
-//! How the keeper (the client's background thread) acquires and extends locks, updates their metadata, and handles revocations
-//! and lost sessions. Releases are in `holds.rs`.
+//! How the keeper (the client's background thread) acquires and extends locks, updates their
+//! metadata, and handles revocations and lost sessions. Releases are in `holds.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::session::tickets::{Effect, Effects};
 use crate::session::{ClientSession, LeaseUse};
 use crate::system::log::log;
 
-/// How long a request waits before the keeper checks whether it is blocked by a lock that this same client holds.
+/// How long a request waits before the keeper checks whether it is blocked by a lock that this same
+/// client holds.
 const OWN_LOCK_WAIT: Duration = Duration::from_secs(10);
 
 /// The minimum interval between two of those checks.
@@ -57,7 +58,8 @@ impl Keeper {
         }
     }
 
-    /// Adds an acquire to a session, which is created if necessary. Also resubmits an acquire whose session or response was lost.
+    /// Adds an acquire to a session, which is created if necessary. Also resubmits an acquire whose
+    /// session or response was lost.
     fn submit(&mut self, now: Now, request: AcquireId) {
         let Some(Call { state: CallState::Acquiring { wanted, .. }, .. }) =
             self.calls.get(&request)
@@ -136,8 +138,9 @@ impl Keeper {
         }
     }
 
-    /// Warns if the request is waiting for a lock that this client holds. Locks are not reentrant, so this may be a deadlock.
-    /// Warns only once, because an application's tasks may also compete for a lock intentionally.
+    /// Warns if the request is waiting for a lock that this client holds. Locks are not reentrant,
+    /// so this may be a deadlock. Warns only once, because an application's tasks may also compete
+    /// for a lock intentionally.
     pub(super) fn warn_of_own_lock(&mut self, now: Now, request: AcquireId, lock: &LockArguments) {
         if self.warned_of_own_lock {
             return;
@@ -168,8 +171,8 @@ impl Keeper {
         }
     }
 
-    /// Logs the beginning and the end of an outage, each once. The tests of released SDKs match "no server answers", "lost" and
-    /// "a server answers again".
+    /// Logs the beginning and the end of an outage, each once. The tests of released SDKs match "no
+    /// server answers", "lost" and "a server answers again".
     pub(super) fn log_outage(&mut self, now: Now) {
         if self.sessions.is_empty() {
             // Without sessions, the client stops reconnecting, so it cannot track an outage.
@@ -209,7 +212,8 @@ impl Keeper {
 
     // ------------------------------------------------------------------------------------------- effects
 
-    /// Delivers a session's *effects* (results such as a grant or a loss) to the waiting callers, and leaves `effects` empty.
+    /// Delivers a session's *effects* (results such as a grant or a loss) to the waiting callers,
+    /// and leaves `effects` empty.
     pub(super) fn apply_effects(&mut self, now: Now, slot: Slot, effects: &mut Effects) {
         for (request, effect) in effects.drain(..) {
             match effect {
@@ -240,8 +244,8 @@ impl Keeper {
         }
     }
 
-    /// Passes a grant to its caller, unless the session's lease has expired. In that case the request stays pending, and `lose`
-    /// later resubmits it in a new session.
+    /// Passes a grant to its caller, unless the session's lease has expired. In that case the
+    /// request stays pending, and `lose` later resubmits it in a new session.
     fn granted(
         &mut self,
         now: Now,
@@ -270,13 +274,15 @@ impl Keeper {
         let holding = CallState::Holding { slot, cell: cell.clone() };
         if let CallState::Acquiring { reply, .. } = std::mem::replace(&mut call.state, holding) {
             let endpoint = self.streams.current.as_ref().map(|stream| stream.endpoint.clone());
-            // If the caller has dropped its future, the drop has posted `KeeperCommand::End`, so the lock does not leak.
+            // If the caller has dropped its future, the drop has posted `KeeperCommand::End`, so
+            // the lock does not leak.
             let _ =
                 reply.send(Ok(Acquired { cell, attempts, endpoint: endpoint.unwrap_or_default() }));
         }
     }
 
-    /// Fails an acquire that was not granted. If no server reported the timeout, `unreachable` lists each endpoint's failure.
+    /// Fails an acquire that was not granted. If no server reported the timeout, `unreachable`
+    /// lists each endpoint's failure.
     pub(super) fn not_acquired(
         &mut self,
         request: AcquireId,
@@ -289,7 +295,8 @@ impl Keeper {
         else {
             return;
         };
-        // A request with a zero wait timeout never queued, so do not report its round trip as waiting time.
+        // A request with a zero wait timeout never queued, so do not report its round trip as
+        // waiting time.
         let waited =
             if wanted.wait == Some(Duration::ZERO) { Duration::ZERO } else { now.at - started };
         let error = match contention {
@@ -313,8 +320,9 @@ impl Keeper {
         let _ = reply.send(Err(error));
     }
 
-    /// Handles a request whose final response was lost: while the client was disconnected, either the wait timed out or the lock
-    /// was granted and freed again. Resubmits the request if the caller has time left.
+    /// Handles a request whose final response was lost: while the client was disconnected, either
+    /// the wait timed out or the lock was granted and freed again. Resubmits the request if the
+    /// caller has time left.
     fn over(&mut self, request: AcquireId) {
         let now = self.now();
         let waits_on = |call: &Call| match &call.state {
@@ -329,9 +337,9 @@ impl Keeper {
         }
     }
 
-    /// Handles the confirmation of a grant to a waiter. The waiter may have died, so such a grant expires at a short deadline
-    /// unless a renewal confirms it (see `tickets/expiry.rs`). This removes that deadline. If the guard has already seen the
-    /// deadline pass, the lock stays lost.
+    /// Handles the confirmation of a grant to a waiter. The waiter may have died, so such a grant
+    /// expires at a short deadline unless a renewal confirms it (see `tickets/expiry.rs`). This
+    /// removes that deadline. If the guard has already seen the deadline pass, the lock stays lost.
     fn confirmed(&mut self, slot: Slot, request: AcquireId) {
         if let Some((_, cell)) = self.live_hold(request)
             && !cell.confirm()
@@ -342,7 +350,8 @@ impl Keeper {
         }
     }
 
-    /// Lets a lock expire with its current lease, because the caller cannot tell whether the lock is still in use.
+    /// Lets a lock expire with its current lease, because the caller cannot tell whether the lock
+    /// is still in use.
     pub(super) fn expire(&mut self, guard: AcquireId, why: Revocation) {
         if let Some((slot, _)) = self.live_hold(guard)
             && let Some(ticket) = self.session(slot).tickets.ticket(guard)
@@ -372,8 +381,9 @@ impl Keeper {
         }
     }
 
-    /// Handles a lost session: marks its guards as lost and moves its waiting requests to a new session. If the cluster may still
-    /// consider the session alive, the client also closes it there.
+    /// Handles a lost session: marks its guards as lost and moves its waiting requests to a new
+    /// session. If the cluster may still consider the session alive, the client also closes
+    /// it there.
     pub(super) fn lose(&mut self, slot: Slot, reason: LostReason) {
         let Some(mut session) = self.forget(slot) else { return };
         if let Some(cell) = session.cell() {
@@ -418,11 +428,12 @@ impl Keeper {
         }
     }
 
-    /// Removes a session that the cluster has closed or declined to open, and completes its requests with `result`. None of the
-    /// requests holds a lock.
+    /// Removes a session that the cluster has closed or declined to open, and completes its
+    /// requests with `result`. None of the requests holds a lock.
     pub(super) fn end_session(&mut self, slot: Slot, result: Result<(), OpError>) {
         let Some(session) = self.forget(slot) else { return };
-        // Requests to mark a lock done must fail: closing the session freed their locks without marking them.
+        // Requests to mark a lock done must fail: closing the session freed their locks without
+        // marking them.
         for request in session.tickets.finishing() {
             self.respond(request, Err(LostReason::SessionEnded.into()));
         }

@@ -1,4 +1,5 @@
-//! Tracks the DNS lookups in flight. There is at most one per name, and its timeout is independent of the connect timeout.
+//! Tracks the DNS lookups in flight. There is at most one per name, and its timeout is independent
+//! of the connect timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 

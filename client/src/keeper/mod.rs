@@ -1,8 +1,10 @@
-//! The keeper owns all of a client's sessions. It renews leases, fails over, and releases locks whose guards were dropped.
+//! The keeper owns all of a client's sessions. It renews leases, fails over, and releases locks
+//! whose guards were dropped.
 //!
-//! It runs on a dedicated thread, so a blocked application cannot stall it. Callers post commands, and one `select!` loop handles
-//! all events. A *session* (`session/`) is one lease (`lease.rs`) and its lock requests (`tickets.rs`). An *open* creates a
-//! session on the cluster, and a *resume* recovers its state after a failover. Both *attach* the session to the current stream.
+//! It runs on a dedicated thread, so a blocked application cannot stall it. Callers post commands,
+//! and one `select!` loop handles all events. A *session* (`session/`) is one lease (`lease.rs`)
+//! and its lock requests (`tickets.rs`). An *open* creates a session on the cluster, and a *resume*
+//! recovers its state after a failover. Both *attach* the session to the current stream.
 
 mod calls;
 mod close;
@@ -86,35 +88,45 @@ enum KeeperEvent {
     },
 }
 
-/// Capacity of the channel from the tasks to the keeper. It is full only while the keeper is busy, and then the tasks wait.
+/// Capacity of the channel from the tasks to the keeper. It is full only while the keeper is busy,
+/// and then the tasks wait.
 const KEEPER_EVENTS_MAX: usize = 64;
 
-/// The most commands handled per loop iteration. Large enough to send a burst in few messages, without starving the streams.
+/// The most commands handled per loop iteration. Large enough to send a burst in few messages,
+/// without starving the streams.
 const BURST: usize = 1_024;
 
-/// After a message with at least this many responses, the keeper *lingers* (waits briefly) before sending. The callers that it
-/// has just woken will post more commands, and one message can carry them all.
+/// After a message with at least this many responses, the keeper *lingers* (waits briefly) before
+/// sending. The callers that it has just woken will post more commands, and one message can carry
+/// them all.
 const LINGER_EVENTS_MIN: usize = 4;
 
-/// How many times the keeper yields while lingering. This takes tens of microseconds if no other thread needs the CPU.
+/// How many times the keeper yields while lingering. This takes tens of microseconds if no other
+/// thread needs the CPU.
 const LINGER_YIELDS_MAX: u32 = 16;
 
-/// The longest time to linger. When many threads compete for the CPU, each yield costs a whole time slice.
+/// The longest time to linger. When many threads compete for the CPU, each yield costs a whole
+/// time slice.
 const LINGER_MAX: Duration = Duration::from_micros(200);
 
-/// The keeper stops lingering at this many commands, because a larger message barely lowers the cost per command.
+/// The keeper stops lingering at this many commands, because a larger message barely lowers the
+/// cost per command.
 const BATCH_FULL_AT: usize = 128;
 
-/// The jitter of the renewal interval, as a fraction, so that clients do not all renew at the same time.
+/// The jitter of the renewal interval, as a fraction, so that clients do not all renew at the
+/// same time.
 const RENEWAL_SPREAD: f64 = 0.1;
 
-/// The maximum number of sessions per renewal operation, which keeps it far below the message size limit.
+/// The maximum number of sessions per renewal operation, which keeps it far below the message
+/// size limit.
 const RENEWED_TOGETHER: usize = 1_000;
 
-/// Health checks need a timer only if a call awaits a response. With more calls than this, assume so instead of scanning them.
+/// Health checks need a timer only if a call awaits a response. With more calls than this, assume
+/// so instead of scanning them.
 const CALLS_SCANNED_MAX: usize = 8;
 
-/// The keeper's local ID for a session. Unlike the [`SessionId`], which the cluster assigns, it exists from the start.
+/// The keeper's local ID for a session. Unlike the [`SessionId`], which the cluster assigns, it
+/// exists from the start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Slot(u64);
 
@@ -131,12 +143,14 @@ pub(crate) struct Keeper {
     /// See [`ClientConfig::waits_for_dns`].
     waits_for_dns: bool,
     clock: LeaseClock,
-    /// A recent clock reading, used only to report how long a lock was held, and never to measure a lease.
+    /// A recent clock reading, used only to report how long a lock was held, and never to measure
+    /// a lease.
     turn: BootTime,
     reporter: Reporter,
     streams: ServerStreams,
     sessions: Sessions,
-    /// The sessions that several locks can share, keyed by the lease settings they were opened with. Excludes closing sessions.
+    /// The sessions that several locks can share, keyed by the lease settings they were opened
+    /// with. Excludes closing sessions.
     shared: BTreeMap<LeaseTerms, Slot>,
     by_id: BTreeMap<SessionId, Slot>,
     /// The sessions whose open or resume is awaiting a response.
@@ -152,10 +166,12 @@ pub(crate) struct Keeper {
     closing: Option<Closing>,
     /// Whether the client and all guards have been dropped, so that no more commands can arrive.
     is_unreferenced: bool,
-    /// The number of events in the last message. Reset to 0 after lingering; see [`LINGER_EVENTS_MIN`].
+    /// The number of events in the last message. Reset to 0 after lingering; see
+    /// [`LINGER_EVENTS_MIN`].
     new_responses: usize,
     exit: Arc<ExitSignal>,
-    /// Set while the process is exiting: the stage of the shutdown that this keeper must complete. See `exit.rs`.
+    /// Set while the process is exiting: the stage of the shutdown that this keeper must complete.
+    /// See `exit.rs`.
     exit_stage: Option<EndStage>,
     /// When the keeper last checked whether a caller is waiting for a lock that this client holds.
     own_locks_seen: Option<Instant>,
@@ -175,7 +191,8 @@ impl Keeper {
     ) -> io::Result<Keeper> {
         let environment = config.environment;
         let mut random = Random::new(environment.seed)?;
-        // Start at a random endpoint, so that clients with the same endpoint list spread across the servers.
+        // Start at a random endpoint, so that clients with the same endpoint list spread across
+        // the servers.
         let start = random.below(config.endpoints.len());
         let is_address = |endpoint: &String| {
             environment.resolve.is_none() || endpoint.parse::<SocketAddr>().is_ok()
@@ -242,7 +259,8 @@ impl Keeper {
                     }
                 },
                 () = self.exit.requested() => {
-                    // `take_commands` runs before progress is reported below, so the exit also waits for releases already posted.
+                    // `take_commands` runs before progress is reported below, so the exit also
+                    // waits for releases already posted.
                     self.exit_stage = self.exit.asked();
                     self.end_acquires();
                 }
@@ -262,7 +280,8 @@ impl Keeper {
         }
     }
 
-    /// Handles the commands that callers have posted, possibly lingering for more. See [`LINGER_EVENTS_MIN`].
+    /// Handles the commands that callers have posted, possibly lingering for more. See
+    /// [`LINGER_EVENTS_MIN`].
     fn take_commands(&mut self) {
         let now = self.now();
         let yields_max = if std::mem::take(&mut self.new_responses) < LINGER_EVENTS_MIN {
@@ -335,7 +354,8 @@ impl Keeper {
         }
     }
 
-    /// A cheaper `need` that leaves out the lease times. They matter only when a connection attempt starts or completes.
+    /// A cheaper `need` that leaves out the lease times. They matter only when a connection attempt
+    /// starts or completes.
     fn need_of_stream(&self, now: Now) -> Need {
         let sessions = !self.sessions.is_empty();
         let stream =
@@ -383,7 +403,8 @@ impl Keeper {
         self.sessions.rest(now);
     }
 
-    /// Expires the sessions, and the individual locks, whose local deadlines have passed. Needs no network.
+    /// Expires the sessions, and the individual locks, whose local deadlines have passed. Needs
+    /// no network.
     fn end_overdue_leases(&mut self, now: Now) {
         let mut effects = Vec::new();
         for slot in self.sessions.awake() {
@@ -410,8 +431,9 @@ impl Keeper {
         }
     }
 
-    /// Resumes the attached sessions if renewals succeed but a request gets no response. The request may have been lost on its way to the
-    /// leader, as in a leader change that the server did not report. The resume reveals which requests must be resent.
+    /// Resumes the attached sessions if renewals succeed but a request gets no response. The
+    /// request may have been lost on its way to the leader, as in a leader change that the server
+    /// did not report. The resume reveals which requests must be resent.
     fn resume_if_responses_missing(&mut self, now: Now) {
         if let Some(stream) = &self.streams.current
             && self.sessions.any_awake(|session| session.is_missing_response(now))
@@ -424,12 +446,14 @@ impl Keeper {
                 attachment,
                 "responses are overdue; resuming on the same stream"
             );
-            // Leave pending opens alone. They have their own timeout, and a retry would need another commit.
+            // Leave pending opens alone. They have their own timeout, and a retry would need
+            // another commit.
             self.sessions.iter_mut().for_each(|session| session.attach_again(now));
         }
     }
 
-    /// Resumes every session on the current stream, because operations in flight may have been lost.
+    /// Resumes every session on the current stream, because operations in flight may have
+    /// been lost.
     fn resume_all(&mut self) {
         self.streams.send_queue.clear();
         self.detach_all();
@@ -442,7 +466,8 @@ impl Keeper {
         self.resend_reads();
     }
 
-    /// Detaches all sessions and resets their response timeouts. If there is a current stream, `send` reattaches them right away.
+    /// Detaches all sessions and resets their response timeouts. If there is a current stream,
+    /// `send` reattaches them right away.
     fn detach_all(&mut self) {
         self.by_key.clear();
         self.sessions.iter_mut().for_each(ClientSession::detach);
@@ -462,14 +487,16 @@ impl Keeper {
         }
     }
 
-    /// Renews all sessions that are due, under one sequence number. Sessions that request no new TTL share an operation.
+    /// Renews all sessions that are due, under one sequence number. Sessions that request no new
+    /// TTL share an operation.
     fn renew(&mut self, now: Now) {
         if !self.sessions.any_awake(|session| session.wants_renewal(now)) {
             return;
         }
         self.last_number += 1;
         let number = Number(self.last_number);
-        // Read the clock again, right before the renewal is queued: the lease counts from this time.
+        // Read the clock again, right before the renewal is queued: the lease counts from
+        // this time.
         let now = self.now();
         let mut due: BTreeMap<Option<Duration>, Vec<u64>> = BTreeMap::new();
         for slot in self.sessions.awake() {
@@ -530,7 +557,8 @@ impl Keeper {
         }
         let has_two = attachment.is_some() && self.streams.retired.is_some();
         if has_two && self.sessions.iter().all(ClientSession::is_attached) {
-            // Every session has moved to the current stream, so responses on the previous stream are no longer needed.
+            // Every session has moved to the current stream, so responses on the previous stream
+            // are no longer needed.
             self.streams.retired = None;
         }
     }
@@ -594,8 +622,9 @@ impl Keeper {
 
     /// Handles one server event. `effects` is a scratch buffer, and is left empty.
     ///
-    /// After a failover, most events from the previous stream are ignored, because the resume reports the current state. Lost
-    /// sessions and renewals still count. So must revocations, or a renewal that follows one would extend the revoked lock.
+    /// After a failover, most events from the previous stream are ignored, because the resume
+    /// reports the current state. Lost sessions and renewals still count. So must revocations, or a
+    /// renewal that follows one would extend the revoked lock.
     fn on_event(
         &mut self,
         now: Now,
@@ -630,7 +659,8 @@ impl Keeper {
                     self.lose(slot, LostReason::SessionEnded);
                 }
             }
-            // `Moved` means that the server's route to the leader has changed, so operations in flight may have been lost.
+            // `Moved` means that the server's route to the leader has changed, so operations in
+            // flight may have been lost.
             ServerEvent::Moved if self.streams.return_to(stream, now.at) => {
                 self.resume_all();
                 self.connected();
@@ -686,7 +716,8 @@ impl Keeper {
         }
     }
 
-    /// Handles an open, resume or renewal that the cluster rejected because it is busy or at a limit. The stream still works.
+    /// Handles an open, resume or renewal that the cluster rejected because it is busy or at a
+    /// limit. The stream still works.
     fn not_proposed(&mut self, now: Now, key: Key, session: SessionId, error: OpError) {
         if let Some(slot) = self.by_key.remove(&key) {
             let is_new = self.session(slot).id().is_none();

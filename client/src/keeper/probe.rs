@@ -1,10 +1,11 @@
-//! Decides when to send a health check (a probe) to the current server. A server is *suspect* if its probe fails or is overdue.
+//! Decides when to send a health check (a probe) to the current server. A server is *suspect* if
+//! its probe fails or is overdue.
 //!
-//! A silent server may be frozen or partitioned. It may also be healthy, and waiting for a slow commit or a busy lock. A health
-//! check waits for neither, so a healthy server passes it promptly.
+//! A silent server may be frozen or partitioned. It may also be healthy, and waiting for a slow
+//! commit or a busy lock. A health check waits for neither, so a healthy server passes it promptly.
 //!
-//! The client looks for another server while its own is suspect. It keeps using the current stream until a new one is open, so a
-//! false alarm cancels nothing.
+//! The client looks for another server while its own is suspect. It keeps using the current stream
+//! until a new one is open, so a false alarm cancels nothing.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::system::environment::PROBE_DELAY;
 
-/// The interval between probes of a silent server while the client is only waiting in a lock's queue or watching a lock.
+/// The interval between probes of a silent server while the client is only waiting in a lock's
+/// queue or watching a lock.
 const WAITING_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Probe {
@@ -54,7 +56,8 @@ impl Probe {
         }
     }
 
-    /// Whether nothing is in flight and the server is not suspect, so that a health check is needed only if a caller is waiting.
+    /// Whether nothing is in flight and the server is not suspect, so that a health check is needed
+    /// only if a caller is waiting.
     pub(super) fn is_at_rest(&self) -> bool {
         self.asked_at.is_none() && self.running.is_none() && !self.is_suspect
     }
@@ -75,8 +78,8 @@ impl Probe {
         }
     }
 
-    /// Returns the step that is due, if any. `is_waiting` reports whether any caller is waiting for the server. That check may be
-    /// slow, so it runs at most once per second.
+    /// Returns the step that is due, if any. `is_waiting` reports whether any caller is waiting for
+    /// the server. That check may be slow, so it runs at most once per second.
     pub(super) fn due(
         &mut self,
         now: Instant,
@@ -94,7 +97,8 @@ impl Probe {
         self.running = Some((now, task));
     }
 
-    /// Records that the health check has completed. Returns `false` if its result is no longer needed.
+    /// Records that the health check has completed. Returns `false` if its result is no
+    /// longer needed.
     pub(super) fn completed(&mut self, now: Instant) -> bool {
         self.quiet_since = now;
         self.asked_at = self.asked_at.map(|_| now);

@@ -97,7 +97,8 @@ impl Replacement {
 }
 
 impl Keeper {
-    /// When a requested replacement may start. `None` if there is none, or it must wait for an event.
+    /// When a requested replacement may start. `None` if there is none, or it must wait for
+    /// an event.
     pub(super) fn replacement_due_at(&self) -> Option<Instant> {
         let replacement = &self.streams.replacement;
         let request = replacement.request.as_ref().filter(|request| !request.is_dialing)?;

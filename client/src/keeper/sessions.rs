@@ -1,9 +1,10 @@
-//! A client's sessions and their timers. A client may have thousands of sessions, one per lock with `auto_renew(false)`, so
-//! handling an event must touch only the affected sessions.
+//! A client's sessions and their timers. A client may have thousands of sessions, one per lock with
+//! `auto_renew(false)`, so handling an event must touch only the affected sessions.
 //!
-//! The client's background thread (the keeper) runs an event loop, and each iteration examines only the *awake* sessions. A
-//! session wakes when it is borrowed mutably, or at its *alarm*: the time at which it next needs attention. At the end of the
-//! iteration, each awake session gets a new alarm and goes back to sleep.
+//! The client's background thread (the keeper) runs an event loop, and each iteration examines only
+//! the *awake* sessions. A session wakes when it is borrowed mutably, or at its *alarm*: the time
+//! at which it next needs attention. At the end of the iteration, each awake session gets a new
+//! alarm and goes back to sleep.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,8 +15,9 @@ use super::Slot;
 use crate::session::ClientSession;
 use crate::session::lease::Now;
 
-/// All sessions are woken at least this often, to check their leases. Alarms alone would fire too late after the machine was
-/// suspended, because tokio's timers stop during that time while leases keep running.
+/// All sessions are woken at least this often, to check their leases. Alarms alone would fire too
+/// late after the machine was suspended, because tokio's timers stop during that time while leases
+/// keep running.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -91,7 +93,8 @@ impl Sessions {
         self.awake.iter().any(|slot| predicate(&self.all[slot].0))
     }
 
-    /// Sets the alarms of all awake sessions and puts them back to sleep. Called at the end of each loop iteration.
+    /// Sets the alarms of all awake sessions and puts them back to sleep. Called at the end of each
+    /// loop iteration.
     pub(super) fn rest(&mut self, now: Now) {
         for slot in std::mem::take(&mut self.awake) {
             let (session, alarm) = self.all.get_mut(&slot).expect("awake sessions exist");

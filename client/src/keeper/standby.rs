@@ -1,7 +1,9 @@
-//! A standby connection to a second server, so that a failover does not have to wait for a handshake.
+//! A standby connection to a second server, so that a failover does not have to wait for
+//! a handshake.
 //!
-//! The server's cluster ID is verified only when the client fails over to this connection. Until then, the connection carries no
-//! gRPC stream, so a server of the wrong cluster cannot learn the secrets that authenticate the client's sessions.
+//! The server's cluster ID is verified only when the client fails over to this connection. Until
+//! then, the connection carries no gRPC stream, so a server of the wrong cluster cannot learn the
+//! secrets that authenticate the client's sessions.
 
 use std::time::Duration;
 
@@ -16,9 +18,10 @@ use crate::system::environment::{ConnectTarget, Random};
 /// The delay before redialing after a failed attempt or a closed connection.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// The mean delay before dialing a standby connection, as a multiple of the *spread hint*: the period over which the leader asks
-/// clients to spread their reconnects (see `spread.rs`). The delay is never shorter than the hint, so that lock holders without
-/// any connection can connect first.
+/// The mean delay before dialing a standby connection, as a multiple of the *spread hint*: the
+/// period over which the leader asks clients to spread their reconnects (see `spread.rs`). The
+/// delay is never shorter than the hint, so that lock holders without any connection can
+/// connect first.
 const SPREAD_FACTOR: u32 = 4;
 
 #[derive(Default)]
@@ -70,7 +73,8 @@ impl Standby {
             let dialing = connector.connect(&target);
             if let Ok(Ok(conn)) = tokio::time::timeout(limit, dialing).await {
                 let closed = conn.closed.clone();
-                // Sending fails only if the keeper has exited, in which case no connection is needed.
+                // Sending fails only if the keeper has exited, in which case no connection
+                // is needed.
                 let _ = keeper_events.send(KeeperEvent::StandbyReady { id, target, conn }).await;
                 closed.cancelled().await;
             }
@@ -92,9 +96,10 @@ impl Standby {
         }
     }
 
-    /// If the leader has sent a spread hint, moves the next attempt to a random time at least `spread` from now. An attempt that
-    /// is already that far away keeps its time. One failover calls this several times, and if each call could push the attempt
-    /// back further, most clients would end up dialing near the maximum delay.
+    /// If the leader has sent a spread hint, moves the next attempt to a random time at least
+    /// `spread` from now. An attempt that is already that far away keeps its time. One failover
+    /// calls this several times, and if each call could push the attempt back further, most clients
+    /// would end up dialing near the maximum delay.
     pub(super) fn postpone(&mut self, now: Instant, spread: Duration, random: &mut Random) {
         if !spread.is_zero() && self.next_at < Some(now + spread) {
             self.next_at = Some(now + random.around(spread * SPREAD_FACTOR, 0.75));

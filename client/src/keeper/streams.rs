@@ -1,20 +1,25 @@
-//! Manages a client's session streams: the current stream, the attempts to open a new stream, and the previous (retired) stream.
-//! This is one file because connecting, health checks and failover all modify the same connection attempts and endpoint rotation.
+//! Manages a client's session streams: the current stream, the attempts to open a new stream, and
+//! the previous (retired) stream. This is one file because connecting, health checks and failover
+//! all modify the same connection attempts and endpoint rotation.
 //!
-//! This file decides when and where to connect, and the keeper's event loop (`mod.rs`) decides what to send. Each spawned task is
-//! aborted when its handle is dropped. A *round* tries every endpoint once; see `endpoints.rs`.
+//! This file decides when and where to connect, and the keeper's event loop (`mod.rs`) decides what
+//! to send. Each spawned task is aborted when its handle is dropped. A *round* tries every endpoint
+//! once; see `endpoints.rs`.
 //!
-//! The client starts with one endpoint. If no stream is open after [`HEAD_START`], it tries the next endpoint in parallel, so a
-//! black-holed address or a frozen server adds at most that delay. An attempt that outlasts its *patience* (at most a second,
-//! normally) is *overdue*. It counts as failed but keeps running, so a slow handshake can still complete.
+//! The client starts with one endpoint. If no stream is open after [`HEAD_START`], it tries the
+//! next endpoint in parallel, so a black-holed address or a frozen server adds at most that delay.
+//! An attempt that outlasts its *patience* (at most a second, normally) is *overdue*. It counts as
+//! failed but keeps running, so a slow handshake can still complete.
 //!
-//! A server that fails a health check is *suspect* (`probe.rs`). The client then tries all endpoints while it keeps using the
-//! current stream. The suspect address is also tried, last, because it may be a load balancer in front of other servers.
-//! The same search replaces a connection that no longer serves reads (`replacement.rs`).
+//! A server that fails a health check is *suspect* (`probe.rs`). The client then tries all
+//! endpoints while it keeps using the current stream. The suspect address is also tried, last,
+//! because it may be a load balancer in front of other servers. The same search replaces a
+//! connection that no longer serves reads (`replacement.rs`).
 //!
-//! A client's first stream may reach a follower, which forwards requests and reports the leader's address. If that address is a
-//! known endpoint, the client tries once to move there, to save the extra hop. It does not follow later leaders, because moving
-//! all clients after every election would cost more than forwarding does.
+//! A client's first stream may reach a follower, which forwards requests and reports the leader's
+//! address. If that address is a known endpoint, the client tries once to move there, to save the
+//! extra hop. It does not follow later leaders, because moving all clients after every election
+//! would cost more than forwarding does.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -43,17 +48,19 @@ use crate::system::log::{Log, log};
 /// The minimum time before a connection attempt counts as overdue.
 const ATTEMPT_MIN: Duration = Duration::from_millis(100);
 
-/// The connect timeout is divided among the endpoints, but into at most this many shares. Smaller shares would be too short for a
-/// slow network, and endpoints are tried in parallel anyway.
+/// The connect timeout is divided among the endpoints, but into at most this many shares. Smaller
+/// shares would be too short for a slow network, and endpoints are tried in parallel anyway.
 const SHARES_MAX: u32 = 5;
 
-/// A stream that closes after working for this long counts as a success, and a shorter-lived stream as a failed attempt.
-/// Otherwise, endpoints that accept a stream, respond and then close it would be retried in a busy loop.
+/// A stream that closes after working for this long counts as a success, and a shorter-lived stream
+/// as a failed attempt. Otherwise, endpoints that accept a stream, respond and then close it would
+/// be retried in a busy loop.
 const STEADY: Duration = Duration::from_secs(1);
 
-/// The longest that an *idle* client (one that only holds locks; see `spread.rs`) waits for a stream to open on its *standby*
-/// connection (a spare connection to a second server). The limit is generous, because dialing a new connection instead would cost
-/// a busy cluster another TLS handshake.
+/// The longest that an *idle* client (one that only holds locks; see `spread.rs`) waits for a
+/// stream to open on its *standby* connection (a spare connection to a second server). The limit is
+/// generous, because dialing a new connection instead would cost a busy cluster another
+/// TLS handshake.
 const STANDBY_SLACK_MAX: Duration = Duration::from_secs(10);
 
 /// Whether, and how urgently, the client currently needs a stream.
@@ -64,7 +71,8 @@ pub(super) struct Need {
     pub stream: bool,
     /// Whether there are sessions, which makes a standby connection useful.
     pub sessions: bool,
-    /// If any lock is held: the time remaining on the lease that expires first, and that session's timeout for an attempt.
+    /// If any lock is held: the time remaining on the lease that expires first, and that session's
+    /// timeout for an attempt.
     pub held: Option<(Duration, Duration)>,
     /// The time remaining on the lease that expires first, whether or not its session holds a lock.
     pub lease: Option<Duration>,
@@ -84,7 +92,8 @@ pub(super) struct OpenStream {
     pub since: Instant,
     draining: bool,
     pub probe: Probe,
-    /// The leader's endpoint, if this is the client's first stream and its server is a follower. The leader is tried once.
+    /// The leader's endpoint, if this is the client's first stream and its server is a follower.
+    /// The leader is tried once.
     leader_to_try: Option<ConnectTarget>,
     /// Whether the server has opened or resumed a session on this stream, or responded to a read.
     served: bool,
@@ -100,7 +109,8 @@ impl OpenStream {
 struct ConnectAttempt {
     id: u64,
     target: ConnectTarget,
-    /// Whether this is only an attempt to move to the leader. If the attempt fails, the client keeps its current stream.
+    /// Whether this is only an attempt to move to the leader. If the attempt fails, the client
+    /// keeps its current stream.
     is_optional: bool,
     started: Instant,
     /// How long after `started` the attempt becomes overdue, or `None` once it is overdue.
@@ -130,17 +140,20 @@ pub(super) struct ServerStreams {
     pub current: Option<OpenStream>,
     /// The previous stream. Late responses on it are still processed, but nothing more is sent.
     pub retired: Option<OpenStream>,
-    /// The connection attempts in progress. Each endpoint has at most one that is overdue and one that is not.
+    /// The connection attempts in progress. Each endpoint has at most one that is overdue and one
+    /// that is not.
     attempts: Vec<ConnectAttempt>,
     /// When the next attempt or round starts. `None` means immediately.
     next_try: Option<Instant>,
-    /// The end of the latest backoff between rounds. That backoff is canceled if this differs from `next_try`.
+    /// The end of the latest backoff between rounds. That backoff is canceled if this differs
+    /// from `next_try`.
     backoff_ends: Option<Instant>,
     lookups: Lookups,
     round_since: Option<Instant>,
     pub standby: Standby,
     pub replacement: Replacement,
-    /// The period over which the leader has asked clients to spread their reconnects: see `spread.rs`.
+    /// The period over which the leader has asked clients to spread their reconnects: see
+    /// `spread.rs`.
     pub spread: Duration,
     pub send_queue: SendQueue,
     /// The last ID assigned to a stream or a connection attempt.
@@ -149,7 +162,8 @@ pub(super) struct ServerStreams {
     pub reached_any: bool,
     /// The start of the current outage, during which no server has responded.
     pub silent_since: Option<Instant>,
-    /// The endpoints that failed while in use, and why. The keeper reports them in the same loop iteration.
+    /// The endpoints that failed while in use, and why. The keeper reports them in the same
+    /// loop iteration.
     pub failovers: Vec<(String, String)>,
 }
 
@@ -205,7 +219,8 @@ impl ServerStreams {
         if may_help || stream.probe.is_suspect() { None } else { Some(stream.endpoint.clone()) }
     }
 
-    /// When the client's first DNS lookups completed, or `now` if the client is still waiting for them.
+    /// When the client's first DNS lookups completed, or `now` if the client is still waiting
+    /// for them.
     pub(super) fn awaited_dns_until(&self, now: Instant) -> Option<Instant> {
         match !self.reached_any && self.lookups.is_first_running() {
             true => Some(now),
@@ -279,7 +294,8 @@ impl ServerStreams {
             stream.leader_to_try.is_some() || drains || is_replaced || stream.probe.is_suspect()
         });
         let needs_lookup = || self.endpoints.is_empty() && self.lookups.is_idle();
-        // While an idle client is giving an attempt extra time, it starts no other attempt, even if the old stream closes.
+        // While an idle client is giving an attempt extra time, it starts no other attempt, even if
+        // the old stream closes.
         let is_extended = |attempt: &ConnectAttempt| {
             attempt.patience.is_some() && attempt.usual_patience.is_some()
         };
@@ -303,8 +319,9 @@ impl ServerStreams {
         self.look_names_up();
         let Some(target) = chosen else { return };
         let conn = self.standby.take(&target);
-        // If the standby connection was just taken, a replacement would be dialed right away, as long as the old stream is still
-        // open. Postpone that handshake, so that it does not compete with the failover.
+        // If the standby connection was just taken, a replacement would be dialed right away, as
+        // long as the old stream is still open. Postpone that handshake, so that it does not
+        // compete with the failover.
         self.standby.postpone(need.now, self.spread, &mut self.random);
         let slack = need.slack.min(if conn.is_some() { STANDBY_SLACK_MAX } else { DIAL_LIMIT });
         let usual_patience = (slack > HEAD_START).then(|| self.patience(need));
@@ -353,7 +370,8 @@ impl ServerStreams {
         }
     }
 
-    /// Lets the endpoints of overdue attempts be dialed again. The oldest overdue attempt of each endpoint keeps running.
+    /// Lets the endpoints of overdue attempts be dialed again. The oldest overdue attempt of each
+    /// endpoint keeps running.
     fn fail_overdue_attempts(&mut self, need: Need) {
         let is_due =
             |attempt: &ConnectAttempt| attempt.overdue_at().is_some_and(|at| at <= need.now);
@@ -398,7 +416,8 @@ impl ServerStreams {
         }
     }
 
-    /// Handles the result of a DNS lookup. New addresses are tried immediately, unless an attempt is in progress.
+    /// Handles the result of a DNS lookup. New addresses are tried immediately, unless an attempt
+    /// is in progress.
     pub(super) fn looked_up(
         &mut self,
         name: &str,
@@ -419,11 +438,12 @@ impl ServerStreams {
         }
     }
 
-    /// How long an attempt may run before it is overdue. Leaves time to try every endpoint before the lease or the connect
-    /// timeout expires.
+    /// How long an attempt may run before it is overdue. Leaves time to try every endpoint before
+    /// the lease or the connect timeout expires.
     fn patience(&self, need: Need) -> Duration {
         let limit = match need.held {
-            // Divide the lease into one share per untried endpoint, one for this attempt, and one in reserve.
+            // Divide the lease into one share per untried endpoint, one for this attempt, and one
+            // in reserve.
             Some((remaining, attach_limit)) => {
                 attach_limit.min(remaining / (self.endpoints.untried() as u32 + 2))
             }
@@ -432,7 +452,8 @@ impl ServerStreams {
         limit.min(self.connect_timeout).min(REDIAL_DELAY).max(ATTEMPT_MIN)
     }
 
-    /// Handles the result of a connection attempt. Returns whether it opened a stream to the client's cluster.
+    /// Handles the result of a connection attempt. Returns whether it opened a stream to the
+    /// client's cluster.
     pub(super) fn connected(
         &mut self,
         attempt: u64,
@@ -493,7 +514,8 @@ impl ServerStreams {
         }
     }
 
-    /// Records a failed endpoint and schedules the next attempt: immediately, or after a backoff if the round is complete.
+    /// Records a failed endpoint and schedules the next attempt: immediately, or after a backoff if
+    /// the round is complete.
     fn try_next(&mut self, failed: &ConnectTarget, failure: &ServerFailure, need: Need) {
         if self.current.is_none() {
             self.silent_since.get_or_insert(need.now);
@@ -504,8 +526,9 @@ impl ServerStreams {
         self.backoff_ends = self.next_try;
     }
 
-    /// Like `try_next`, but keeps a running backoff that covers the delay that the server asks for. A round does not wait for its
-    /// slow attempts, so each of them would otherwise restart and lengthen the backoff.
+    /// Like `try_next`, but keeps a running backoff that covers the delay that the server asks for.
+    /// A round does not wait for its slow attempts, so each of them would otherwise restart and
+    /// lengthen the backoff.
     fn attempt_failed(&mut self, failed: &ConnectTarget, failure: &ServerFailure, need: Need) {
         let backoff = self.next_try.filter(|_| self.next_try == self.backoff_ends);
         let left = backoff.map_or(Duration::ZERO, |ends| ends.saturating_duration_since(need.now));
@@ -516,8 +539,9 @@ impl ServerStreams {
         }
     }
 
-    /// Returns the backoff between rounds. It is short if a lock is held and there is no stream, because the lease is running
-    /// out. The exception is a client that every server rejects: each retry costs a TLS handshake and is unlikely to succeed.
+    /// Returns the backoff between rounds. It is short if a lock is held and there is no stream,
+    /// because the lease is running out. The exception is a client that every server rejects: each
+    /// retry costs a TLS handshake and is unlikely to succeed.
     fn pause(&mut self, asked: Option<Duration>, need: Need) -> Duration {
         match need.held {
             Some(_) if self.current.is_none() && !self.endpoints.is_rejected_by_all() => {
@@ -576,9 +600,9 @@ impl ServerStreams {
 
     // ------------------------------------------------------------------------------------------- in use
 
-    /// Records that the current stream works. Starts a new round, so that the other endpoints are tried immediately if the stream
-    /// fails. This happens at most once per [`STEADY`], or else short-lived streams would keep restarting the round, and the
-    /// client would never back off.
+    /// Records that the current stream works. Starts a new round, so that the other endpoints are
+    /// tried immediately if the stream fails. This happens at most once per [`STEADY`], or else
+    /// short-lived streams would keep restarting the round, and the client would never back off.
     pub(super) fn served(&mut self, now: Instant) {
         if let Some(stream) = self.current.as_mut().filter(|stream| !stream.served) {
             stream.served = true;
@@ -591,12 +615,14 @@ impl ServerStreams {
         }
     }
 
-    /// Handles a draining server's request to move to another server. A recently opened stream counts as a failed attempt, so
-    /// that the client backs off instead of cycling through servers that are all draining.
+    /// Handles a draining server's request to move to another server. A recently opened stream
+    /// counts as a failed attempt, so that the client backs off instead of cycling through servers
+    /// that are all draining.
     pub(super) fn drain(&mut self, need: Need) {
         let Some(stream) = self.current.as_mut().filter(|stream| !stream.draining) else { return };
         stream.draining = true;
-        // Schedule a health check. If there is no other endpoint, only a failed check makes the client redial this endpoint.
+        // Schedule a health check. If there is no other endpoint, only a failed check makes the
+        // client redial this endpoint.
         stream.probe.asked(need.now);
         if stream.is_steady(need.now) {
             self.restart_search(need.now);
@@ -611,7 +637,8 @@ impl ServerStreams {
         self.current.as_mut().filter(|stream| stream.id == id).map(|stream| &mut stream.probe)
     }
 
-    /// Sends a health check if one is due. `is_waiting` reports whether any caller is waiting for the server.
+    /// Sends a health check if one is due. `is_waiting` reports whether any caller is waiting for
+    /// the server.
     pub(super) fn probe(&mut self, now: Instant, is_waiting: impl FnOnce() -> bool) {
         let Some(stream) = &mut self.current else { return };
         match stream.probe.due(now, is_waiting) {
@@ -668,7 +695,8 @@ impl ServerStreams {
         self.restart_search(now);
     }
 
-    /// Marks the current server as suspect and starts looking for another server, while keeping the current stream.
+    /// Marks the current server as suspect and starts looking for another server, while keeping the
+    /// current stream.
     fn suspect(&mut self, now: Instant) {
         let Some(stream) = &mut self.current else { return };
         if stream.probe.set_suspect(true) {
@@ -695,9 +723,10 @@ impl ServerStreams {
         }
     }
 
-    /// Called when the server of stream `id` has found a leader. If that stream is retired and the client has no other, makes it
-    /// current again and returns `true`. This is faster than reconnecting: after a full outage, a load balancer may reject new
-    /// connections until its health checks pass.
+    /// Called when the server of stream `id` has found a leader. If that stream is retired and the
+    /// client has no other, makes it current again and returns `true`. This is faster than
+    /// reconnecting: after a full outage, a load balancer may reject new connections until its
+    /// health checks pass.
     pub(super) fn return_to(&mut self, id: Attachment, now: Instant) -> bool {
         let has_none = self.current.is_none();
         let Some(stream) = self.retired.take_if(|stream| has_none && stream.id == id) else {
@@ -716,7 +745,8 @@ impl ServerStreams {
         self.round_since = Some(now);
     }
 
-    /// Retires the current stream because it is unresponsive. The client keeps reading from it until another stream replaces it.
+    /// Retires the current stream because it is unresponsive. The client keeps reading from it
+    /// until another stream replaces it.
     pub(super) fn give_up(&mut self, failure: ServerFailure, need: Need) {
         if let Some(stream) = self.current.take() {
             self.left(&stream, &failure, need);
@@ -734,7 +764,8 @@ impl ServerStreams {
         ended.is_some()
     }
 
-    /// Records a failover event, unless the stream never worked and was therefore only a failed attempt.
+    /// Records a failover event, unless the stream never worked and was therefore only a
+    /// failed attempt.
     fn note_failover(&mut self, stream: &OpenStream, reason: &str) {
         if stream.served {
             self.failovers.push((stream.target.name.clone(), reason.to_owned()));
@@ -751,7 +782,8 @@ impl ServerStreams {
             self.begin_round(need.now);
             self.retry.reset();
             self.endpoints.lost(&stream.target, failure);
-            // A holder tries the next endpoint immediately. Other clients back off, so that they do not all reconnect together.
+            // A holder tries the next endpoint immediately. Other clients back off, so that they do
+            // not all reconnect together.
             self.next_try = need.held.is_none().then(|| need.now + self.pause(None, need));
         } else {
             // The stream worked only briefly or not at all, so treat it as a failed attempt.
@@ -759,7 +791,8 @@ impl ServerStreams {
         }
     }
 
-    /// Queues an operation for the current stream, or drops it if there is none. Sessions resend it after reconnecting.
+    /// Queues an operation for the current stream, or drops it if there is none. Sessions resend it
+    /// after reconnecting.
     pub(super) fn push(&mut self, op: Op) {
         if self.current.is_some() {
             self.send_queue.push(op);
@@ -781,7 +814,8 @@ impl ServerStreams {
         }
     }
 
-    /// Resolves when the stream has room for another message. Never resolves if there is nothing to send.
+    /// Resolves when the stream has room for another message. Never resolves if there is nothing
+    /// to send.
     pub(super) fn writable(&self) -> impl Future<Output = ()> + use<> {
         let stream = self.current.as_ref().filter(|_| !self.send_queue.is_empty());
         let outbound = stream.map(|stream| stream.outbound.clone());

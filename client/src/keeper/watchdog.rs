@@ -1,5 +1,6 @@
-//! A thread that signals lost locks if the keeper (the client's background thread) is stuck. At DEBUG level, the keeper's HTTP/2 and
-//! gRPC libraries call the application's log subscriber, which may block. This thread never logs.
+//! A thread that signals lost locks if the keeper (the client's background thread) is stuck. At
+//! DEBUG level, the keeper's HTTP/2 and gRPC libraries call the application's log subscriber, which
+//! may block. This thread never logs.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -8,12 +9,13 @@ use std::time::Duration;
 
 use crate::session::lease::GuardCell;
 
-/// The longest time between two checks. It is less than the shortest lease, so a lease that `extend` shortens is still checked in
-/// time. Timers also stop while the machine is suspended, but leases do not.
+/// The longest time between two checks. It is less than the shortest lease, so a lease that
+/// `extend` shortens is still checked in time. Timers also stop while the machine is suspended, but
+/// leases do not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 
-/// How long after a deadline the watchdog acts. A working keeper signals first, because it can explain the loss. A holder's
-/// deadline precedes the cluster's by at least 50 ms.
+/// How long after a deadline the watchdog acts. A working keeper signals first, because it can
+/// explain the loss. A holder's deadline precedes the cluster's by at least 50 ms.
 const GRACE: Duration = Duration::from_millis(20);
 
 /// The locks that the thread has yet to take over, or `None` once the keeper has exited.
@@ -51,7 +53,8 @@ impl Drop for LeaseWatchdog {
 }
 
 impl WatchdogHandle {
-    /// Watches a lock until it is lost or released. Only a lock whose loss signal is in use needs this.
+    /// Watches a lock until it is lost or released. Only a lock whose loss signal is in use
+    /// needs this.
     pub(crate) fn watch(&self, cell: &Arc<GuardCell>) {
         if let Some(cells) = &mut *locked(&self.inbox) {
             cells.push(Arc::downgrade(cell));

@@ -1,4 +1,5 @@
-//! Retries the acquire of a leader election candidate while the cluster is out of capacity, for example because a quota is full.
+//! Retries the acquire of a leader election candidate while the cluster is out of capacity, for
+//! example because a quota is full.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +12,13 @@ use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::keeper::KeeperCommand;
 
-/// How often the reason for retrying is reported, so that it appears in the recent log of a service that is still waiting.
+/// How often the reason for retrying is reported, so that it appears in the recent log of a service
+/// that is still waiting.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 impl LockBuilder {
-    /// Acquires the lock as [`lead`](LockBuilder::lead) does, and passes the reason for a retry to `report`. For the Python
-    /// package; not part of the stable API.
+    /// Acquires the lock as [`lead`](LockBuilder::lead) does, and passes the reason for a retry to
+    /// `report`. For the Python package; not part of the stable API.
     #[doc(hidden)]
     pub async fn campaign(mut self, report: impl Fn(&Error) + Send) -> Result<LockGuard, Error> {
         Arc::make_mut(&mut self.wanted.lock).is_election = true;
@@ -35,7 +37,8 @@ impl LockBuilder {
                 report(&error);
                 reported = Some(Instant::now());
             }
-            // The client's background thread times the pause, because the caller's runtime may have no timers.
+            // The client's background thread times the pause, because the caller's runtime may have
+            // no timers.
             let (request, limit) = (self.handle.next_request(), wait_left());
             let pause = self.handle.ask(|reply| KeeperCommand::Pause { request, limit, reply });
             unless_stopped(self.stop.clone(), pause).await?;

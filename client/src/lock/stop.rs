@@ -10,9 +10,10 @@ use crate::sigterm;
 use crate::system::exit;
 
 impl LockBuilder {
-    /// Like [`try_acquire`](LockBuilder::try_acquire), but `None` always means that another client holds the lock or is waiting
-    /// for it. `try_acquire` also returns `None` while this process is shutting down. The difference matters to a queue consumer
-    /// that treats `None` as a duplicate message: during a shutdown, it would discard messages that nobody is processing.
+    /// Like [`try_acquire`](LockBuilder::try_acquire), but `None` always means that another client
+    /// holds the lock or is waiting for it. `try_acquire` also returns `None` while this process is
+    /// shutting down. The difference matters to a queue consumer that treats `None` as a duplicate
+    /// message: during a shutdown, it would discard messages that nobody is processing.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -27,8 +28,8 @@ impl LockBuilder {
     ///
     /// # Errors
     ///
-    /// [`Error::Stopped`] after [SIGTERM](crate::stop_on_sigterm), or if the cancellation token passed to
-    /// [`until`](LockBuilder::until) has fired. Otherwise the same as `try_acquire`.
+    /// [`Error::Stopped`] after [SIGTERM](crate::stop_on_sigterm), or if the cancellation token
+    /// passed to [`until`](LockBuilder::until) has fired. Otherwise the same as `try_acquire`.
     pub async fn try_acquire_or_stop(self) -> Result<Option<LockGuard>, Error> {
         match unless_stopped(self.stop.clone(), self.try_acquire()).await? {
             None if exit::is_process_ending() => Err(Error::Stopped),
@@ -37,8 +38,9 @@ impl LockBuilder {
     }
 }
 
-/// Awaits `waiting`, but fails with [`Error::Stopped`] when `stop` is canceled. Also fails on SIGTERM if the caller is running
-/// under another lock. No lock is acquired after SIGTERM, so that caller would otherwise wait forever and block the exit.
+/// Awaits `waiting`, but fails with [`Error::Stopped`] when `stop` is canceled. Also fails on
+/// SIGTERM if the caller is running under another lock. No lock is acquired after SIGTERM, so that
+/// caller would otherwise wait forever and block the exit.
 pub(super) async fn unless_stopped<T>(
     stop: Option<CancellationToken>,
     waiting: impl Future<Output = Result<T, Error>>,

@@ -1,17 +1,21 @@
 //! Chooses the endpoint to try next, from the results of earlier attempts.
 //!
-//! This module does no I/O and reads no clock. Its only randomness is the start index, which the caller provides.
+//! This module does no I/O and reads no clock. Its only randomness is the start index, which the
+//! caller provides.
 //!
-//! - In a *round*, every endpoint is tried once before any is retried. Attempts may run concurrently. A round does not wait for
-//!   an endpoint that is still being dialed, and the next round skips that endpoint.
-//! - Each address of a DNS name is a separate endpoint. Names are resolved again in every round, and the known addresses are used
-//!   until the lookup completes.
-//! - The first response pins the client's cluster ID, and an endpoint with a different ID counts as failed. The client switches
-//!   to the new ID only if a majority of the endpoints report it, none reports the old ID, and the client has no live lease.
-//! - A server may send a *leader hint*: the leader's address. The client tries that address next, but does not remember it. An
-//!   address that is not configured is tried only once the cluster ID is pinned, so that its cluster can be verified.
-//! - Only hints from configured endpoints are followed. A round does not track other servers, so two of them that pointed to each
-//!   other would be retried forever, without backoff.
+//! - In a *round*, every endpoint is tried once before any is retried. Attempts may run
+//!   concurrently. A round does not wait for an endpoint that is still being dialed, and the next
+//!   round skips that endpoint.
+//! - Each address of a DNS name is a separate endpoint. Names are resolved again in every round,
+//!   and the known addresses are used until the lookup completes.
+//! - The first response pins the client's cluster ID, and an endpoint with a different ID counts as
+//!   failed. The client switches to the new ID only if a majority of the endpoints report it, none
+//!   reports the old ID, and the client has no live lease.
+//! - A server may send a *leader hint*: the leader's address. The client tries that address next,
+//!   but does not remember it. An address that is not configured is tried only once the cluster ID
+//!   is pinned, so that its cluster can be verified.
+//! - Only hints from configured endpoints are followed. A round does not track other servers, so
+//!   two of them that pointed to each other would be retried forever, without backoff.
 
 use crate::error::{EndpointFailure, Error, ServerFailure};
 use crate::system::environment::{ConnectTarget, is_missed};
@@ -56,11 +60,13 @@ struct Name {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Reached {
     Ours,
-    /// The endpoints agree on a cluster other than `before`, and the client has switched to the new cluster.
+    /// The endpoints agree on a cluster other than `before`, and the client has switched to the
+    /// new cluster.
     Changed {
         before: String,
     },
-    /// The endpoint belongs to another cluster or is not a RaftLock server. `should_warn` is set only the first time.
+    /// The endpoint belongs to another cluster or is not a RaftLock server. `should_warn` is set
+    /// only the first time.
     Foreign {
         reason: String,
         should_warn: bool,
@@ -68,8 +74,8 @@ pub(crate) enum Reached {
 }
 
 impl EndpointRotation {
-    /// `addresses` are dialed directly, whereas `names` are resolved first. There must be at least one endpoint, and no
-    /// duplicates. `start` is the index of the first endpoint to try.
+    /// `addresses` are dialed directly, whereas `names` are resolved first. There must be at least
+    /// one endpoint, and no duplicates. `start` is the index of the first endpoint to try.
     pub(crate) fn new(
         addresses: Vec<String>,
         mut names: Vec<String>,
@@ -155,7 +161,8 @@ impl EndpointRotation {
         self.names.iter().filter(|_| are_due).map(|name| name.name.clone()).collect()
     }
 
-    /// Stores the result of a lookup, and removes addresses that the name no longer has. Returns whether any address is new.
+    /// Stores the result of a lookup, and removes addresses that the name no longer has. Returns
+    /// whether any address is new.
     pub(crate) fn looked_up(
         &mut self,
         name: &str,
@@ -185,8 +192,9 @@ impl EndpointRotation {
         self.known.len() > before
     }
 
-    /// Returns the next endpoint to connect to, and marks it as tried. `avoid` is the endpoint that the client is failing over
-    /// from, and `prefer` is an endpoint with an open connection. Returns `None` if only `avoid` is available.
+    /// Returns the next endpoint to connect to, and marks it as tried. `avoid` is the endpoint that
+    /// the client is failing over from, and `prefer` is an endpoint with an open connection.
+    /// Returns `None` if only `avoid` is available.
     pub(crate) fn choose(
         &mut self,
         avoid: Option<&str>,
@@ -211,13 +219,14 @@ impl EndpointRotation {
         Some(self.known[index].target.clone())
     }
 
-    /// Marks the endpoint as untried. Called when its attempt is aborted because another endpoint connected first.
+    /// Marks the endpoint as untried. Called when its attempt is aborted because another endpoint
+    /// connected first.
     pub(crate) fn not_tried(&mut self, target: &ConnectTarget) {
         self.at(target).into_iter().for_each(|known| known.tried = false);
     }
 
-    /// Chooses the endpoint for the standby connection, which is kept ready for a failover. Rotates on every call, because the
-    /// previous choice may be down.
+    /// Chooses the endpoint for the standby connection, which is kept ready for a failover. Rotates
+    /// on every call, because the previous choice may be down.
     pub(crate) fn choose_standby(&mut self, in_use: &str) -> Option<ConnectTarget> {
         let in_turn = (0..self.known.len()).map(|i| (self.next_standby + i) % self.known.len());
         let index = in_turn.into_iter().find(|&i| self.known[i].target.address != in_use)?;
@@ -225,7 +234,8 @@ impl EndpointRotation {
         Some(self.known[index].target.clone())
     }
 
-    /// Records a failed attempt. Returns whether all endpoints except `avoid` have been tried, so the client must back off.
+    /// Records a failed attempt. Returns whether all endpoints except `avoid` have been tried, so
+    /// the client must back off.
     pub(crate) fn failed(
         &mut self,
         target: &ConnectTarget,
@@ -242,8 +252,8 @@ impl EndpointRotation {
         !self.has_untried(avoid)
     }
 
-    /// Makes the hinted leader the next endpoint to try, unless it was already tried in this round. Without that exception, two
-    /// servers that point to each other would be retried forever.
+    /// Makes the hinted leader the next endpoint to try, unless it was already tried in this round.
+    /// Without that exception, two servers that point to each other would be retried forever.
     fn note_leader(&mut self, leader: &str, avoid: Option<&str>) {
         let leader = leader.strip_prefix("http://").unwrap_or(leader);
         let target = match self.find(leader) {
@@ -257,8 +267,8 @@ impl EndpointRotation {
         }
     }
 
-    /// Checks the cluster ID that an endpoint reported. `is_free` means that the client has no live session, and can therefore
-    /// switch clusters without losing a lock.
+    /// Checks the cluster ID that an endpoint reported. `is_free` means that the client has no live
+    /// session, and can therefore switch clusters without losing a lock.
     pub(crate) fn reached(
         &mut self,
         target: &ConnectTarget,
@@ -287,9 +297,10 @@ impl EndpointRotation {
         Reached::Foreign { reason, should_warn }
     }
 
-    /// Whether the other endpoints confirm the new cluster ID that `target` reported. Some may be down, but a majority must
-    /// report the new ID, and none may report a different ID. One report is not enough: that server may have been wiped and have
-    /// bootstrapped its own cluster, while the real cluster is only temporarily unreachable.
+    /// Whether the other endpoints confirm the new cluster ID that `target` reported. Some may be
+    /// down, but a majority must report the new ID, and none may report a different ID. One report
+    /// is not enough: that server may have been wiped and have bootstrapped its own cluster, while
+    /// the real cluster is only temporarily unreachable.
     fn others_agree(&self, target: &ConnectTarget, cluster: &str) -> bool {
         let mut naming = vec![target];
         let mut silent = Vec::new();
@@ -337,8 +348,8 @@ impl EndpointRotation {
         self.known.iter().find_map(|known| known.failure.as_ref()?.auth_error())
     }
 
-    /// Whether an endpoint asked this client to retry later, for example because the server does not yet have the key to verify
-    /// the client's JWT.
+    /// Whether an endpoint asked this client to retry later, for example because the server does
+    /// not yet have the key to verify the client's JWT.
     pub(crate) fn is_asked_to_retry(&self) -> bool {
         self.known.iter().any(|known| {
             known.failure.as_ref().is_some_and(|failure| failure.retry_after.is_some())
@@ -490,7 +501,8 @@ mod tests {
         let mut e = endpoints(&["a", "b"]);
         fail(&mut e, "a", Some("x"));
         assert_eq!(next(&mut e), "b");
-        // Once the cluster is known, the unknown server's response can be verified, so the hint is followed.
+        // Once the cluster is known, the unknown server's response can be verified, so the hint
+        // is followed.
         assert_eq!(e.reached(&ConnectTarget::named("b"), Some("C1"), false), Reached::Ours);
         fail(&mut e, "b", Some("http://x"));
         assert_eq!(next(&mut e), "x");

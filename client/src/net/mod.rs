@@ -1,5 +1,5 @@
-//! Talks to the servers. `endpoints` chooses one, `retry` paces the attempts, `wire` builds and batches the messages, and `transport`
-//! sends them, optionally over `tls`.
+//! Talks to the servers. `endpoints` chooses one, `retry` paces the attempts, `wire` builds and
+//! batches the messages, and `transport` sends them, optionally over `tls`.
 
 pub(crate) mod endpoints;
 pub(crate) mod retry;

@@ -1,4 +1,5 @@
-//! The pause after a client has tried every endpoint without success. Only this file uses the `backoff` crate.
+//! The pause after a client has tried every endpoint without success. Only this file uses the
+//! `backoff` crate.
 
 use std::time::Duration;
 
@@ -10,13 +11,17 @@ use crate::system::environment::Random;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// With this multiplier, a pause is about a third of the outage so far, so a client reconnects soon after an election.
+/// With this multiplier, a pause is about a third of the outage so far, so a client reconnects soon
+/// after an election.
 const GROWTH: f64 = 1.3;
-/// The pause while a lock is held, which is just long enough that "connection refused" errors do not cause a busy loop.
+/// The pause while a lock is held, which is just long enough that "connection refused" errors do
+/// not cause a busy loop.
 const PAUSE_HELD: Duration = Duration::from_millis(100);
-/// Replaces [`PAUSE_MAX`] while an expired session has yet to be closed, because its locks block other clients until then.
+/// Replaces [`PAUSE_MAX`] while an expired session has yet to be closed, because its locks block
+/// other clients until then.
 const PAUSE_MAX_LEFT_BEHIND: Duration = Duration::from_secs(1);
-/// The jitter of each pause, as a fraction, so that clients that lost the same server do not all reconnect together.
+/// The jitter of each pause, as a fraction, so that clients that lost the same server do not all
+/// reconnect together.
 const SPREAD: f64 = 0.5;
 
 #[derive(Debug)]
@@ -30,7 +35,8 @@ impl Retry {
             .with_initial_interval(PAUSE_FIRST)
             .with_max_interval(PAUSE_MAX)
             .with_multiplier(GROWTH)
-            // `Random` adds the jitter, from the client's own seed. The caller's time limit ends the retries.
+            // `Random` adds the jitter, from the client's own seed. The caller's time limit ends
+            // the retries.
             .with_randomization_factor(0.0)
             .with_max_elapsed_time(None)
             .build();
@@ -47,9 +53,9 @@ impl Retry {
         random.around(PAUSE_HELD, SPREAD)
     }
 
-    /// The pause while no lock is held. `asked` is the delay that the server requested. `lease` is the time remaining on a
-    /// session's lease, and the pause is capped at a quarter of that time. `left_behind` is whether an expired session has yet to
-    /// be closed.
+    /// The pause while no lock is held. `asked` is the delay that the server requested. `lease` is
+    /// the time remaining on a session's lease, and the pause is capped at a quarter of that time.
+    /// `left_behind` is whether an expired session has yet to be closed.
     pub(crate) fn pause(
         &mut self,
         random: &mut Random,

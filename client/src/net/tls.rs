@@ -1,5 +1,5 @@
-//! Loads the TLS configuration from the PEM files in a certificate directory. The file names match those of a Kubernetes TLS
-//! secret:
+//! Loads the TLS configuration from the PEM files in a certificate directory. The file names match
+//! those of a Kubernetes TLS secret:
 //!
 //! | file | contains |
 //! |---|---|
@@ -7,8 +7,8 @@
 //! | `tls.crt`, `tls.key` | our certificate, followed by those of its intermediate CAs, and its key |
 //! | `crl.pem` | certificate revocation lists (optional) |
 //!
-//! Only TLS 1.3 is supported. Session resumption is disabled, because a resumed session would skip certificate verification after
-//! `ca.crt` changes. Not part of the stable API.
+//! Only TLS 1.3 is supported. Session resumption is disabled, because a resumed session would skip
+//! certificate verification after `ca.crt` changes. Not part of the stable API.
 
 pub(crate) mod settings;
 
@@ -38,12 +38,12 @@ use crate::system::environment::{Connection, Dial};
 /// The ALPN name of HTTP/2 (RFC 9113, 3.2).
 pub const HTTP2: &[u8] = b"h2";
 
-/// A new connection reloads the files if this long has passed since the last reload. Short, so that rotated certificates apply
-/// promptly.
+/// A new connection reloads the files if this long has passed since the last reload. Short, so that
+/// rotated certificates apply promptly.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a connection waits for a reload. A hung file system must not block clients and servers that already have a
-/// configuration.
+/// How long a connection waits for a reload. A hung file system must not block clients and servers
+/// that already have a configuration.
 const READ_LIMIT: Duration = Duration::from_secs(1);
 
 const MISSING: &str = "file not found";
@@ -54,7 +54,8 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// A certificate chain and its private key.
 pub type TlsIdentity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// The contents of a certificate directory. Does not implement `Debug`, because it contains the private key.
+/// The contents of a certificate directory. Does not implement `Debug`, because it contains the
+/// private key.
 #[derive(PartialEq, Eq)]
 pub struct TlsFiles {
     ca: Vec<u8>,
@@ -86,7 +87,8 @@ impl TlsFiles {
         })
     }
 
-    /// Fails if an optional file has disappeared since the last load, because the files may be in the middle of being replaced.
+    /// Fails if an optional file has disappeared since the last load, because the files may be in
+    /// the middle of being replaced.
     fn check_complete(&self, before: &TlsFiles) -> io::Result<()> {
         let files = [
             ("tls.crt", &self.chain, &before.chain),
@@ -117,7 +119,8 @@ impl TlsFiles {
         Ok(Arc::new(roots))
     }
 
-    /// Parses the CRLs. A `crl.pem` without any CRL is an error, because it would silently revoke nothing.
+    /// Parses the CRLs. A `crl.pem` without any CRL is an error, because it would silently
+    /// revoke nothing.
     fn revocation_lists(&self) -> io::Result<Vec<CertificateRevocationListDer<'static>>> {
         self.revoked.as_ref().map_or(Ok(Vec::new()), |pem| items("crl.pem", pem))
     }
@@ -131,7 +134,8 @@ impl TlsFiles {
         verifier.build().map_err(|error| wrong("ca.crt or crl.pem", error))
     }
 
-    /// Returns a verifier for client certificates. Unless `needed` is set, it also accepts clients without a certificate.
+    /// Returns a verifier for client certificates. Unless `needed` is set, it also accepts clients
+    /// without a certificate.
     pub fn client_verifier(&self, needed: bool) -> io::Result<Arc<dyn ClientCertVerifier>> {
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
         let verifier = if needed { verifier } else { verifier.allow_unauthenticated() };
@@ -147,7 +151,8 @@ impl TlsFiles {
             (Some(_), None) => Err(wrong("tls.key", MISSING)),
             (None, Some(_)) => Err(wrong("tls.crt", MISSING)),
             (Some(chain), Some(key)) => {
-                // Both encrypted key formats (PKCS #8 and legacy PEM) have this word in their first or second line.
+                // Both encrypted key formats (PKCS #8 and legacy PEM) have this word in their first
+                // or second line.
                 let has_password = key.windows(9).any(|word| word == b"ENCRYPTED");
                 let key =
                     PrivateKeyDer::from_pem_slice(key).map_err(|error| match has_password {
@@ -176,7 +181,8 @@ impl TlsFiles {
                     UnixTime::now(),
                 );
                 match checked {
-                    // An unknown issuer is allowed, because the servers may trust a client CA that is not in our `ca.crt`.
+                    // An unknown issuer is allowed, because the servers may trust a client CA that
+                    // is not in our `ca.crt`.
                     Ok(_) | Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
                     Err(error) => return Err(wrong_certificate(&error)),
                 }
@@ -189,7 +195,8 @@ impl TlsFiles {
     }
 }
 
-/// Whether a client certificate is signed by one of the CAs in `ca`. Both arguments are PEM-encoded.
+/// Whether a client certificate is signed by one of the CAs in `ca`. Both arguments are
+/// PEM-encoded.
 pub fn is_signed_by(certificate: &str, ca: &str) -> io::Result<bool> {
     let files =
         TlsFiles { ca: ca.into(), system_roots: Vec::new(), chain: None, key: None, revoked: None };
@@ -216,7 +223,8 @@ fn unreadable(file: &str, error: &pem::Error) -> io::Error {
     }
 }
 
-/// The crypto provider. Every configuration sets it explicitly, because the application may have installed a different default.
+/// The crypto provider. Every configuration sets it explicitly, because the application may have
+/// installed a different default.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
@@ -244,7 +252,8 @@ pub fn wrong_key(error: Error) -> io::Error {
 /// Builds a configuration from the files.
 type MakeConfig<C> = dyn Fn(&TlsFiles) -> io::Result<Arc<C>> + Send + Sync;
 
-/// A certificate directory whose files may be replaced while in use. `C` is the configuration that is built from the files.
+/// A certificate directory whose files may be replaced while in use. `C` is the configuration that
+/// is built from the files.
 pub struct TlsDirectory<C> {
     path: PathBuf,
     make: Box<MakeConfig<C>>,
@@ -285,8 +294,8 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         }))
     }
 
-    /// Returns the configuration for a new connection, first reloading the files if `READ_INTERVAL` has elapsed. Inconsistent
-    /// files are ignored, because they may be partially written.
+    /// Returns the configuration for a new connection, first reloading the files if `READ_INTERVAL`
+    /// has elapsed. Inconsistent files are ignored, because they may be partially written.
     pub async fn current(self: &Arc<Self>) -> Arc<C> {
         let is_due = self.loaded().next_read.take_if(|at| *at <= Instant::now()).is_some();
         if is_due {
@@ -301,13 +310,14 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         self.loaded().config.clone()
     }
 
-    /// Whether the files currently on disk are invalid, so that the previous configuration is still in use.
+    /// Whether the files currently on disk are invalid, so that the previous configuration is still
+    /// in use.
     pub fn is_wrong(&self) -> bool {
         self.loaded().rejection.is_some()
     }
 
-    /// Reloads the files. `next_read` prevents concurrent calls. The mutex is not held while parsing, because large CRLs are
-    /// slow.
+    /// Reloads the files. `next_read` prevents concurrent calls. The mutex is not held while
+    /// parsing, because large CRLs are slow.
     fn reload(&self) {
         let read = TlsFiles::read(&self.path).and_then(|files| {
             let is_new = {
@@ -319,7 +329,8 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         });
         let mut loaded = self.loaded();
         loaded.next_read = Some(Instant::now() + READ_INTERVAL);
-        // Unlock before logging. The subscriber may block, and every new connection needs the mutex.
+        // Unlock before logging. The subscriber may block, and every new connection needs
+        // the mutex.
         match read {
             Ok(new) => {
                 loaded.rejection = None;
@@ -346,7 +357,8 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
     }
 }
 
-/// Wraps the connections from `dial` in TLS. The server's certificate must be valid for the endpoint's host.
+/// Wraps the connections from `dial` in TLS. The server's certificate must be valid for the
+/// endpoint's host.
 pub fn over(dial: Dial, directory: Arc<TlsDirectory<TlsConfig>>) -> Dial {
     over_with(dial, move || {
         let directory = directory.clone();
@@ -378,7 +390,8 @@ fn server_name(endpoint: &str) -> io::Result<ServerName<'static>> {
     })
 }
 
-/// Performs the client side of the handshake. If the server rejects our certificate, the error appears only on the first read.
+/// Performs the client side of the handshake. If the server rejects our certificate, the error
+/// appears only on the first read.
 pub async fn connect(
     connection: Connection,
     config: Arc<TlsConfig>,
@@ -394,7 +407,8 @@ pub async fn connect(
     }
 }
 
-/// Converts a TLS error into an `InvalidData` error that explains what the remote host did. Returns other errors unchanged.
+/// Converts a TLS error into an `InvalidData` error that explains what the remote host did. Returns
+/// other errors unchanged.
 pub fn in_words(error: io::Error) -> io::Error {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match tls.map(describe) {

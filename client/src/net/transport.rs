@@ -1,4 +1,5 @@
-//! gRPC: connections, the session stream and a few unary calls. Only this file and `error.rs` use tonic.
+//! gRPC: connections, the session stream and a few unary calls. Only this file and `error.rs`
+//! use tonic.
 //!
 //! This layer contains no policy. Retries and timeouts are up to the caller.
 
@@ -36,13 +37,14 @@ use crate::net::wire::{self, ServerEvent};
 use crate::system::auth_token::AuthToken;
 use crate::system::environment::{ConnectTarget, Connection, Dial};
 
-/// The HTTP/2 ping interval. A dead connection is detected after the interval plus the timeout. With the default TTL, renewals
-/// are at most 11 s apart, so a connection that carries them needs no pings.
+/// The HTTP/2 ping interval. A dead connection is detected after the interval plus the timeout.
+/// With the default TTL, renewals are at most 11 s apart, so a connection that carries them needs
+/// no pings.
 const PING_INTERVAL: Duration = Duration::from_secs(12);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The capacity of a stream's outbound channel, in messages. If the server stops reading, the channel fills up, and further
-/// operations wait in the `SendQueue` (`wire.rs`).
+/// The capacity of a stream's outbound channel, in messages. If the server stops reading, the
+/// channel fills up, and further operations wait in the `SendQueue` (`wire.rs`).
 const OUTBOUND_MESSAGES: usize = 4;
 
 /// How many of a server's first bytes are kept: enough for the first line of a text protocol.
@@ -102,7 +104,8 @@ impl Connector {
         })
     }
 
-    /// Updates an idle connection's auth token, which may have expired. Keeps the old auth token if the file is unreadable.
+    /// Updates an idle connection's auth token, which may have expired. Keeps the old auth token if
+    /// the file is unreadable.
     pub(crate) async fn refresh_token(&self, mut conn: Conn, target: &ConnectTarget) -> Conn {
         if let Ok(authorization) =
             Authorization::new(self.auth_token.as_ref(), &target.address).await
@@ -141,8 +144,9 @@ impl Interceptor for Authorization {
     }
 }
 
-/// Creates a channel that uses only this connection. If the remote end is not a RaftLock server, the error describes what
-/// responded. `InvalidData` means a TLS mismatch, which retrying cannot fix. For the CLI; not part of the stable API.
+/// Creates a channel that uses only this connection. If the remote end is not a RaftLock server,
+/// the error describes what responded. `InvalidData` means a TLS mismatch, which retrying cannot
+/// fix. For the CLI; not part of the stable API.
 pub async fn channel(
     connection: Connection,
     target: &ConnectTarget,
@@ -154,13 +158,14 @@ pub async fn channel(
     Ok(InterceptedService::new(channel, authorization))
 }
 
-/// The flow-control window that all HTTP/2 streams of a connection share. Watch messages that the application has not read count
-/// against it. It is the protocol's maximum, so that they cannot fill it and block the responses to renewals.
+/// The flow-control window that all HTTP/2 streams of a connection share. Watch messages that the
+/// application has not read count against it. It is the protocol's maximum, so that they cannot
+/// fill it and block the responses to renewals.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// Starts HTTP/2 and waits for the *greeting*: the first bytes from the remote end. No call is sent before the greeting. So if
-/// this fails or hangs, nothing was executed, and the caller can safely try another server. The returned cancellation token fires
-/// when the connection closes.
+/// Starts HTTP/2 and waits for the *greeting*: the first bytes from the remote end. No call is sent
+/// before the greeting. So if this fails or hangs, nothing was executed, and the caller can safely
+/// try another server. The returned cancellation token fires when the connection closes.
 async fn greet(
     connection: Connection,
     name: &str,
@@ -179,7 +184,8 @@ async fn greet(
     let (reads, writes) = tokio::io::split(connection);
     let reads = GreetedReads { reads, greeting: Some(greeted), _ends: closed.clone().drop_guard() };
     let mut connection = Some(TokioIo::new(tokio::io::join(reads, writes)));
-    // tonic calls the connector again after the connection closes. That call fails, so tonic never reconnects by itself.
+    // tonic calls the connector again after the connection closes. That call fails, so tonic never
+    // reconnects by itself.
     let connector = tower::service_fn(move |_: http::Uri| {
         ready(
             connection
@@ -190,8 +196,8 @@ async fn greet(
     let channel = endpoint.connect_with_connector(connector).await;
     match greeting.await {
         Ok(Ok(greeting)) => check_greeting(&greeting)?,
-        // In TLS 1.3, the server checks the client's certificate after the client's handshake completes, so a rejection appears
-        // here.
+        // In TLS 1.3, the server checks the client's certificate after the client's handshake
+        // completes, so a rejection appears here.
         Ok(Err(error)) => return Err(tls::in_words(error)),
         // The connection was dropped before anything was read.
         Err(_) if channel.is_ok() => check_greeting(&[])?,
@@ -201,7 +207,8 @@ async fn greet(
     Ok((channel.map_err(failed)?, closed))
 }
 
-/// A reader that reports its first bytes or its first error. An empty greeting means that the remote end closed the connection.
+/// A reader that reports its first bytes or its first error. An empty greeting means that the
+/// remote end closed the connection.
 struct GreetedReads {
     reads: ReadHalf<Connection>,
     greeting: Option<oneshot::Sender<io::Result<Vec<u8>>>>,
@@ -217,7 +224,8 @@ impl AsyncRead for GreetedReads {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = match std::task::ready!(Pin::new(&mut self.reads).poll_read(cx, buf)) {
-            // The connection closed without a TLS `close_notify`. Treat that as EOF, because HTTP/2 detects truncation itself.
+            // The connection closed without a TLS `close_notify`. Treat that as EOF, because HTTP/2
+            // detects truncation itself.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             read => read,
         };
@@ -234,8 +242,9 @@ impl AsyncRead for GreetedReads {
     }
 }
 
-/// Fails with a description of the remote end unless it speaks HTTP/2. An HTTP/2 server starts with a SETTINGS frame (RFC 9113,
-/// 3.4). A frame begins with a three-byte length, and SETTINGS frames are short, so the first byte is 0.
+/// Fails with a description of the remote end unless it speaks HTTP/2. An HTTP/2 server starts with
+/// a SETTINGS frame (RFC 9113, 3.4). A frame begins with a three-byte length, and SETTINGS frames
+/// are short, so the first byte is 0.
 fn check_greeting(greeting: &[u8]) -> io::Result<()> {
     /// Content type of a TLS alert (RFC 8446, 5.1).
     const TLS_ALERT: u8 = 21;
@@ -260,8 +269,9 @@ fn check_greeting(greeting: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Sends a gRPC health check, which needs no permission and no commit. Returns `false` if the server is not ready, or if the
-/// connection accepts no new calls. For the CLI; not part of the stable API.
+/// Sends a gRPC health check, which needs no permission and no commit. Returns `false` if the
+/// server is not ready, or if the connection accepts no new calls. For the CLI; not part of the
+/// stable API.
 pub async fn is_serving(channel: ServerChannel) -> bool {
     matches!(check_health(channel).await, Health::Serving)
 }
@@ -288,8 +298,9 @@ pub(crate) async fn check_health(channel: ServerChannel) -> Health {
     }
 }
 
-/// Opens a session stream, and returns once the response headers arrive, without sending a message. The caller can thus check the
-/// cluster ID in those headers before it reveals a session's secret to the server.
+/// Opens a session stream, and returns once the response headers arrive, without sending a message.
+/// The caller can thus check the cluster ID in those headers before it reveals a session's secret
+/// to the server.
 pub(crate) async fn open(conn: Conn) -> Result<AcceptedStream, ServerFailure> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_MESSAGES);
     let response = conn.client().session(ReceiverStream::new(requests)).await;
@@ -353,10 +364,12 @@ pub(crate) enum QueryResponse {
     Revoked(Duration),
 }
 
-/// A watch fails after this long without a message. A healthy server sends a message every 5 seconds.
+/// A watch fails after this long without a message. A healthy server sends a message every
+/// 5 seconds.
 const WATCH_SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// Forwards watch messages to `states` until an error occurs. If the receiver is slow, HTTP/2 flow control slows the server down.
+/// Forwards watch messages to `states` until an error occurs. If the receiver is slow, HTTP/2 flow
+/// control slows the server down.
 async fn watch(
     mut client: RaftLockClient<ServerChannel>,
     cluster: &str,
@@ -376,7 +389,8 @@ async fn watch(
         let ended = || CallFailure::Again(ServerFailure::new("the server closed the watch stream"));
         let message = message.map_err(CallFailure::from_open_watch)?.ok_or_else(ended)?;
         let locks = message.locks.into_iter().map(lock_info).collect();
-        // An error means that the watch was dropped, in which case this task is about to be aborted.
+        // An error means that the watch was dropped, in which case this task is about to
+        // be aborted.
         let _ = states.send(WatchedStates { begins, locks, complete: message.complete }).await;
         begins = false;
     }

@@ -1,8 +1,10 @@
-//! The messages of the session stream: outgoing operations, which are queued here until the stream has room, and server events.
+//! The messages of the session stream: outgoing operations, which are queued here until the stream
+//! has room, and server events.
 //!
-//! Operations are built directly as protobuf messages, whereas events are converted to this crate's types. This file contains no
-//! policy. A malformed event is dropped, as if it had been lost. The client recovers at its next *resume*, the operation that
-//! attaches a session to a stream and returns the session's current state.
+//! Operations are built directly as protobuf messages, whereas events are converted to this crate's
+//! types. This file contains no policy. A malformed event is dropped, as if it had been lost. The
+//! client recovers at its next *resume*, the operation that attaches a session to a stream and
+//! returns the session's current state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,14 +22,16 @@ use crate::schedule::RunStart;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SessionId(pub u64);
 
-/// The credential that a client presents to resume a session. It is random, so that other clients cannot guess it.
+/// The credential that a client presents to resume a session. It is random, so that other clients
+/// cannot guess it.
 pub(crate) type SessionSecret = [u8; 16];
 
 /// Correlates an open or a resume with its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key(pub u64);
 
-/// The sequence number of a client's stream. A session belongs to the stream with the highest number.
+/// The sequence number of a client's stream. A session belongs to the stream with the
+/// highest number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Attachment(pub u64);
 
@@ -55,13 +59,14 @@ pub(crate) struct LockArguments {
     pub max_hold: Option<Duration>,
     /// Whether the holder intends to mark the lock done.
     pub marks_done: bool,
-    /// Whether the lock is for a leader election. A canceled leader releases its lock without the lock delay.
+    /// Whether the lock is for a leader election. A canceled leader releases its lock without the
+    /// lock delay.
     pub is_election: bool,
 }
 
 impl LockArguments {
-    /// Builds the acquire operation. Call this again for every retry, because for a periodic job the operation contains the time
-    /// since the run started.
+    /// Builds the acquire operation. Call this again for every retry, because for a periodic job
+    /// the operation contains the time since the run started.
     pub(crate) fn acquire(
         &self,
         session: SessionId,
@@ -98,12 +103,13 @@ impl LockArguments {
     }
 }
 
-/// How long a request may wait in the queue. Zero means that it never queues, and `None` that it waits indefinitely.
+/// How long a request may wait in the queue. Zero means that it never queues, and `None` that it
+/// waits indefinitely.
 pub(crate) type WaitLimit = Option<Duration>;
 
-/// The operations waiting to be sent on one stream, in order. The caller takes a message whenever the stream has room. Opens,
-/// resumes and renewals go first, because a lease must not wait behind a burst of acquires. Each pending ticket has at most one
-/// operation here, which bounds the queue.
+/// The operations waiting to be sent on one stream, in order. The caller takes a message whenever
+/// the stream has room. Opens, resumes and renewals go first, because a lease must not wait behind
+/// a burst of acquires. Each pending ticket has at most one operation here, which bounds the queue.
 #[derive(Debug, Default)]
 pub(crate) struct SendQueue {
     urgent: VecDeque<v1::SessionOp>,
@@ -126,8 +132,8 @@ impl SendQueue {
         self.ordinary.clear();
     }
 
-    /// Returns the next message: as many operations, in order, as fit within the size limit. One operation always fits, because
-    /// names and metadata are limited.
+    /// Returns the next message: as many operations, in order, as fit within the size limit. One
+    /// operation always fits, because names and metadata are limited.
     pub(crate) fn message(&mut self) -> Option<v1::SessionRequest> {
         let mut ops = Vec::new();
         let mut bytes = 0;
@@ -156,7 +162,8 @@ pub(crate) enum ServerEvent {
     Lost { session: SessionId, key: Key },
     // The resume with this key failed, because a newer stream has taken over the session.
     Superseded { key: Key },
-    // The cluster rejected an open or resume (identified by `key`), or a renewal (identified by `session`).
+    // The cluster rejected an open or resume (identified by `key`), or a renewal (identified
+    // by `session`).
     Failed { key: Key, session: SessionId, error: OpError },
     Draining,
     Moved,
@@ -185,7 +192,8 @@ pub(crate) enum TicketResponse {
     Finished,
     /// The ticket is neither queued nor held, and the cluster no longer remembers its outcome.
     Forgotten,
-    // The cluster freed the lock without a release, because it was revoked or its grant was not confirmed in time.
+    // The cluster freed the lock without a release, because it was revoked or its grant was not
+    // confirmed in time.
     TakenBack {
         is_revoked: bool,
     },
@@ -193,8 +201,9 @@ pub(crate) enum TicketResponse {
     Error(OpError),
 }
 
-/// A provisional grant to a waiter, which may have died while it was queued. The cluster frees the lock after `lasts`, unless it
-/// first applies a renewal newer than `renewal` or a retry of the request.
+/// A provisional grant to a waiter, which may have died while it was queued. The cluster frees the
+/// lock after `lasts`, unless it first applies a renewal newer than `renewal` or a retry of
+/// the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UnconfirmedGrant {
     pub token: FencingToken,
@@ -228,7 +237,8 @@ impl From<OpError> for Error {
 }
 
 impl OpError {
-    /// Whether the client should retry after a delay. The operation either was not executed or has an unknown outcome.
+    /// Whether the client should retry after a delay. The operation either was not executed or has
+    /// an unknown outcome.
     pub(crate) fn is_transient(&self) -> bool {
         self.is_leaderless()
             || matches!(
@@ -237,8 +247,8 @@ impl OpError {
             )
     }
 
-    /// Whether the server cannot reach a leader. Another server might, so the timeout that triggers a failover keeps running
-    /// after this error.
+    /// Whether the server cannot reach a leader. Another server might, so the timeout that triggers
+    /// a failover keeps running after this error.
     pub(crate) fn is_leaderless(&self) -> bool {
         matches!(self.reason.as_str(), reason::NOT_LEADER | reason::NO_LEADER | reason::NOT_SERVING)
     }
@@ -297,8 +307,9 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
             Reason::Expired | Reason::Closed => {
                 ServerEvent::Lost { session: SessionId(m.session), key: Key(m.key) }
             }
-            // With a key, this is the response to a failed resume. With key 0, it only tells an old stream that the client's
-            // newer stream has taken over. The client knows that already, so the next arm ignores it.
+            // With a key, this is the response to a failed resume. With key 0, it only tells an old
+            // stream that the client's newer stream has taken over. The client knows that already,
+            // so the next arm ignores it.
             Reason::Superseded if m.key != 0 => ServerEvent::Superseded { key: Key(m.key) },
             Reason::Superseded | Reason::Unspecified => return None,
         },
@@ -313,7 +324,8 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
     })
 }
 
-/// Converts a ticket's outcome. A revocation is returned as `Err`, because it is not a response to any operation.
+/// Converts a ticket's outcome. A revocation is returned as `Err`, because it is not a response to
+/// any operation.
 fn outcome(outcome: v1::ticket_outcome::Outcome) -> Result<TicketResponse, Revocation> {
     use v1::finished::How;
     use v1::ticket_outcome::Outcome as Wire;

@@ -1,4 +1,5 @@
-//! How a session ends: closed by the client, unused, lost, or left to expire after a maximum hold time.
+//! How a session ends: closed by the client, unused, lost, or left to expire after a maximum
+//! hold time.
 
 use std::time::Duration;
 
@@ -7,8 +8,9 @@ use crate::net::wire::OpError;
 use crate::session::lease::{BootTime, LeaseTerms, Now, margin};
 use crate::session::tickets::AcquireId;
 
-/// How long the client keeps trying to close a session that expired locally during an outage. The cluster's clock stops in an
-/// outage, so without the close, the session's locks stay held for up to one TTL after the cluster recovers.
+/// How long the client keeps trying to close a session that expired locally during an outage. The
+/// cluster's clock stops in an outage, so without the close, the session's locks stay held for up
+/// to one TTL after the cluster recovers.
 pub(super) const LEFT_BEHIND_LIMIT: Duration = Duration::from_secs(60 * 60);
 
 /// The maximum hold time of the session's only lock.
@@ -24,7 +26,8 @@ impl ClientSession {
         self.hold_limit = HoldLimit::At(until);
     }
 
-    /// When the maximum hold time elapses, at which point the caller must call [`stop_renewing`](Self::stop_renewing).
+    /// When the maximum hold time elapses, at which point the caller must call
+    /// [`stop_renewing`](Self::stop_renewing).
     pub(crate) fn hold_ends_at(&self) -> Option<BootTime> {
         if let HoldLimit::At(until) = self.hold_limit { Some(until) } else { None }
     }
@@ -42,7 +45,8 @@ impl ClientSession {
         !self.lease.lock_delay.is_zero()
     }
 
-    /// Explains an expired lease if the cause was on the client's side. Returns `None` if the servers may be at fault.
+    /// Explains an expired lease if the cause was on the client's side. Returns `None` if the
+    /// servers may be at fault.
     pub(crate) fn why_no_renewal_was_sent(&self) -> Option<&'static str> {
         if !self.is_renewed() {
             return Some("automatic renewal is off");
@@ -51,8 +55,9 @@ impl ClientSession {
         was_paused.then_some("the process was paused or had no CPU time")
     }
 
-    /// Whether the close must wait. Closing frees all of the session's locks immediately. That is too early for a lock that is
-    /// still being marked done, and for a lock that was just lost, whose holder may still be stopping its work.
+    /// Whether the close must wait. Closing frees all of the session's locks immediately. That is
+    /// too early for a lock that is still being marked done, and for a lock that was just lost,
+    /// whose holder may still be stopping its work.
     pub(crate) fn must_stay_open(&self) -> bool {
         self.tickets.finishing().next().is_some() || self.tickets.has_lost()
     }
@@ -72,23 +77,26 @@ impl ClientSession {
         }
     }
 
-    /// Whether the cluster certainly has no such session: the request to open it was never sent, or its lease must have expired.
+    /// Whether the cluster certainly has no such session: the request to open it was never sent, or
+    /// its lease must have expired.
     ///
-    /// An open that got no response may still have created the session. To close such a session, the client first needs its ID.
-    /// It gets the ID by resending the open with the same secret.
+    /// An open that got no response may still have created the session. To close such a session,
+    /// the client first needs its ID. It gets the ID by resending the open with the same secret.
     pub(crate) fn has_no_server_session(&self, now: Now) -> bool {
         let may_exist = self.exists_until.is_some_and(|until| until > now.at);
         self.cell.is_none() && self.stage == Stage::Detached && !may_exist
     }
 
-    /// Converts a locally expired session into one whose only task is to send a close, because the cluster may still consider the
-    /// session alive. Returns `None` if the cluster cannot have any locks or queue positions for it.
+    /// Converts a locally expired session into one whose only task is to send a close, because the
+    /// cluster may still consider the session alive. Returns `None` if the cluster cannot have any
+    /// locks or queue positions for it.
     ///
-    /// A lease normally expires later on the cluster than on the client, which gives the holder time to stop its work. The close
-    /// waits until that later time, so that it does not free the locks any sooner.
+    /// A lease normally expires later on the cluster than on the client, which gives the holder
+    /// time to stop its work. The close waits until that later time, so that it does not free the
+    /// locks any sooner.
     pub(crate) fn left_behind(self, now: Now) -> Option<ClientSession> {
-        // A lock that has exceeded its maximum hold time may still be in use, so let its lease expire instead of closing the
-        // session.
+        // A lock that has exceeded its maximum hold time may still be in use, so let its lease
+        // expire instead of closing the session.
         if self.is_overdue() && self.holds_locks() {
             return None;
         }
@@ -116,14 +124,14 @@ impl ClientSession {
         self.id.is_some() && self.cell.is_none()
     }
 
-    /// Schedules the release of a lock that its guard saw expire while the session is still alive. The release waits until the
-    /// lock would have expired on the cluster too.
+    /// Schedules the release of a lock that its guard saw expire while the session is still alive.
+    /// The release waits until the lock would have expired on the cluster too.
     pub(crate) fn release_lost(&mut self, now: Now, request: AcquireId) {
         self.tickets.release_at(now.boot.plus(margin(self.lease.ttl)), request);
     }
 
-    /// Schedules the release of a lock for the end of its lock delay. If the session is not renewed until then, the cluster applies
-    /// the delay, which is part of the lease.
+    /// Schedules the release of a lock for the end of its lock delay. If the session is not renewed
+    /// until then, the cluster applies the delay, which is part of the lease.
     pub(crate) fn release_after_delay(&mut self, now: Now, request: AcquireId) {
         // The margin covers a clock that runs faster than the cluster's.
         let delay = self.lease.lock_delay;
@@ -135,8 +143,9 @@ impl ClientSession {
         self.has_lock_delay() && self.tickets.are_all_lost()
     }
 
-    /// Whether the session can be closed: an unshared session once its locks are gone, or a shared session after one TTL without
-    /// requests. This keeps a client that uses many different TTLs from accumulating sessions.
+    /// Whether the session can be closed: an unshared session once its locks are gone, or a shared
+    /// session after one TTL without requests. This keeps a client that uses many different TTLs
+    /// from accumulating sessions.
     pub(crate) fn is_unused(&mut self, now: Now) -> bool {
         if !self.tickets.is_empty() || !self.extends.is_empty() {
             self.idle_since = None;

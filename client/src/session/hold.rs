@@ -1,7 +1,9 @@
-//! Decides how a hold ends: whether the lock is released, delayed, left to expire or marked done, and when its work must stop.
+//! Decides how a hold ends: whether the lock is released, delayed, left to expire or marked done,
+//! and when its work must stop.
 //!
-//! This is a pure state machine, without a clock, channel or I/O. The guard, `Work`, the keeper and the stub send it events through
-//! `GuardCell::apply`, and execute the effects after the transition. `hold/tests.rs` visits every reachable state.
+//! This is a pure state machine, without a clock, channel or I/O. The guard, `Work`, the keeper and
+//! the stub send it events through `GuardCell::apply`, and execute the effects after the
+//! transition. `hold/tests.rs` visits every reachable state.
 
 use crate::error::LostReason::{self, *};
 
@@ -16,11 +18,13 @@ pub(crate) enum HoldEvent {
     WorkEnded,
     WorkCanceled,
     WorkPanicked,
-    /// The application saw the stop signal, or took a cancellation token, which it can check without the client knowing.
+    /// The application saw the stop signal, or took a cancellation token, which it can check
+    /// without the client knowing.
     StopObserved,
     /// The callback of `with_lock` or `lead` has returned, and gives up the guard.
     CallbackReturned,
-    /// A callback was dropped or has panicked, so nothing else will tell the work that it started to stop.
+    /// A callback was dropped or has panicked, so nothing else will tell the work that it started
+    /// to stop.
     CallbackCanceled,
     GuardDropped,
     Release,
@@ -51,7 +55,8 @@ pub(crate) struct HoldEffects {
     /// Wake the tasks that wait for the loss signal.
     pub signal: bool,
     pub action: Option<HoldAction>,
-    /// The final event for the hook and the log: `Released`, or the cause of a loss. Only the keeper's events produce it.
+    /// The final event for the hook and the log: `Released`, or the cause of a loss. Only the
+    /// keeper's events produce it.
     pub report: Option<LostReason>,
 }
 
@@ -114,7 +119,8 @@ impl HoldState {
             }
             HoldEvent::WorkBegan | HoldEvent::StopObserved => self.flags |= STOP_OBSERVED,
             HoldEvent::WorkReturned => {
-                // Work that noticed the close may have stopped early, so it must not set a done mark.
+                // Work that noticed the close may have stopped early, so it must not set a
+                // done mark.
                 if self.is(CLOSING) && self.is(STOP_OBSERVED) {
                     self.end_with(ClientClosed);
                 }
@@ -175,7 +181,8 @@ impl HoldState {
 
     fn drop_guard(&mut self) -> Option<HoldAction> {
         self.flags |= GUARD_GONE;
-        // Aborting a callback does not stop the tasks that it has spawned. They get the rest of the lease.
+        // Aborting a callback does not stop the tasks that it has spawned. They get the rest of
+        // the lease.
         if self.is(SCOPED) && self.end == Some(MaxHold) {
             return Some(HoldAction::LetExpire);
         }

@@ -1,4 +1,5 @@
-//! Session methods that let an idle client, which only holds locks, delay reconnecting after a failover. See `keeper/spread.rs`.
+//! Session methods that let an idle client, which only holds locks, delay reconnecting after a
+//! failover. See `keeper/spread.rs`.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ impl ClientSession {
         self.tickets.only_holds() && self.extends.is_empty() && !self.is_closing()
     }
 
-    /// The time until the next renewal, or `None` if a renewal is overdue or in flight, or the session is not renewed
-    /// automatically.
+    /// The time until the next renewal, or `None` if a renewal is overdue or in flight, or the
+    /// session is not renewed automatically.
     pub(crate) fn until_renewal(&self, now: Now) -> Option<Duration> {
         let at = self
             .renew_at
@@ -20,9 +21,9 @@ impl ClientSession {
         Some(at - now.at)
     }
 
-    /// Clears the timer for reattaching the session to a stream, if the timer has elapsed. Called while the client delays
-    /// reconnecting. Nothing is sent during that delay, so the elapsed timer would keep waking the event loop. The session still
-    /// reattaches after the delay.
+    /// Clears the timer for reattaching the session to a stream, if the timer has elapsed. Called
+    /// while the client delays reconnecting. Nothing is sent during that delay, so the elapsed
+    /// timer would keep waking the event loop. The session still reattaches after the delay.
     pub(crate) fn skip_attach_timer(&mut self, now: Now) {
         self.attach_at.take_if(|at| *at <= now.at);
     }

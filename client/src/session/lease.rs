@@ -1,8 +1,10 @@
-//! Computes when a lease expires for its holder, which must never be later than it expires on the cluster.
+//! Computes when a lease expires for its holder, which must never be later than it expires on
+//! the cluster.
 //!
-//! [`Lease`] computes one session's deadline. The keeper (the client's background thread) publishes the deadline in a
-//! [`LeaseCell`], which guards read from any thread. A guard that sees the deadline pass marks the cell as permanently expired.
-//! [`GuardCell`] holds the state of one lock under a lease.
+//! [`Lease`] computes one session's deadline. The keeper (the client's background thread) publishes
+//! the deadline in a [`LeaseCell`], which guards read from any thread. A guard that sees the
+//! deadline pass marks the cell as permanently expired. [`GuardCell`] holds the state of one lock
+//! under a lease.
 
 mod grant;
 
@@ -26,7 +28,8 @@ pub(crate) struct Now {
     pub at: Instant,
 }
 
-/// A reading of the lease clock, which, unlike timers, keeps running while the machine is suspended.
+/// A reading of the lease clock, which, unlike timers, keeps running while the machine
+/// is suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootTime(Duration);
 
@@ -67,7 +70,8 @@ pub(crate) enum RenewalResponse {
 pub(crate) struct LeaseTerms {
     /// How long the lease lasts on the client.
     pub ttl: Duration,
-    /// How much longer the lease lasts on the cluster. This delays the next grant after the holder has lost its lock.
+    /// How much longer the lease lasts on the cluster. This delays the next grant after the holder
+    /// has lost its lock.
     pub lock_delay: Duration,
 }
 
@@ -77,12 +81,14 @@ impl From<Duration> for LeaseTerms {
     }
 }
 
-/// One session's lease, computed from the numbered renewals that the client sent and the responses that it received.
+/// One session's lease, computed from the numbered renewals that the client sent and the responses
+/// that it received.
 ///
-/// - The client counts the lease from just before it *first* queued the acknowledged renewal. The cluster counts from when it
-///   applied that renewal, which is later.
-/// - A renewal with a lower TTL can shorten the lease. The client moves its deadline as soon as it queues such a renewal, because
-///   the cluster may apply the renewal even if no response ever arrives.
+/// - The client counts the lease from just before it *first* queued the acknowledged renewal. The
+///   cluster counts from when it applied that renewal, which is later.
+/// - A renewal with a lower TTL can shorten the lease. The client moves its deadline as soon as it
+///   queues such a renewal, because the cluster may apply the renewal even if no response
+///   ever arrives.
 #[derive(Debug)]
 pub(crate) struct Lease {
     /// The TTL for future renewals.
@@ -109,8 +115,8 @@ impl SentRenewal {
     }
 }
 
-/// How much earlier a lease expires for the holder than on the cluster. Covers the drift between the two clocks, and the time
-/// between checking the lease and acting on the result.
+/// How much earlier a lease expires for the holder than on the cluster. Covers the drift between
+/// the two clocks, and the time between checking the lease and acting on the result.
 pub(crate) fn margin(ttl: Duration) -> Duration {
     (ttl / 100).max(Duration::from_millis(50))
 }
@@ -132,7 +138,8 @@ impl Lease {
         self.ttl + self.lock_delay
     }
 
-    /// Reverts to the last accepted TTL after the cluster has rejected a renewal. Returns whether the TTL changed.
+    /// Reverts to the last accepted TTL after the cluster has rejected a renewal. Returns whether
+    /// the TTL changed.
     pub(crate) fn forget_ttl(&mut self) -> bool {
         let taken = self.highest_acked.map_or(self.ttl, |(_, renewal)| renewal.ttl);
         std::mem::replace(&mut self.ttl, taken) != taken
@@ -142,8 +149,9 @@ impl Lease {
         self.deadline
     }
 
-    /// Records that renewal `number` is about to be queued. If it shortens the lease, moves the deadline and returns the new
-    /// value, because the cluster may apply the renewal at any time from now on.
+    /// Records that renewal `number` is about to be queued. If it shortens the lease, moves the
+    /// deadline and returns the new value, because the cluster may apply the renewal at any time
+    /// from now on.
     pub(crate) fn queue(&mut self, number: Number, at: BootTime) -> Option<BootTime> {
         let end = self.queued.entry(number).or_insert(SentRenewal { at, ttl: self.ttl }).end();
         let deadline = self.deadline.as_mut().filter(|deadline| end < **deadline)?;
@@ -156,7 +164,8 @@ impl Lease {
         Some(self.deadline?.plus(margin(self.ttl) + self.lock_delay))
     }
 
-    /// When renewal `number` was queued. Known only for the latest acknowledged renewal and newer ones.
+    /// When renewal `number` was queued. Known only for the latest acknowledged renewal and
+    /// newer ones.
     pub(crate) fn queued_at(&self, number: Number) -> Option<BootTime> {
         match self.highest_acked {
             Some((acked, renewal)) if acked == number => Some(renewal.at),
@@ -164,7 +173,8 @@ impl Lease {
         }
     }
 
-    /// The typical response latency. Uses the lower of two samples, because one of them may include a failover.
+    /// The typical response latency. Uses the lower of two samples, because one of them may include
+    /// a failover.
     pub(crate) fn latency(&self) -> Duration {
         self.latencies.into_iter().flatten().min().unwrap_or_default()
     }
@@ -174,7 +184,8 @@ impl Lease {
         !self.queued.is_empty()
     }
 
-    /// Handles a response in which the cluster reports `number` as the latest renewal that it has applied.
+    /// Handles a response in which the cluster reports `number` as the latest renewal that it
+    /// has applied.
     pub(crate) fn on_response(&mut self, number: Number, now: BootTime) -> RenewalResponse {
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             return RenewalResponse::Late;
@@ -200,16 +211,18 @@ const RESPONSE_LIMIT_MIN: Duration = Duration::from_millis(100);
 
 /// The maximum response timeout, regardless of the TTL.
 ///
-/// With a long TTL, the lease could afford a longer timeout, but waiters cannot: a stream that delivers no renewal responses
-/// delivers no grants either. HTTP/2 pings (`transport.rs`) do not replace this timeout, because a server that cannot reach the
-/// leader still responds to pings.
+/// With a long TTL, the lease could afford a longer timeout, but waiters cannot: a stream that
+/// delivers no renewal responses delivers no grants either. HTTP/2 pings (`transport.rs`) do not
+/// replace this timeout, because a server that cannot reach the leader still responds to pings.
 ///
-/// Five seconds is longer than an election. A needless failover is cheap anyway: it costs the cluster one read per session.
+/// Five seconds is longer than an election. A needless failover is cheap anyway: it costs the
+/// cluster one read per session.
 pub(super) const RESPONSE_LIMIT_MAX: Duration = Duration::from_secs(5);
 
-/// How long to wait for a renewal response before trying the next endpoint. This is normally a ninth of the TTL. It is capped at
-/// an equal share of the time `left` on the lease, so that all `endpoints` can be tried before the lease expires. The cap matters
-/// late in a lease, and when `extend` has raised `ttl` but the old, shorter lease still applies.
+/// How long to wait for a renewal response before trying the next endpoint. This is normally a
+/// ninth of the TTL. It is capped at an equal share of the time `left` on the lease, so that all
+/// `endpoints` can be tried before the lease expires. The cap matters late in a lease, and when
+/// `extend` has raised `ttl` but the old, shorter lease still applies.
 pub(crate) fn response_limit(ttl: Duration, left: Option<Duration>, endpoints: u32) -> Duration {
     let share = left.map_or(Duration::MAX, |left| left / (endpoints + 1));
     (ttl / 9).min(share).clamp(RESPONSE_LIMIT_MIN, RESPONSE_LIMIT_MAX)
@@ -217,8 +230,8 @@ pub(crate) fn response_limit(ttl: Duration, left: Option<Duration>, endpoints: u
 
 /// An atomic deadline on the lease clock: a time in nanoseconds, [`OVER`] or [`NEVER`].
 ///
-/// The first thread that sees the deadline pass sets it to [`OVER`], which is final. A late renewal therefore cannot revive a
-/// lock that has already been observed as lost.
+/// The first thread that sees the deadline pass sets it to [`OVER`], which is final. A late renewal
+/// therefore cannot revive a lock that has already been observed as lost.
 #[derive(Debug)]
 struct Deadline(AtomicU64);
 
@@ -251,7 +264,8 @@ impl Deadline {
         }
     }
 
-    /// Moves the deadline, or removes it if `at` is `None`. Does nothing and returns `false` if it is already marked as expired.
+    /// Moves the deadline, or removes it if `at` is `None`. Does nothing and returns `false` if it
+    /// is already marked as expired.
     fn set(&self, at: Option<BootTime>) -> bool {
         let moved = |old| (old != OVER).then_some(at.map_or(NEVER, BootTime::nanos));
         self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, moved).is_ok()
@@ -291,13 +305,15 @@ impl LeaseCell {
         ProcessId::current() != self.process
     }
 
-    /// The time until the lease expires or an individual lock's `earlier` deadline passes, whichever comes first.
+    /// The time until the lease expires or an individual lock's `earlier` deadline passes,
+    /// whichever comes first.
     fn remaining_until(&self, earlier: &Deadline) -> Option<Duration> {
         let lease = self.remaining()?;
         Some(earlier.remaining(&self.clock)?.min(lease))
     }
 
-    /// Moves the deadline. Does nothing and returns `false` if the lease is already marked as expired.
+    /// Moves the deadline. Does nothing and returns `false` if the lease is already marked
+    /// as expired.
     pub(crate) fn set(&self, deadline: BootTime) -> bool {
         self.deadline.set(Some(deadline))
     }
@@ -354,8 +370,8 @@ mod tests {
 
     #[test]
     fn the_deadline_counts_from_when_the_acknowledged_renewal_was_queued() {
-        // Each case lists renewals as (number, time queued) and responses as (number, time received, expected result). The TTL is
-        // 10 s, so the margin is 100 ms.
+        // Each case lists renewals as (number, time queued) and responses as (number, time
+        // received, expected result). The TTL is 10 s, so the margin is 100 ms.
         type Case<'a> = (&'a [(u64, u64)], &'a [(u64, u64, RenewalResponse)]);
         let until = |ms| RenewalResponse::Until(at(ms));
         let cases: [Case; 7] = [
@@ -421,13 +437,15 @@ mod tests {
         assert_eq!(limit(9_000, None, 3), ms(1_000));
         assert_eq!(limit(9_000, Some(5_910), 3), ms(1_000));
         assert_eq!(limit(600, None, 3), ms(100));
-        // The remaining lease bounds the timeout late in the lease, and while a longer TTL has not been granted yet.
+        // The remaining lease bounds the timeout late in the lease, and while a longer TTL has not
+        // been granted yet.
         assert_eq!(limit(9_000, Some(1_200), 3), ms(300));
         assert_eq!(limit(3_600_000, Some(1_200), 3), ms(300));
         assert_eq!(limit(9_000, Some(10), 3), ms(100));
         // A silent stream is noticed, however long the TTL.
         assert_eq!(limit(3_600_000, Some(2_000_000), 3), ms(5_000));
-        // Even if every endpoint uses its full timeout, all of them are tried before the lease expires.
+        // Even if every endpoint uses its full timeout, all of them are tried before the
+        // lease expires.
         for (left, endpoints) in [(6_000, 3), (6_000, 9), (2_000, 5)] {
             let mut left = ms(left);
             for _ in 0..endpoints {

@@ -1,13 +1,16 @@
-//! The state machine of one session: its lease, its requests (tickets), and whether it is attached to a stream.
+//! The state machine of one session: its lease, its requests (tickets), and whether it is attached
+//! to a stream.
 //!
-//! An *open* creates the session on the cluster, and a *resume* recovers its state after a failover. Both *attach* the session to
-//! a stream. There is no I/O here: the keeper (the client's background thread) passes in the time and the responses, and sends
-//! the resulting operations.
+//! An *open* creates the session on the cluster, and a *resume* recovers its state after a
+//! failover. Both *attach* the session to a stream. There is no I/O here: the keeper (the client's
+//! background thread) passes in the time and the responses, and sends the resulting operations.
 //!
-//! - When the cluster ends a session or its local deadline passes, its locks are permanently lost. The cluster's clock stops
-//!   during an outage, though, so the cluster may still consider the locks held. The client then resumes the session once more,
-//!   only to close it. See [`ClientSession::left_behind`].
-//! - Only an attached session sends lock operations and renewals. The resume response shows which of them must be resent.
+//! - When the cluster ends a session or its local deadline passes, its locks are permanently lost.
+//!   The cluster's clock stops during an outage, though, so the cluster may still consider the
+//!   locks held. The client then resumes the session once more, only to close it. See
+//!   [`ClientSession::left_behind`].
+//! - Only an attached session sends lock operations and renewals. The resume response shows which
+//!   of them must be resent.
 
 mod end;
 pub(crate) mod hold;
@@ -35,24 +38,27 @@ use crate::session::tickets::{
 use crate::system::environment::LeaseClock;
 use end::HoldLimit;
 
-/// The minimum timeout for a close, and for an open or resume while no lock is held. Allows for slow links and an election.
+/// The minimum timeout for a close, and for an open or resume while no lock is held. Allows for
+/// slow links and an election.
 const ATTACH_LIMIT_MIN: Duration = Duration::from_secs(1);
 
-/// The maximum timeout for a first open, a resume or a close, whatever the TTL: a caller is waiting, and another endpoint may respond.
+/// The maximum timeout for a first open, a resume or a close, whatever the TTL: a caller is
+/// waiting, and another endpoint may respond.
 const ATTACH_LIMIT_MAX: Duration = Duration::from_secs(2);
 
-/// The response timeout shrinks as the lease runs out, but not below this multiple of the usual latency. Otherwise the client
-/// would abandon every server just before it responds. The factor allows for failing over from a nearby leader to a follower,
-/// which can take three times as long.
+/// The response timeout shrinks as the lease runs out, but not below this multiple of the usual
+/// latency. Otherwise the client would abandon every server just before it responds. The factor
+/// allows for failing over from a nearby leader to a follower, which can take three times as long.
 const LATENCY_FACTOR: u32 = 4;
 
-/// The maximum renewal interval while waiting for a lock. A waiter may have died, so its grant lasts only ten seconds unless a
-/// later renewal *confirms* it. The client does not know when the grant happened, so it counts those seconds from its last
-/// renewal before the grant. Frequent renewals leave most of that time for confirming.
+/// The maximum renewal interval while waiting for a lock. A waiter may have died, so its grant
+/// lasts only ten seconds unless a later renewal *confirms* it. The client does not know when the
+/// grant happened, so it counts those seconds from its last renewal before the grant. Frequent
+/// renewals leave most of that time for confirming.
 const RENEWAL_INTERVAL_WAITING: Duration = Duration::from_secs(3);
 
-/// The maximum renewal interval while a grant is unconfirmed. It is short, because an outage before the confirmation can lose the
-/// lock. It is not zero, so that one renewal can confirm many grants.
+/// The maximum renewal interval while a grant is unconfirmed. It is short, because an outage before
+/// the confirmation can lose the lock. It is not zero, so that one renewal can confirm many grants.
 const RENEWAL_INTERVAL_GRANTED: Duration = Duration::from_millis(500);
 
 /// The session has expired, so its locks are lost.
@@ -72,10 +78,12 @@ enum Stage {
 pub(crate) enum LeaseUse {
     /// All locks with the same [`LeaseTerms`]. The lease is renewed as long as the session is used.
     Shared,
-    /// One lock with `auto_renew(false)`. The lease is renewed only while waiting, once after the grant, and on `extend`.
+    /// One lock with `auto_renew(false)`. The lease is renewed only while waiting, once after the
+    /// grant, and on `extend`.
     Manual,
-    /// No further locks, but the lease is renewed automatically. For one lock with a maximum hold time, until that limit is
-    /// reached. Also for a formerly shared session, after `extend` has raised its TTL.
+    /// No further locks, but the lease is renewed automatically. For one lock with a maximum hold
+    /// time, until that limit is reached. Also for a formerly shared session, after `extend` has
+    /// raised its TTL.
     Private,
 }
 
@@ -91,10 +99,12 @@ pub(crate) struct ClientSession {
     /// The number of known endpoints. Response timeouts divide the remaining lease among them.
     pub endpoints: u32,
     cell: Option<Arc<LeaseCell>>,
-    /// Whether the TTL has changed since the open. If so, every renewal includes it, in case an earlier renewal was lost.
+    /// Whether the TTL has changed since the open. If so, every renewal includes it, in case an
+    /// earlier renewal was lost.
     names_ttl: bool,
     renew_at: Option<Instant>,
-    /// Whether a renewal is needed even without automatic renewal: after the grant, for `extend`, or after a rejection.
+    /// Whether a renewal is needed even without automatic renewal: after the grant, for `extend`,
+    /// or after a rejection.
     owes_renewal: bool,
     /// The pending `extend` calls, each with the number of its renewal once that is queued.
     extends: Vec<(AcquireId, Option<Number>)>,
@@ -107,8 +117,9 @@ pub(crate) struct ClientSession {
     open_timed_out_after: Duration,
     attach_at: Option<Instant>,
     attached_at: Option<Instant>,
-    /// Until when the session may exist on the cluster, and is therefore worth closing. Used only while the client has no lease
-    /// for it: either the open got no response, or the lease has expired locally.
+    /// Until when the session may exist on the cluster, and is therefore worth closing. Used only
+    /// while the client has no lease for it: either the open got no response, or the lease has
+    /// expired locally.
     exists_until: Option<Instant>,
     idle_since: Option<Instant>,
     closing: CloseState,
@@ -202,7 +213,8 @@ impl ClientSession {
         if self.holds_locks() {
             self.response_limit(now).min(ATTACH_LIMIT_MAX)
         } else if self.id.is_none() {
-            // Each open needs its own commit, so on slow disks a retry succeeds only with more time.
+            // Each open needs its own commit, so on slow disks a retry succeeds only with
+            // more time.
             self.unhurried_limit(now).max(2 * self.open_timed_out_after).min(RESPONSE_LIMIT_MAX)
         } else {
             self.unhurried_limit(now)
@@ -213,14 +225,16 @@ impl ClientSession {
         self.response_limit(now).clamp(ATTACH_LIMIT_MIN, ATTACH_LIMIT_MAX)
     }
 
-    /// The delay before retrying a rejected operation: what the server requested, capped at a quarter of the remaining lease.
+    /// The delay before retrying a rejected operation: what the server requested, capped at a
+    /// quarter of the remaining lease.
     fn pause(&self, now: Now, error: &OpError) -> Duration {
         let pause = error.retry_after.unwrap_or(RETRY_PAUSE);
         self.remaining(now).map_or(pause, |left| pause.min((left / 4).max(RETRY_PAUSE)))
     }
 
-    /// Records a transient rejection. "Busy" shows that the leader is reachable, so the failover timeout is reset to at most
-    /// [`BUSY_LIMIT`] after the first such rejection. "No leader" leaves the timeout running.
+    /// Records a transient rejection. "Busy" shows that the leader is reachable, so the failover
+    /// timeout is reset to at most [`BUSY_LIMIT`] after the first such rejection. "No leader"
+    /// leaves the timeout running.
     fn note_rejection(&mut self, now: Now, error: &OpError) {
         self.rejection = Some(error.clone());
         if !error.is_leaderless() {
@@ -230,7 +244,8 @@ impl ClientSession {
         }
     }
 
-    /// Starts the response timeout for an operation that is being sent. Never extends the timeout of earlier operations.
+    /// Starts the response timeout for an operation that is being sent. Never extends the timeout
+    /// of earlier operations.
     fn expect_response(&mut self, now: Now, limit: Duration) {
         let by = now.at + limit;
         self.response_by = Some(self.response_by.map_or(by, |before| before.min(by)));
@@ -245,7 +260,8 @@ impl ClientSession {
 
     // ------------------------------------------------------------------------------------------- attachment
 
-    /// Starts attaching the session to a stream. Returns the open or resume, which must be sent first.
+    /// Starts attaching the session to a stream. Returns the open or resume, which must be
+    /// sent first.
     pub(crate) fn attach(
         &mut self,
         now: Now,
@@ -292,7 +308,8 @@ impl ClientSession {
         }
     }
 
-    /// Records that the stream is about to be abandoned, because this session or another one has timed out.
+    /// Records that the stream is about to be abandoned, because this session or another one has
+    /// timed out.
     pub(crate) fn note_timeout(&mut self, now: Now) {
         if self.id.is_none() && self.has_timed_out(now) {
             self.open_timed_out_after = self.attach_limit(now);
@@ -316,7 +333,8 @@ impl ClientSession {
         self.note_rejection(now, error);
     }
 
-    /// Schedules a resume of a session that the server may have lost track of. Waits briefly if the last attach was just now.
+    /// Schedules a resume of a session that the server may have lost track of. Waits briefly if the
+    /// last attach was just now.
     pub(crate) fn attach_again(&mut self, now: Now) {
         if self.stage == Stage::Attached {
             self.stage = Stage::Detached;
@@ -326,7 +344,8 @@ impl ClientSession {
         }
     }
 
-    /// Whether to send an open or resume now: the session is detached, and any retry delay has elapsed.
+    /// Whether to send an open or resume now: the session is detached, and any retry delay
+    /// has elapsed.
     pub(crate) fn wants_attachment(&self, now: Now) -> bool {
         self.stage == Stage::Detached && self.attach_at.is_none_or(|at| at <= now.at)
     }
@@ -345,7 +364,8 @@ impl ClientSession {
                 self.cell = Some(Arc::new(LeaseCell::new(self.clock.clone(), deadline)));
                 Ok(())
             }
-            // The response is too late or has an unknown renewal number, so there is no valid lease.
+            // The response is too late or has an unknown renewal number, so there is no
+            // valid lease.
             RenewalResponse::Late | RenewalResponse::Known => Err(Over),
         }
     }
@@ -358,7 +378,8 @@ impl ClientSession {
         more: bool,
         effects: &mut Effects,
     ) -> Result<(), Over> {
-        // A session without an ID has sent an open rather than a resume, so it ignores this response.
+        // A session without an ID has sent an open rather than a resume, so it ignores
+        // this response.
         let (Some(_), Stage::Attaching(whole)) = (self.id, &mut self.stage) else { return Ok(()) };
         whole.held.extend(part.held);
         whole.queued.extend(part.queued);
@@ -387,8 +408,8 @@ impl ClientSession {
             && (self.renew_at.is_some_and(|at| at <= now.at) || self.is_renewal_late(now))
     }
 
-    /// Whether less than half of the TTL remains and no renewal is in flight. Timers stop while the machine is suspended but the
-    /// lease does not, so a renewal can be due before its timer fires.
+    /// Whether less than half of the TTL remains and no renewal is in flight. Timers stop while the
+    /// machine is suspended but the lease does not, so a renewal can be due before its timer fires.
     fn is_renewal_late(&self, now: Now) -> bool {
         let is_low = self.remaining(now).is_some_and(|left| left < self.lease.ttl / 2);
         is_low && !self.lease.has_pending()
@@ -410,8 +431,8 @@ impl ClientSession {
         self.owes_renewal = true;
     }
 
-    /// Renews the lease with the caller's TTL. The TTL of an automatically renewed lease can only be increased. Returns whether
-    /// the TTL has changed.
+    /// Renews the lease with the caller's TTL. The TTL of an automatically renewed lease can only
+    /// be increased. Returns whether the TTL has changed.
     pub(crate) fn extend(&mut self, now: Now, request: AcquireId, ttl: Duration) -> bool {
         let ttl = if self.kind != LeaseUse::Manual { ttl.max(self.lease.ttl) } else { ttl };
         let has_changed = std::mem::replace(&mut self.lease.ttl, ttl) != ttl;
@@ -429,7 +450,8 @@ impl ClientSession {
         std::mem::take(&mut self.extends).into_iter().map(|(request, _)| request).collect()
     }
 
-    /// Records that renewal `number` is being queued, and schedules the next after `pause`. Returns the TTL to send, if any.
+    /// Records that renewal `number` is being queued, and schedules the next after `pause`. Returns
+    /// the TTL to send, if any.
     pub(crate) fn renew(&mut self, now: Now, number: Number, pause: Duration) -> Option<Duration> {
         if let (Some(deadline), Some(cell)) = (self.lease.queue(number, now.boot), &self.cell) {
             cell.set(deadline);
@@ -453,7 +475,8 @@ impl ClientSession {
         at_most.min(self.lease.ttl / 3)
     }
 
-    /// Handles the response that the cluster has applied all renewals up to `number`. It may arrive on any stream.
+    /// Handles the response that the cluster has applied all renewals up to `number`. It may arrive
+    /// on any stream.
     pub(crate) fn renewed(
         &mut self,
         now: Now,
@@ -465,7 +488,8 @@ impl ClientSession {
             RenewalResponse::Known => return Ok(()),
             RenewalResponse::Until(deadline) => {
                 let cell = self.cell.as_ref().expect("a session that renews was opened");
-                // If a guard has already seen the old deadline pass, the lock stays lost despite this response.
+                // If a guard has already seen the old deadline pass, the lock stays lost despite
+                // this response.
                 if !cell.set(deadline) {
                     return Err(Over);
                 }
@@ -492,14 +516,16 @@ impl ClientSession {
         Ok(())
     }
 
-    /// Limits a revoked lock to the current lease, as the cluster does. A revocation arrives before the response to any later
-    /// renewal, so the current lease includes no time gained after it. If the lock is held, returns its request and expiry time.
+    /// Limits a revoked lock to the current lease, as the cluster does. A revocation arrives before
+    /// the response to any later renewal, so the current lease includes no time gained after it. If
+    /// the lock is held, returns its request and expiry time.
     pub(crate) fn revoked(&mut self, ticket: Ticket) -> Option<(AcquireId, BootTime)> {
         let (held_until, free_at) = (self.lease.deadline()?, self.lease.free_at()?);
         self.tickets.revoke(ticket, LockEnd { held_until, free_at })
     }
 
-    /// Handles a rejected renewal. If a new TTL is not allowed, restores the last accepted TTL and returns the calls to fail.
+    /// Handles a rejected renewal. If a new TTL is not allowed, restores the last accepted TTL and
+    /// returns the calls to fail.
     pub(crate) fn renew_later(&mut self, now: Now, error: &OpError) -> Vec<AcquireId> {
         if self.is_closing() {
             self.close_later(now, error);
@@ -524,7 +550,8 @@ impl ClientSession {
         }
     }
 
-    /// Whether the local deadline has passed. If so, marks the lease as expired, so that no later response can extend it.
+    /// Whether the local deadline has passed. If so, marks the lease as expired, so that no later
+    /// response can extend it.
     pub(crate) fn is_over(&self) -> bool {
         self.cell.as_ref().is_some_and(|cell| cell.remaining().is_none())
     }
@@ -568,15 +595,17 @@ impl ClientSession {
             } else if ticket == Ticket::NONE {
                 self.close_later(now, error);
             } else if error.is_busy() {
-                // The leader may be overloaded, or partitioned with a full queue. Renew soon to find out. An overloaded leader
-                // still commits renewals. A partitioned leader cannot, so the renewal times out and the client fails over.
+                // The leader may be overloaded, or partitioned with a full queue. Renew soon to
+                // find out. An overloaded leader still commits renewals. A partitioned leader
+                // cannot, so the renewal times out and the client fails over.
                 self.renew_at = self.renew_at.map(|at| at.min(now.at + BUSY_LIMIT));
             }
         }
         let held = self.tickets.held();
         self.tickets.outcome(ticket, outcome, now, &self.lease, effects);
-        // Without automatic renewal, renew once now, so that the lock starts with its full TTL. A lock with a maximum hold time
-        // may stop renewing soon, so if it was granted after waiting, confirm the grant immediately.
+        // Without automatic renewal, renew once now, so that the lock starts with its full TTL. A
+        // lock with a maximum hold time may stop renewing soon, so if it was granted after waiting,
+        // confirm the grant immediately.
         let confirms = self.kind == LeaseUse::Private && self.tickets.is_unconfirmed();
         if (self.kind == LeaseUse::Manual || confirms) && self.tickets.held() > held {
             self.renew_now(now);
@@ -585,7 +614,8 @@ impl ClientSession {
         self.renew_at = self.renew_at.map(|at| at.min(renew_by));
     }
 
-    /// Whether a request's response is overdue on a working stream. The request may have been lost on its way to the leader.
+    /// Whether a request's response is overdue on a working stream. The request may have been lost
+    /// on its way to the leader.
     pub(crate) fn is_missing_response(&self, now: Now) -> bool {
         self.is_attached()
             && (!self.is_closing() || self.must_stay_open())
@@ -597,7 +627,8 @@ impl ClientSession {
         let (Stage::Attached, Some(session)) = (&self.stage, self.id) else { return };
         match self.closing {
             CloseState::No => self.tickets.take_ops(session, now.at, ops),
-            // Postpone the close. It would free a lock that is still being marked done, or a lost lock that may still be in use.
+            // Postpone the close. It would free a lock that is still being marked done, or a lost
+            // lock that may still be in use.
             CloseState::Wanted if self.must_stay_open() => {
                 self.tickets.take_ops(session, now.at, ops)
             }
@@ -625,7 +656,8 @@ impl ClientSession {
             self.tickets
                 .wakes_at()
                 .filter(|_| is_attached && (!is_closing || self.must_stay_open())),
-            // A detached session cannot renew, so this timer fires only once, to mark the lease as at risk.
+            // A detached session cannot renew, so this timer fires only once, to mark the lease as
+            // at risk.
             self.renew_at
                 .filter(|&at| if is_attached { !is_closing } else { at > now.at })
                 .filter(|_| self.is_renewed()),

@@ -1,7 +1,9 @@
-//! Tests of the session's state machine, without streams or timers. An *open* creates a session on the cluster, and a *resume*
-//! recovers its state after a failover. Both *attach* the session to a stream.
+//! Tests of the session's state machine, without streams or timers. An *open* creates a session on
+//! the cluster, and a *resume* recovers its state after a failover. Both *attach* the session to
+//! a stream.
 //!
-//! Most tests use a TTL of 9 s. The client subtracts a safety margin of 1%, so that lease expires locally after 8,910 ms.
+//! Most tests use a TTL of 9 s. The client subtracts a safety margin of 1%, so that lease expires
+//! locally after 8,910 ms.
 
 use std::sync::Mutex;
 
@@ -180,8 +182,9 @@ fn a_renewal_cannot_revive_a_lease_that_a_guard_saw_expire() {
 
 #[test]
 fn a_resume_triggers_a_renewal_if_the_last_renewal_was_not_applied() {
-    // The open has number 1, and the renewal, which gets no response, has number 2. Each case is (the last applied number
-    // according to the resume response, whether a renewal is due immediately).
+    // The open has number 1, and the renewal, which gets no response, has number 2. Each case is
+    // (the last applied number according to the resume response, whether a renewal is due
+    // immediately).
     for (named, is_due) in [(1, true), (2, false)] {
         let mut rig = Rig::holding(LeaseUse::Shared, 9);
         rig.pass(3_000);
@@ -403,8 +406,9 @@ fn a_stale_idle_timer_does_not_cause_a_busy_loop() {
     rig.session.tickets.abandon(AcquireId(1));
     rig.session.outcome(rig.now(), Ticket(1), TicketResponse::Finished, &mut Vec::new());
     assert!(!rig.session.is_unused(rig.now()));
-    // The check above started the idle timer. Now a resume reports the lock as still held, so the session must release it again
-    // and is no longer idle. The timer must be cleared, or it would keep firing after one TTL.
+    // The check above started the idle timer. Now a resume reports the lock as still held, so the
+    // session must release it again and is no longer idle. The timer must be cleared, or it would
+    // keep firing after one TTL.
     rig.session.detach();
     rig.attach();
     rig.resumed(1).unwrap();
@@ -499,8 +503,9 @@ fn a_waiter_renews_every_three_seconds_despite_a_long_ttl() {
     assert!(!rig.session.wants_renewal(rig.now()), "the session is no longer waiting");
 }
 
-/// A grant to a waiter is provisional until a later renewal confirms that the waiter is alive. The response to an earlier renewal
-/// proves nothing, but can arrive just after the grant, in the same message.
+/// A grant to a waiter is provisional until a later renewal confirms that the waiter is alive. The
+/// response to an earlier renewal proves nothing, but can arrive just after the grant, in the
+/// same message.
 #[test]
 fn a_grant_to_a_waiter_is_not_confirmed_by_an_earlier_renewal() {
     for kind in [LeaseUse::Manual, LeaseUse::Shared] {

@@ -1,6 +1,8 @@
-//! Tracks a session's requests, each numbered by a *ticket*: which operation to send next, and what each response means.
+//! Tracks a session's requests, each numbered by a *ticket*: which operation to send next, and what
+//! each response means.
 //!
-//! In this example, another client holds `b`, and the connection fails before the response for `c` arrives:
+//! In this example, another client holds `b`, and the connection fails before the response for
+//! `c` arrives:
 //!
 //! ```text
 //! caller            request                          response
@@ -12,14 +14,19 @@
 //! drops guard a     release 1, token 7     acked 4   finished 1
 //! ```
 //!
-//! A *resume* attaches the session to a stream and returns its state. Here the response omits ticket 3, so the cluster never
-//! received it, and the client resends it. A grant that the client first learns of in a resume is also confirmed by resending.
+//! A *resume* attaches the session to a stream and returns its state. Here the response omits
+//! ticket 3, so the cluster never received it, and the client resends it. A grant that the client
+//! first learns of in a resume is also confirmed by resending.
 //!
-//! There is no I/O here: `session.rs` tracks the stream, passes in times and responses, and gets back operations and effects.
+//! There is no I/O here: `session.rs` tracks the stream, passes in times and responses, and gets
+//! back operations and effects.
 //!
-//! - `acked` is the lowest ticket that has had no response, not even "queued". The cluster may forget finished tickets below it.
-//! - A request keeps its ticket and arguments across retries, so a retry gets the outcome of the original request.
-//! - A request that the caller has abandoned is canceled or released, with retries until the cluster responds.
+//! - `acked` is the lowest ticket that has had no response, not even "queued". The cluster may
+//!   forget finished tickets below it.
+//! - A request keeps its ticket and arguments across retries, so a retry gets the outcome of the
+//!   original request.
+//! - A request that the caller has abandoned is canceled or released, with retries until the
+//!   cluster responds.
 
 mod effect;
 mod expiry;
@@ -52,7 +59,8 @@ use unacked::UnackedTickets;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct AcquireId(pub u64);
 
-/// How far the newest ticket may be ahead of `acked`. The cluster rejects tickets beyond this window.
+/// How far the newest ticket may be ahead of `acked`. The cluster rejects tickets beyond
+/// this window.
 pub(crate) const WINDOW: u64 = 65_536;
 
 /// The delay before retrying a rejected operation, unless the response specifies a delay.
@@ -61,26 +69,32 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause doubles each time an overloaded leader rejects the same acquire, up to 800 ms.
 const BUSY_DOUBLINGS_MAX: u32 = 3;
 
-/// How long to wait for an operation's response before resuming the session. A response normally takes just one commit. The
-/// default connect timeout of five seconds then still leaves time for the resume, and for trying one more server.
+/// How long to wait for an operation's response before resuming the session. A response normally
+/// takes just one commit. The default connect timeout of five seconds then still leaves time for
+/// the resume, and for trying one more server.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 
-/// The response timeout grows with each retry, up to this factor, so that retries do not overload a slow cluster.
+/// The response timeout grows with each retry, up to this factor, so that retries do not overload a
+/// slow cluster.
 const RESPONSE_LIMIT_GROWTH: u32 = 4;
 
-/// How long an operation may keep getting transient errors before the client resumes the session, and fails over if that fails.
+/// How long an operation may keep getting transient errors before the client resumes the session,
+/// and fails over if that fails.
 ///
-/// If an acquire gets "busy", the client renews within this time instead, because resumes would delay renewals during an
-/// overload. An overloaded leader still commits the renewal. A partitioned leader cannot, and then the client fails over.
+/// If an acquire gets "busy", the client renews within this time instead, because resumes would
+/// delay renewals during an overload. An overloaded leader still commits the renewal. A partitioned
+/// leader cannot, and then the client fails over.
 pub(crate) const BUSY_LIMIT: Duration = Duration::from_secs(5);
 
-/// The most duplicate responses to expect for a ticket. If one never arrives, every later metadata update of that hold takes an
-/// extra commit. Exceeding the limit would take four resumes on a leader that commits nothing in between.
+/// The most duplicate responses to expect for a ticket. If one never arrives, every later metadata
+/// update of that hold takes an extra commit. Exceeding the limit would take four resumes on a
+/// leader that commits nothing in between.
 const DUPLICATES_MAX: u8 = 3;
 
 #[derive(Debug, Default)]
 struct PendingTicket {
-    /// `request` and `lock` are `None` if the cluster reported this ticket but no local caller owns it.
+    /// `request` and `lock` are `None` if the cluster reported this ticket but no local caller
+    /// owns it.
     request: Option<AcquireId>,
     phase: Phase,
     lock: Option<Arc<LockArguments>>,
@@ -90,8 +104,8 @@ struct PendingTicket {
     unacked_sends: u32,
     /// When the caller made the request.
     asked: Option<BootTime>,
-    /// A grant to a waiter expires early unless a later renewal confirms it. Holds the last renewal before the grant, and that
-    /// expiry.
+    /// A grant to a waiter expires early unless a later renewal confirms it. Holds the last renewal
+    /// before the grant, and that expiry.
     unconfirmed: Option<(Number, LockEnd)>,
     /// The response deadline, which is also counted in `awaited`.
     response_by: Option<Instant>,
@@ -99,24 +113,27 @@ struct PendingTicket {
     rejected_since: Option<Instant>,
     /// The latest rate limit error since the last resume.
     rate_limited: Option<Box<OpError>>,
-    /// Whether the lock was granted before the current resume was sent. Only then must the resume response list it.
+    /// Whether the lock was granted before the current resume was sent. Only then must the resume
+    /// response list it.
     settled: bool,
     /// Set if the release also marks the lock done: how long that mark blocks new grants.
     keep: Option<Duration>,
     /// A metadata update that the cluster has not confirmed yet.
     update: Option<MetadataUpdate>,
-    /// A newer update, held back until `update` is confirmed, because a response does not identify the update that it confirms.
+    /// A newer update, held back until `update` is confirmed, because a response does not identify
+    /// the update that it confirms.
     next_update: Option<MetadataUpdate>,
-    /// How many duplicate responses may still arrive. An operation that was in flight at a resume is resent, and the cluster may
-    /// respond to both copies.
+    /// How many duplicate responses may still arrive. An operation that was in flight at a resume
+    /// is resent, and the cluster may respond to both copies.
     duplicates: u8,
     /// How many more responses must be ignored before one is certain to confirm `update`.
     ambiguous: u8,
 }
 
 impl PendingTicket {
-    /// The result of a release whose lock is gone for an unknown reason. If the lock was revoked first, no done mark was set. So
-    /// a release with `keep` reports a loss, and [`LockGuard::finish`](crate::LockGuard::finish) reads the lock to find out.
+    /// The result of a release whose lock is gone for an unknown reason. If the lock was revoked
+    /// first, no done mark was set. So a release with `keep` reports a loss, and
+    /// [`LockGuard::finish`](crate::LockGuard::finish) reads the lock to find out.
     fn unknown_release_effect(&self) -> Effect {
         if self.keep.is_some() { Effect::Lost(LostReason::NotHolder) } else { Effect::Done }
     }
@@ -141,7 +158,8 @@ pub(crate) struct Tickets {
     /// Tickets whose operation must be sent again, and when.
     later: BTreeSet<(Instant, Ticket)>,
     rate_limited: RateLimitedTickets,
-    /// The number of responses due at each deadline. Operations sent together share a deadline, so there are few entries.
+    /// The number of responses due at each deadline. Operations sent together share a deadline, so
+    /// there are few entries.
     awaited: BTreeMap<Instant, usize>,
     unacked: UnackedTickets,
     /// Locks that were granted after waiting and not yet confirmed by a renewal, ordered by expiry.
@@ -170,7 +188,8 @@ impl Tickets {
         self.held == self.entries.len() && !self.is_unconfirmed()
     }
 
-    /// Whether any grant to a waiter is still provisional: the cluster frees the lock unless a later renewal confirms the grant.
+    /// Whether any grant to a waiter is still provisional: the cluster frees the lock unless a
+    /// later renewal confirms the grant.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         !self.unconfirmed.is_empty()
     }
@@ -230,7 +249,8 @@ impl Tickets {
             self.by_request.get(&request).and_then(|ticket| self.entries.get_mut(ticket))
         {
             entry.keep = Some(keep);
-            // The mark carries the metadata, so the release follows the response to the last update.
+            // The mark carries the metadata, so the release follows the response to the
+            // last update.
             if entry.update.is_some() {
                 return;
             }
@@ -335,7 +355,8 @@ impl Tickets {
         }
     }
 
-    /// Prepares for sending a resume, whose response must list every lock that is held at this point.
+    /// Prepares for sending a resume, whose response must list every lock that is held at
+    /// this point.
     pub(crate) fn resuming(&mut self) {
         for entry in self.entries.values_mut() {
             entry.settled = matches!(entry.phase, Phase::Held(_) | Phase::Releasing(_));
@@ -345,7 +366,8 @@ impl Tickets {
             entry.rate_limited = None;
             entry.update.iter_mut().for_each(|update| update.is_sent = false);
         }
-        // Clear all timers. The resume has its own timeout, and its response determines what to resend.
+        // Clear all timers. The resume has its own timeout, and its response determines what
+        // to resend.
         self.later.clear();
         self.rate_limited = RateLimitedTickets::default();
         self.awaited.clear();
@@ -388,10 +410,12 @@ impl Tickets {
                 self.later.insert((now.at + error.retry_after.unwrap_or(RETRY_PAUSE), ticket));
                 return self.await_response(ticket, Some(since + BUSY_LIMIT));
             }
-            // The session is not attached to this stream. `session.rs` resumes it, which resends the operation.
+            // The session is not attached to this stream. `session.rs` resumes it, which resends
+            // the operation.
             (_, TicketResponse::Error(error)) if error.is_not_attached() => return,
 
-            // The request was rate-limited and the caller is willing to wait, so retry after the requested delay.
+            // The request was rate-limited and the caller is willing to wait, so retry after the
+            // requested delay.
             (Phase::Asking | Phase::Queued, TicketResponse::Error(error))
                 if error.retry_after.is_some() && entry.wait != Some(Duration::ZERO) =>
             {
@@ -400,7 +424,8 @@ impl Tickets {
                 self.rate_limited.push(ticket, now.at, pause);
                 return self.await_response(ticket, None);
             }
-            // An earlier attempt may have succeeded. Cancel it, or the session would keep renewing a lock that has no guard.
+            // An earlier attempt may have succeeded. Cancel it, or the session would keep renewing
+            // a lock that has no guard.
             (phase @ (Phase::Asking | Phase::Queued), TicketResponse::Error(error))
                 if entry.sent > 1 || phase == Phase::Queued =>
             {
@@ -409,8 +434,9 @@ impl Tickets {
             }
             (Phase::Asking | Phase::Queued, outcome) => match outcome {
                 TicketResponse::Granted(token) => return self.granted(ticket, token, effects),
-                // A lock delay keeps a lost lock from others for a while, by lengthening the lease on the cluster. A provisional
-                // grant has its own deadline, without that delay. So retry the acquire to get a grant for the full lease.
+                // A lock delay keeps a lost lock from others for a while, by lengthening the lease
+                // on the cluster. A provisional grant has its own deadline, without that delay. So
+                // retry the acquire to get a grant for the full lease.
                 TicketResponse::GrantedUnconfirmed(_) if !lease.lock_delay.is_zero() => {
                     return self.enter(ticket, Phase::Asking);
                 }
@@ -440,8 +466,9 @@ impl Tickets {
                 entry.duplicates = entry.duplicates.saturating_sub(1);
                 return self.await_response(ticket, None);
             }
-            // This may be a duplicate response. If it is not, no further response is due, so resend the update. An error
-            // does not count, because it can overtake a duplicate that is still committing.
+            // This may be a duplicate response. If it is not, no further response is due, so resend
+            // the update. An error does not count, because it can overtake a duplicate that is
+            // still committing.
             (Phase::Held(_), TicketResponse::Granted(_)) if entry.ambiguous > 0 => {
                 entry.ambiguous -= 1;
                 self.unsent.insert(ticket);
@@ -465,14 +492,16 @@ impl Tickets {
                 return self.await_response(ticket, None);
             }
 
-            // This response belongs to the acquire. The cancellation undoes the acquire, and gets its own response later.
+            // This response belongs to the acquire. The cancellation undoes the acquire, and gets
+            // its own response later.
             (
                 Phase::Canceling,
                 TicketResponse::Granted(_)
                 | TicketResponse::GrantedUnconfirmed(_)
                 | TicketResponse::Queued { .. },
             ) => return,
-            // The error may belong to the acquire rather than the cancellation, so send the cancellation once more.
+            // The error may belong to the acquire rather than the cancellation, so send the
+            // cancellation once more.
             (Phase::Canceling, TicketResponse::Error(_)) if entry.unacked_sends < 2 => {
                 self.unsent.insert(ticket);
                 return;
@@ -490,7 +519,8 @@ impl Tickets {
             }
             (Phase::Releasing(_), TicketResponse::Finished) => Effect::Done,
             (Phase::Releasing(_), TicketResponse::Forgotten) => entry.unknown_release_effect(),
-            // The lock cannot be marked done. Report the error to the caller, and release the lock without a mark.
+            // The lock cannot be marked done. Report the error to the caller, and release the lock
+            // without a mark.
             (Phase::Releasing(token), TicketResponse::Error(error))
                 if entry.keep.take().is_some() =>
             {
@@ -510,8 +540,8 @@ impl Tickets {
         self.end(ticket, effect, effects);
     }
 
-    /// Reconciles the tickets with a complete resume response. Releases locks and cancels waiters that have no local caller, and
-    /// resends the requests that the cluster has not seen.
+    /// Reconciles the tickets with a complete resume response. Releases locks and cancels waiters
+    /// that have no local caller, and resends the requests that the cluster has not seen.
     pub(crate) fn resumed(&mut self, response: &Resumed, effects: &mut Effects) {
         let held: BTreeMap<Ticket, FencingToken> = response.held.iter().copied().collect();
         let queued: BTreeMap<Ticket, u32> = response.queued.iter().copied().collect();
@@ -525,13 +555,14 @@ impl Tickets {
             let entry = &self.entries[&ticket];
             let (is_held, position) = (held.contains_key(&ticket), queued.get(&ticket));
             match (entry.phase, position) {
-                // The grant may be provisional, with a deadline that this client does not know. Retrying the acquire confirms the
-                // grant, or reveals that it has expired.
+                // The grant may be provisional, with a deadline that this client does not know.
+                // Retrying the acquire confirms the grant, or reveals that it has expired.
                 (Phase::Asking | Phase::Queued, _) if is_held => self.enter(ticket, Phase::Asking),
                 (Phase::Asking | Phase::Queued, Some(&position)) => {
                     self.queued(ticket, position, effects)
                 }
-                // The cluster had queued this request, so its absence from the response means that it has completed.
+                // The cluster had queued this request, so its absence from the response means that
+                // it has completed.
                 (Phase::Queued, None) => self.end(ticket, Effect::Over, effects),
                 (Phase::Asking, None) if is_over(ticket) => self.end(ticket, Effect::Over, effects),
 
@@ -631,7 +662,8 @@ impl Tickets {
 
     fn remove(&mut self, ticket: Ticket) -> Option<AcquireId> {
         self.on_response(ticket);
-        // Switching to `Asking`, which has no counter, removes the ticket from the `held` and `queued` counts.
+        // Switching to `Asking`, which has no counter, removes the ticket from the `held` and
+        // `queued` counts.
         self.set_phase(ticket, Phase::Asking);
         self.unsent.remove(&ticket);
         let request = self.entries.remove(&ticket)?.request?;

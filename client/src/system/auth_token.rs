@@ -1,4 +1,5 @@
-//! The auth token that a client sends to the servers, and the `authorization` header that carries it.
+//! The auth token that a client sends to the servers, and the `authorization` header that
+//! carries it.
 
 use std::fmt;
 use std::io;
@@ -6,8 +7,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The size limit for an auth token. It leaves room for the other headers, because servers reject a request with more than 16
-/// KiB of headers. A Microsoft Entra ID token that lists the maximum of 200 groups is about 13 KiB.
+/// The size limit for an auth token. It leaves room for the other headers, because servers reject a
+/// request with more than 16 KiB of headers. A Microsoft Entra ID token that lists the maximum of
+/// 200 groups is about 13 KiB.
 pub const TOKEN_BYTES_MAX: usize = 15 * 1024;
 
 /// An auth token, and whether the client's connections are encrypted. Not part of the stable API.
@@ -32,12 +34,12 @@ impl AuthToken {
         AuthToken { source, has_tls }
     }
 
-    /// Returns the `authorization` header value for a connection to `address`. Rereads the file on every call, so that the auth
-    /// token can be rotated.
+    /// Returns the `authorization` header value for a connection to `address`. Rereads the file on
+    /// every call, so that the auth token can be rotated.
     ///
     /// # Errors
-    /// Fails if the file cannot be read. Fails with `InvalidData` if the auth token is too long, or if it would be sent to a
-    /// remote host without TLS.
+    /// Fails if the file cannot be read. Fails with `InvalidData` if the auth token is too long, or
+    /// if it would be sent to a remote host without TLS.
     pub async fn header(&self, address: &str) -> io::Result<String> {
         if !self.has_tls && !is_this_machine(address) {
             let text = "cannot send the auth token to a remote server without TLS";

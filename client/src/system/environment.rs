@@ -1,11 +1,14 @@
-//! The SDK's dependencies on the operating system: the lease clock, an executor, DNS, connections and randomness.
+//! The SDK's dependencies on the operating system: the lease clock, an executor, DNS, connections
+//! and randomness.
 //!
-//! A client measures leases, runs its background task, resolves names, connects to servers and draws random numbers only through
-//! this module. Production uses [`ClientEnvironment::production`]. A simulation passes its own environment, so that the same seed
-//! gives the same run. Not part of the stable API.
+//! A client measures leases, runs its background task, resolves names, connects to servers and
+//! draws random numbers only through this module. Production uses
+//! [`ClientEnvironment::production`]. A simulation passes its own environment, so that the same
+//! seed gives the same run. Not part of the stable API.
 //!
-//! The environment does not control the helper threads in `blocking.rs`, `events/queue.rs` and `sigterm.rs`, or the listening
-//! sockets in `listen.rs`. The threads in `log.rs` and `watchdog.rs` run only with [`Executor::OwnThread`].
+//! The environment does not control the helper threads in `blocking.rs`, `events/queue.rs` and
+//! `sigterm.rs`, or the listening sockets in `listen.rs`. The threads in `log.rs` and `watchdog.rs`
+//! run only with [`Executor::OwnThread`].
 
 use std::fmt;
 use std::future::Future;
@@ -21,7 +24,8 @@ use tokio::net::TcpStream;
 use crate::system::auth_token::AuthToken;
 use crate::system::steady::{ClockChoice, SteadyClock};
 
-/// The clock that every lease check reads. It never undercounts elapsed time, and includes time spent suspended.
+/// The clock that every lease check reads. It never undercounts elapsed time, and includes time
+/// spent suspended.
 pub type LeaseClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// An endpoint to connect to.
@@ -54,9 +58,11 @@ pub type Resolve = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<Strin
 /// Where the keeper, the background task that renews leases, runs.
 #[derive(Clone)]
 pub enum Executor {
-    /// A dedicated thread and runtime, so that a blocked application cannot delay renewals or releases.
+    /// A dedicated thread and runtime, so that a blocked application cannot delay renewals
+    /// or releases.
     OwnThread,
-    /// A function that receives the keeper's future and must run it on a tokio runtime. For simulations.
+    /// A function that receives the keeper's future and must run it on a tokio runtime. For
+    /// simulations.
     Given(Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>),
 }
 
@@ -73,12 +79,14 @@ pub struct ClientEnvironment {
     pub dial: Dial,
     /// The auth token that the client sends on its connections.
     pub auth_token: Option<AuthToken>,
-    /// Seeds every random choice, including session secrets. If `None`, the system's random source is used.
+    /// Seeds every random choice, including session secrets. If `None`, the system's random source
+    /// is used.
     pub seed: Option<u64>,
 }
 
 impl ClientEnvironment {
-    /// The system's clocks, DNS and randomness, a thread for the keeper, and TCP with `TCP_NODELAY`.
+    /// The system's clocks, DNS and randomness, a thread for the keeper, and TCP with
+    /// `TCP_NODELAY`.
     pub fn production() -> ClientEnvironment {
         let clock = SteadyClock::new(ClockChoice::AtLeast);
         ClientEnvironment {
@@ -100,26 +108,29 @@ impl fmt::Debug for ClientEnvironment {
     }
 }
 
-/// How long a connection attempt runs before the next endpoint is tried in parallel. This is the Connection Attempt Delay of RFC
-/// 8305, section 8, which exceeds nearly all round-trip times.
+/// How long a connection attempt runs before the next endpoint is tried in parallel. This is the
+/// Connection Attempt Delay of RFC 8305, section 8, which exceeds nearly all round-trip times.
 pub const HEAD_START: Duration = Duration::from_millis(250);
 
-/// If a request gets no response for this long, the client sends a health check. If the check takes this long too, the client
-/// also tries other servers. Exceeds the round-trip time between any two regions.
+/// If a request gets no response for this long, the client sends a health check. If the check takes
+/// this long too, the client also tries other servers. Exceeds the round-trip time between any
+/// two regions.
 pub const PROBE_DELAY: Duration = Duration::from_millis(500);
 
-/// Time limit for a DNS lookup. It is generous, because a resolver with default settings spends 5 s on each name server that is
-/// down, and does so again for each search domain.
+/// Time limit for a DNS lookup. It is generous, because a resolver with default settings spends 5 s
+/// on each name server that is down, and does so again for each search domain.
 pub const LOOKUP_LIMIT: Duration = Duration::from_secs(30);
 
-/// How long a connection attempt runs before the same address is dialed again in parallel. A load balancer may have routed the
-/// first attempt to a frozen server, and may route the second to a healthy one.
+/// How long a connection attempt runs before the same address is dialed again in parallel. A load
+/// balancer may have routed the first attempt to a frozen server, and may route the second to a
+/// healthy one.
 pub const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Time limit for TCP, TLS and the start of HTTP/2 together. Allows for two lost packets.
 pub const DIAL_LIMIT: Duration = Duration::from_secs(5);
 
-/// How many addresses of one name are tried. A cluster has at most nine voters, each with an IPv4 and an IPv6 address.
+/// How many addresses of one name are tried. A cluster has at most nine voters, each with an IPv4
+/// and an IPv6 address.
 const ADDRESSES_MAX: usize = 18;
 
 /// Any byte stream.
@@ -129,11 +140,12 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 /// A connection, over TCP or any other transport.
 pub type Connection = Box<dyn ByteStream>;
 
-/// Whether the unresponsive address `silent` counts as a server that is down. `responsive` lists the addresses of the same DNS
-/// name that did respond.
+/// Whether the unresponsive address `silent` counts as a server that is down. `responsive` lists
+/// the addresses of the same DNS name that did respond.
 ///
-/// A name such as `localhost` has an IPv4 and an IPv6 address, and a healthy server may listen on only one of them. So a silent
-/// IPv6 address does not count if only IPv4 addresses responded, and vice versa.
+/// A name such as `localhost` has an IPv4 and an IPv6 address, and a healthy server may listen on
+/// only one of them. So a silent IPv6 address does not count if only IPv4 addresses responded, and
+/// vice versa.
 pub fn is_missed<'a>(silent: &str, mut responsive: impl Iterator<Item = &'a str>) -> bool {
     let is_v6 = |address: &str| address.contains('[');
     responsive.next().is_none_or(|first| {
@@ -141,13 +153,14 @@ pub fn is_missed<'a>(silent: &str, mut responsive: impl Iterator<Item = &'a str>
     })
 }
 
-/// Resolves `host:port`, returning the addresses in the system's order of preference. The host may be an IPv6 address with an
-/// interface name, such as `[fe80::1%eth0]:50051`.
+/// Resolves `host:port`, returning the addresses in the system's order of preference. The host may
+/// be an IPv6 address with an interface name, such as `[fe80::1%eth0]:50051`.
 pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
-    // The standard library parses `%2` but not `%eth0`. The system resolver accepts `%eth0`, but only without the brackets.
+    // The standard library parses `%2` but not `%eth0`. The system resolver accepts `%eth0`, but
+    // only without the brackets.
     let bracketed = address.strip_prefix('[').and_then(|rest| rest.rsplit_once("]:"));
     if let Some((host, port)) = bracketed
         && host.contains('%')
@@ -201,8 +214,8 @@ impl Random {
         Ok(Random { choices: fastrand::Rng::with_seed(first), seeded: seed.is_some() })
     }
 
-    /// Generates a session secret. Unless seeded, this uses the system's secure random source, because anyone who guesses the
-    /// secret can take over the session's locks.
+    /// Generates a session secret. Unless seeded, this uses the system's secure random source,
+    /// because anyone who guesses the secret can take over the session's locks.
     pub(crate) fn secret(&mut self) -> [u8; 16] {
         if self.seeded {
             return self.choices.u128(..).to_le_bytes();
@@ -233,8 +246,9 @@ pub(crate) fn start(
     match executor {
         Executor::Given(run) => run(Box::pin(keeper)),
         Executor::OwnThread => {
-            // Build the runtime on the new thread. A runtime built on the caller's thread would be dropped there if the spawn
-            // failed, and tokio panics when a runtime is dropped in async code.
+            // Build the runtime on the new thread. A runtime built on the caller's thread would be
+            // dropped there if the spawn failed, and tokio panics when a runtime is dropped in
+            // async code.
             let (started, is_started) = std::sync::mpsc::sync_channel(1);
             std::thread::Builder::new().name("raftlock-keeper".into()).spawn(move || {
                 let runtime =

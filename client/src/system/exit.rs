@@ -1,9 +1,11 @@
-//! Delays process exit until pending releases are confirmed, both when `main` returns and on SIGTERM.
+//! Delays process exit until pending releases are confirmed, both when `main` returns and
+//! on SIGTERM.
 //!
-//! Releases are sent by each client's background thread, the *keeper*. That thread dies with the process, so an `atexit` handler
-//! waits until the cluster has confirmed every release. The handler runs when `main` returns and in `std::process::exit`. It does
-//! not run after a fatal signal or an abort, in which case the locks are freed when their leases expire.
-//! [`crate::stop_on_sigterm`] enables a graceful exit on SIGTERM.
+//! Releases are sent by each client's background thread, the *keeper*. That thread dies with the
+//! process, so an `atexit` handler waits until the cluster has confirmed every release. The handler
+//! runs when `main` returns and in `std::process::exit`. It does not run after a fatal signal or an
+//! abort, in which case the locks are freed when their leases expire. [`crate::stop_on_sigterm`]
+//! enables a graceful exit on SIGTERM.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, TryLockError, Weak};
@@ -14,7 +16,8 @@ use tokio::sync::Notify;
 use crate::system::log::Log;
 use crate::system::process::ProcessId;
 
-/// The longest wait for pending releases. A reachable cluster responds within milliseconds, so waiting longer does not help.
+/// The longest wait for pending releases. A reachable cluster responds within milliseconds, so
+/// waiting longer does not help.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);
 
 /// How often the exiting thread polls the keepers.
@@ -28,7 +31,8 @@ type Keepers = Vec<(ProcessId, Weak<ExitSignal>)>;
 /// The stages that an exiting process waits for, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum EndStage {
-    /// No guard holds a lock anymore, and every request to mark a lock done has been confirmed or has timed out.
+    /// No guard holds a lock anymore, and every request to mark a lock done has been confirmed or
+    /// has timed out.
     Work = 1,
     /// The cluster has confirmed every release, and the log is written.
     Releases = 2,
@@ -50,8 +54,8 @@ impl ExitSignal {
     pub(crate) fn registered(log: Log) -> Arc<ExitSignal> {
         static HANDLER: Once = Once::new();
         HANDLER.call_once(|| {
-            // SAFETY: the handler takes no arguments and is linked into this binary. If registration fails for lack of memory,
-            // the process simply exits without waiting.
+            // SAFETY: the handler takes no arguments and is linked into this binary. If
+            // registration fails for lack of memory, the process simply exits without waiting.
             unsafe { libc::atexit(wait_for_releases) };
         });
         let signal = Arc::new(ExitSignal { log, ..ExitSignal::default() });
@@ -78,7 +82,8 @@ impl ExitSignal {
         self.reported.fetch_max(stage as u8, Ordering::Relaxed);
     }
 
-    /// Whether the keeper has completed `stage`. Notifies the keeper the first time that a stage is requested.
+    /// Whether the keeper has completed `stage`. Notifies the keeper the first time that a stage
+    /// is requested.
     fn has_done(&self, stage: EndStage) -> bool {
         if self.asked.fetch_max(stage as u8, Ordering::Relaxed) < stage as u8 {
             self.requested.notify_one();
@@ -88,8 +93,9 @@ impl ExitSignal {
     }
 }
 
-/// Locks the list of keepers, or returns `None` after [`EXIT_LIMIT`]. The mutex is only ever held briefly, so a timeout means
-/// that this process was forked while another thread held it, and it will never be unlocked.
+/// Locks the list of keepers, or returns `None` after [`EXIT_LIMIT`]. The mutex is only ever held
+/// briefly, so a timeout means that this process was forked while another thread held it, and it
+/// will never be unlocked.
 fn keepers() -> Option<MutexGuard<'static, Keepers>> {
     for _ in 0..EXIT_LIMIT.as_millis() {
         match KEEPERS.try_lock() {
@@ -101,15 +107,16 @@ fn keepers() -> Option<MutexGuard<'static, Keepers>> {
     None
 }
 
-/// Whether any keeper has been told that the process is exiting, and has therefore stopped acquiring locks.
+/// Whether any keeper has been told that the process is exiting, and has therefore stopped
+/// acquiring locks.
 pub(crate) fn is_process_ending() -> bool {
     let Some(keepers) = keepers() else { return false };
     let own = keepers.iter().filter(|(process, _)| *process == ProcessId::current());
     own.filter_map(|(_, keeper)| keeper.upgrade()).any(|keeper| keeper.asked().is_some())
 }
 
-/// Requests `stage` from all keepers of this process, including any started since the last call. Returns whether all have
-/// completed it.
+/// Requests `stage` from all keepers of this process, including any started since the last call.
+/// Returns whether all have completed it.
 pub(crate) fn have_all_done(stage: EndStage) -> bool {
     let Some(keepers) = keepers() else { return true };
     let own = keepers.iter().filter(|(process, _)| *process == ProcessId::current());

@@ -6,11 +6,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket};
 
-/// The accept backlog, sized for a whole fleet reconnecting after a failover. The operating system may impose a lower limit.
+/// The accept backlog, sized for a whole fleet reconnecting after a failover. The operating system
+/// may impose a lower limit.
 const BACKLOG: u32 = 4_096;
 
-/// Listens on the first of `addresses` that works. `[::]` means every IPv6 and IPv4 address, whatever the system's default is, and
-/// also works on a host without IPv6.
+/// Listens on the first of `addresses` that works. `[::]` means every IPv6 and IPv4 address,
+/// whatever the system's default is, and also works on a host without IPv6.
 pub fn listen(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
     let mut listener =
         Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no addresses"));
@@ -39,9 +40,11 @@ fn listen_on(
     // On Windows, this option would allow two listeners on one port.
     #[cfg(unix)]
     socket.set_reuseaddr(true)?;
-    // Accepted connections inherit these options, so connections from dead hosts do not stay open forever.
+    // Accepted connections inherit these options, so connections from dead hosts do not stay
+    // open forever.
     socket.set_keepalive(true)?;
-    // The default of two hours is too long for a NAT, which forgets an idle connection after a few minutes.
+    // The default of two hours is too long for a NAT, which forgets an idle connection after a
+    // few minutes.
     #[cfg(unix)]
     SockRef::from(&socket).set_tcp_keepalive(
         &socket2::TcpKeepalive::new().with_time(std::time::Duration::from_secs(60)),

@@ -1,7 +1,9 @@
-//! Passes the log lines of the keeper (the client's background thread) to `tracing` on a separate thread. The application's
-//! subscriber may block, for example on a full pipe, and must not stop renewals or loss signals.
+//! Passes the log lines of the keeper (the client's background thread) to `tracing` on a separate
+//! thread. The application's subscriber may block, for example on a full pipe, and must not stop
+//! renewals or loss signals.
 //!
-//! A warning about one call, such as a skipped job, is logged by the calling task, so that it has the caller's span and subscriber.
+//! A warning about one call, such as a skipped job, is logged by the calling task, so that it has
+//! the caller's span and subscriber.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,13 +15,15 @@ use tracing::Level;
 
 use crate::system::environment::Executor;
 
-/// The queue's capacity. It absorbs the debug lines of a large burst, but limits a blocked subscriber's backlog to a few megabytes.
+/// The queue's capacity. It absorbs the debug lines of a large burst, but limits a blocked
+/// subscriber's backlog to a few megabytes.
 const LINES_MAX: usize = 16_384;
 
-/// Like `tracing::event!`, but goes through a [`Log`]. The variables in brackets are references, which a queued line copies.
+/// Like `tracing::event!`, but goes through a [`Log`]. The variables in brackets are references,
+/// which a queued line copies.
 ///
-/// A debug line that no subscriber wants is not worth queuing. It is still passed on, for the `log` feature of `tracing`. The
-/// check avoids `enabled!`, which would call the subscriber.
+/// A debug line that no subscriber wants is not worth queuing. It is still passed on, for the `log`
+/// feature of `tracing`. The check avoids `enabled!`, which would call the subscriber.
 macro_rules! log {
     ($log:expr, $level:ident, [$($borrowed:ident),*], $($line:tt)+) => {
         if tracing::Level::$level <= tracing::level_filters::LevelFilter::current().max(tracing::level_filters::LevelFilter::INFO) {
@@ -32,7 +36,8 @@ macro_rules! log {
 }
 pub(crate) use log;
 
-/// A client's log queue. The default has no queue and logs immediately, which keeps a simulation deterministic.
+/// A client's log queue. The default has no queue and logs immediately, which keeps a simulation
+/// deterministic.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Log {
     lines: Option<mpsc::Sender<Box<dyn FnOnce() + Send>>>,
@@ -70,7 +75,8 @@ impl Log {
         Ok(log)
     }
 
-    /// Queues a line, or drops it if the queue is full. Debug lines may fill only half of the queue, so that they displace no warning.
+    /// Queues a line, or drops it if the queue is full. Debug lines may fill only half of the
+    /// queue, so that they displace no warning.
     pub(crate) fn write(&self, level: Level, line: impl FnOnce() + Send + 'static) {
         let Some(lines) = &self.lines else { return line() };
         let has_room = level <= Level::INFO || lines.capacity() > LINES_MAX / 2;

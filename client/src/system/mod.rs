@@ -1,4 +1,5 @@
-//! Clocks, threads, files, sockets and the process. The public modules are shared with the server, the CLI and the gateway.
+//! Clocks, threads, files, sockets and the process. The public modules are shared with the server,
+//! the CLI and the gateway.
 
 pub mod auth_token;
 pub(crate) mod blocking;

@@ -1,8 +1,10 @@
-//! Detects forks. A forked child inherits copies of the client and its guards, but not the thread that renews leases. Clients and
-//! guards therefore check which process they are in before every operation.
+//! Detects forks. A forked child inherits copies of the client and its guards, but not the thread
+//! that renews leases. Clients and guards therefore check which process they are in before
+//! every operation.
 //!
-//! The check must be very cheap, so on Linux it avoids the `getpid` system call. Each process takes an ID from a counter, and
-//! caches the ID in a memory page that the kernel zeroes on fork. A child finds the zero, and takes a new ID.
+//! The check must be very cheap, so on Linux it avoids the `getpid` system call. Each process takes
+//! an ID from a counter, and caches the ID in a memory page that the kernel zeroes on fork. A child
+//! finds the zero, and takes a new ID.
 
 #[cfg(target_os = "linux")]
 use std::sync::OnceLock;
@@ -24,16 +26,18 @@ impl ProcessId {
     }
 }
 
-/// The memory page that caches this process's ID. `None` on kernels before 4.14, where every check calls `getpid` instead.
+/// The memory page that caches this process's ID. `None` on kernels before 4.14, where every check
+/// calls `getpid` instead.
 #[cfg(target_os = "linux")]
 static PAGE: OnceLock<Option<Page>> = OnceLock::new();
 
-/// The last ID taken. A forked child inherits this counter, so its own ID is higher than those of all its ancestors.
+/// The last ID taken. A forked child inherits this counter, so its own ID is higher than those of
+/// all its ancestors.
 #[cfg(target_os = "linux")]
 static LAST: AtomicU64 = AtomicU64::new(0);
 
-/// A memory page that the kernel zeroes in a forked child (`MADV_WIPEONFORK` in madvise(2)). BoringSSL and others detect forks
-/// the same way.
+/// A memory page that the kernel zeroes in a forked child (`MADV_WIPEONFORK` in madvise(2)).
+/// BoringSSL and others detect forks the same way.
 #[cfg(target_os = "linux")]
 #[derive(Debug)]
 struct Page(&'static AtomicU64);
@@ -49,15 +53,16 @@ impl Page {
         if at == libc::MAP_FAILED {
             return None;
         }
-        // SAFETY: `at` is the mapping created above, which no other code uses. `MADV_WIPEONFORK` affects only forked children.
+        // SAFETY: `at` is the mapping created above, which no other code uses. `MADV_WIPEONFORK`
+        // affects only forked children.
         if unsafe { libc::madvise(at, LEN, libc::MADV_WIPEONFORK) } != 0 {
             // SAFETY: nothing refers to the mapping.
             unsafe { libc::munmap(at, LEN) };
             return None;
         }
-        // SAFETY: the mapping is readable, writable, page-aligned and never unmapped, and zero is a valid value. A forked child
-        // has the mapping at the same address. The kernel zeroes the child's copy before the child runs, and an atomic may change
-        // behind a shared reference.
+        // SAFETY: the mapping is readable, writable, page-aligned and never unmapped, and zero is a
+        // valid value. A forked child has the mapping at the same address. The kernel zeroes the
+        // child's copy before the child runs, and an atomic may change behind a shared reference.
         Some(Page(unsafe { &*at.cast::<AtomicU64>() }))
     }
 
@@ -85,7 +90,8 @@ mod tests {
         let parent = ProcessId::current();
         assert_eq!(parent, ProcessId::current());
         assert_eq!(std::thread::spawn(ProcessId::current).join().expect("no panic"), parent);
-        // SAFETY: the child only accesses memory and then exits, without running the parent's destructors or exit handlers.
+        // SAFETY: the child only accesses memory and then exits, without running the parent's
+        // destructors or exit handlers.
         let child = unsafe { libc::fork() };
         if child == 0 {
             let is_another =

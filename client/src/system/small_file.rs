@@ -1,4 +1,5 @@
-//! Reads configuration and credential files with a size limit, so that a wrong path such as `/dev/zero` is an error. Not part of the stable API.
+//! Reads configuration and credential files with a size limit, so that a wrong path such as
+//! `/dev/zero` is an error. Not part of the stable API.
 
 use std::fs::File;
 use std::io::{self, Read};

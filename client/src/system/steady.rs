@@ -1,19 +1,24 @@
-//! A clock for leases that stays safe while a time service, such as chrony, slews the system's clocks.
+//! A clock for leases that stays safe while a time service, such as chrony, slews the
+//! system's clocks.
 //!
-//! A time service corrects a small error by slewing: CLOCK_MONOTONIC and CLOCK_BOOTTIME then run up to 8.33 % faster or slower
-//! (chrony's default `maxslewrate`). CLOCK_MONOTONIC_RAW is not slewed, but stops while the machine is suspended. So this clock
-//! reads both a slewed clock and the raw clock, and compares the time that elapsed on each. A lock holder uses the larger value,
-//! so that it never overestimates its lease. The cluster uses the smaller value, so that it never expires a lease early.
+//! A time service corrects a small error by slewing: CLOCK_MONOTONIC and CLOCK_BOOTTIME then run up
+//! to 8.33 % faster or slower (chrony's default `maxslewrate`). CLOCK_MONOTONIC_RAW is not slewed,
+//! but stops while the machine is suspended. So this clock reads both a slewed clock and the raw
+//! clock, and compares the time that elapsed on each. A lock holder uses the larger value, so that
+//! it never overestimates its lease. The cluster uses the smaller value, so that it never expires a
+//! lease early.
 //!
-//! Linux and macOS have a raw clock, and the Windows clock is never slewed. On other systems, a time service must not slew by
-//! more than 1%, which is the safety margin that a holder subtracts from each lease.
+//! Linux and macOS have a raw clock, and the Windows clock is never slewed. On other systems, a
+//! time service must not slew by more than 1%, which is the safety margin that a holder subtracts
+//! from each lease.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Time is measured in spans of this length, and one of the two clocks is chosen for each span. In a longer span, fast and slow
-/// slewing could cancel out and go unnoticed. Shorter spans would accumulate more error: the two clocks are read a few
-/// nanoseconds apart, and each span can add that difference.
+/// Time is measured in spans of this length, and one of the two clocks is chosen for each span. In
+/// a longer span, fast and slow slewing could cancel out and go unnoticed. Shorter spans would
+/// accumulate more error: the two clocks are read a few nanoseconds apart, and each span can add
+/// that difference.
 const SPAN: Duration = Duration::from_millis(100);
 
 /// Whether to use the larger or the smaller of the two elapsed times.
@@ -25,8 +30,8 @@ pub enum ClockChoice {
     AtMost,
 }
 
-/// Combines two system clocks into one monotonic clock. A forked child can keep using its copy, which drifts from the parent's by
-/// only a few milliseconds per day.
+/// Combines two system clocks into one monotonic clock. A forked child can keep using its copy,
+/// which drifts from the parent's by only a few milliseconds per day.
 #[derive(Debug)]
 pub struct SteadyClock {
     counts: ClockChoice,
@@ -50,7 +55,8 @@ impl SteadyClock {
 
     /// Returns the current time.
     pub fn now(&self) -> Duration {
-        // Read the clocks with the mutex held. Otherwise a thread could get an earlier time than another thread got before.
+        // Read the clocks with the mutex held. Otherwise a thread could get an earlier time than
+        // another thread got before.
         let mut span = self.span.lock().unwrap_or_else(PoisonError::into_inner);
         span.advance(self.counts, read(self.counts))
     }
@@ -79,7 +85,8 @@ fn read(counts: ClockChoice) -> [Duration; 2] {
         ClockChoice::AtLeast => [libc::CLOCK_BOOTTIME, libc::CLOCK_MONOTONIC_RAW],
         ClockChoice::AtMost => [libc::CLOCK_MONOTONIC, libc::CLOCK_MONOTONIC_RAW],
     };
-    // Outside Linux, holders use CLOCK_MONOTONIC too, because no other clock there is better at counting suspended time.
+    // Outside Linux, holders use CLOCK_MONOTONIC too, because no other clock there is better at
+    // counting suspended time.
     #[cfg(target_vendor = "apple")]
     let clocks = [libc::CLOCK_MONOTONIC, libc::CLOCK_MONOTONIC_RAW];
     #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
@@ -88,7 +95,8 @@ fn read(counts: ClockChoice) -> [Duration; 2] {
     clocks.map(clock)
 }
 
-/// Reads the system's only monotonic clock, which is never slewed and includes time spent suspended.
+/// Reads the system's only monotonic clock, which is never slewed and includes time
+/// spent suspended.
 #[cfg(not(unix))]
 fn read(_: ClockChoice) -> [Duration; 2] {
     static START: std::sync::LazyLock<std::time::Instant> =
@@ -113,7 +121,8 @@ mod tests {
     /// Maps each second of the test to the clock's rate during that second.
     type Rate = fn(u64) -> f64;
 
-    /// The time that the combined clock measures over 60 s, read every 10 ms, if the slewed clock runs at the given rate.
+    /// The time that the combined clock measures over 60 s, read every 10 ms, if the slewed clock
+    /// runs at the given rate.
     fn counted(counts: ClockChoice, slewed: Rate) -> Duration {
         let mut span = Span { began: [Duration::ZERO; 2], before: Duration::ZERO };
         let (mut first, mut time) = (Duration::ZERO, Duration::ZERO);

@@ -1,4 +1,5 @@
-//! Tests the outcomes and timing of acquires, and that a dropped acquire leaves no lock or waiter behind.
+//! Tests the outcomes and timing of acquires, and that a dropped acquire leaves no lock or
+//! waiter behind.
 
 use std::time::Duration;
 
@@ -54,7 +55,8 @@ async fn an_acquire_that_is_dropped_before_any_response_is_canceled() {
     stream.acquire().await;
     waiting.abort();
     assert_eq!(stream.cancel().await.ticket, 1);
-    // The grant races with the cancellation. The cancellation releases the lock, so the client sends nothing more.
+    // The grant races with the cancellation. The cancellation releases the lock, so the client
+    // sends nothing more.
     stream.granted(1, 1, 5).await;
     stream.finished(1, 1).await;
     assert!(stream.is_quiet_for(s(5.0)).await);
@@ -90,8 +92,8 @@ async fn an_acquire_that_is_polled_after_its_lease_expired_waits_for_a_new_grant
     stream.open(1).await;
     stream.acquire().await;
     stream.granted(1, 1, 5).await;
-    // The future is not polled until the lease has expired. Meanwhile, the client resumes the expired session in order to release
-    // its lock and close it.
+    // The future is not polled until the lease has expired. Meanwhile, the client resumes the
+    // expired session in order to release its lock and close it.
     stream.resumed(0, &[(1, 5)], &[]).await;
     assert_eq!(stream.release().await.token, 5);
     assert_eq!(stream.close().await.session, 1);
@@ -188,8 +190,9 @@ async fn a_wait_times_out_locally_if_the_cluster_does_not_respond() {
     }
     assert_eq!(stream.cancel().await.ticket, 1);
 
-    // Above, the client allowed 0.5 s beyond the timeout for the cluster's response. A disconnected client fails exactly at the
-    // timeout. Its error is `Unavailable`, because no server received the request and the lock may be free.
+    // Above, the client allowed 0.5 s beyond the timeout for the cluster's response. A disconnected
+    // client fails exactly at the timeout. Its error is `Unavailable`, because no server received
+    // the request and the lock may be free.
     server.set(State::Down);
     drop(stream);
     settle().await;

@@ -1,4 +1,5 @@
-//! Tests that a leader election candidate keeps retrying while a quota, the lock table, a wait queue or the disk is full.
+//! Tests that a leader election candidate keeps retrying while a quota, the lock table, a wait
+//! queue or the disk is full.
 
 use raftlock::{CancellationToken, Error};
 use raftlock_proto::reason;

@@ -1,5 +1,5 @@
-//! Tests closing and dropping a client: which locks are released, how long that takes, and that the keeper (the client's
-//! background task) exits.
+//! Tests closing and dropping a client: which locks are released, how long that takes, and that the
+//! keeper (the client's background task) exits.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,7 +1,9 @@
-//! Tests the coordination features: revocation, done marks and `once`, metadata updates, leader election and lock delays.
+//! Tests the coordination features: revocation, done marks and `once`, metadata updates, leader
+//! election and lock delays.
 //!
-//! A *done mark* blocks new grants for a while after a release, so that a finished job does not run again. A *lock delay* is
-//! extra time that the cluster waits before it grants a lost lock to another client.
+//! A *done mark* blocks new grants for a while after a release, so that a finished job does not run
+//! again. A *lock delay* is extra time that the cluster waits before it grants a lost lock to
+//! another client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -47,7 +49,8 @@ async fn a_revoked_lock_expires_with_its_current_lease() {
     assert!(guard.remaining() > s(8.8), "there is time to finish");
     assert_eq!(guard.extend(s(60.0)).await.unwrap_err().kind(), ErrorKind::Lost);
 
-    // The session keeps renewing for its other locks, but the revoked lock still expires and is released.
+    // The session keeps renewing for its other locks, but the revoked lock still expires and
+    // is released.
     stream.renews = true;
     assert_eq!(stream.release().await.token, 5);
     let after = queued.elapsed();
@@ -68,7 +71,8 @@ async fn calling_expire_keeps_the_lock_only_for_its_current_lease() {
     assert!(guard.is_held(), "the holder has time to finish");
     let remaining = guard.remaining();
 
-    // The session keeps renewing for its other locks, but this lock still expires and is then released.
+    // The session keeps renewing for its other locks, but this lock still expires and is
+    // then released.
     let expired = Instant::now();
     assert_eq!(stream.release().await.token, 5);
     assert!(expired.elapsed() >= remaining, "others could get it after {:?}", expired.elapsed());
@@ -86,7 +90,8 @@ async fn a_revocation_received_during_a_resume_keeps_the_old_lease_deadline() {
     net.set("a:1", State::Down);
     net.set("a:1", State::Up);
     let mut next = server.stream().await;
-    // The resume response acknowledges the pending renewal. But the lock was revoked first, so that renewal must not extend it.
+    // The resume response acknowledges the pending renewal. But the lock was revoked first, so that
+    // renewal must not extend it.
     let resume = next.resume().await;
     next.outcome(1, 1, revoked()).await;
     next.send(Event::Resumed(v1::SessionResumed {
@@ -120,7 +125,8 @@ async fn a_revocation_on_the_previous_stream_still_takes_effect() {
     old.send(Event::Draining(v1::Draining {})).await;
     let mut new = others.stream().await;
     let resume = new.resume().await;
-    // These two events are still in flight from the old server. Processing only the renewal would wrongly extend the lock.
+    // These two events are still in flight from the old server. Processing only the renewal would
+    // wrongly extend the lock.
     old.outcome(1, 1, revoked()).await;
     old.renewed(renew.number, &[1]).await;
     settle().await;
@@ -154,7 +160,8 @@ async fn a_revoke_call_is_retried_until_it_succeeds() {
         (sent[0].client_id.as_str(), sent[0].fencing_token, sent[0].reason.as_str()),
         ("me", 5, "stuck")
     );
-    // The scripted responses are used up, so the server sends an empty one: the lock is not held with this fencing token.
+    // The scripted responses are used up, so the server sends an empty one: the lock is not held
+    // with this fencing token.
     assert_eq!(client.revoke("k", FencingToken::from(5), "").await.unwrap(), s(0.0));
     let long = client.revoke("k", FencingToken::from(5), &"x".repeat(257)).await;
     assert_eq!(long.unwrap_err().kind(), ErrorKind::InvalidArgument);
@@ -184,7 +191,8 @@ async fn marking_a_lock_done_fails_its_waiters() {
     }
 }
 
-/// If the lock was revoked before the release arrived, no done mark is set, and `finish` must not report success.
+/// If the lock was revoked before the release arrived, no done mark is set, and `finish` must not
+/// report success.
 #[tokio::test(start_paused = true)]
 async fn finish_reads_the_lock_if_its_response_was_lost() {
     for (is_done, disconnects) in [(true, true), (false, true), (true, false), (false, false)] {
@@ -438,7 +446,8 @@ async fn a_lock_delay_makes_the_lease_longer_only_for_the_cluster() {
     assert_eq!(stream.open(1).await.ttl_ms, 14_000);
     stream.acquire().await;
     stream.outcome(1, 1, Outcome::Queued(v1::Queued { place: 1 })).await;
-    // A grant to a waiter is provisional. It lasts only `unheard_ms`, which does not include the lock delay.
+    // A grant to a waiter is provisional. It lasts only `unheard_ms`, which does not include the
+    // lock delay.
     stream
         .outcome(1, 1, Outcome::Granted(v1::Granted { token: 5, renewal: 1, unheard_ms: 10_000 }))
         .await;
@@ -528,7 +537,8 @@ async fn a_done_mark_is_retried_while_the_client_closes() {
     let finishing = tokio::spawn(guard.finish(s(60.0)));
     assert_eq!(stream.release().await.keep_ms, 60_000);
     let closing = tokio::spawn(async move { client.close().await });
-    // The release gets no response, as if it were lost on its way to the leader, so the client resumes and retries.
+    // The release gets no response, as if it were lost on its way to the leader, so the client
+    // resumes and retries.
     stream.resumed(1, &[(1, 5)], &[]).await;
     assert_eq!(stream.release().await.keep_ms, 60_000);
     stream.finished(1, 1).await;
@@ -573,7 +583,8 @@ async fn a_metadata_update_is_not_confirmed_by_the_second_response_to_a_retry() 
             }
         });
         assert!(matches!(stream.op().await, Some(Op::Acquire(_) | Op::Annotate(_))));
-        // The leader has not committed the operation when the client resumes, and later responds to both copies.
+        // The leader has not committed the operation when the client resumes, and later responds to
+        // both copies.
         net.set("a:1", State::Down);
         net.set("a:1", State::Up);
         let mut next = server.stream().await;

@@ -1,4 +1,5 @@
-//! Tests DNS names with several addresses: the client must reach a healthy server, however the other addresses fail.
+//! Tests DNS names with several addresses: the client must reach a healthy server, however the
+//! other addresses fail.
 
 use std::io;
 use std::sync::{Arc, Mutex};

@@ -11,7 +11,8 @@ use raftlock_testing::{Cluster, PATIENCE};
 
 use crate::support::*;
 
-/// Creates a client whose event queue the test reads directly, because a hook's thread would not follow tokio's paused clock.
+/// Creates a client whose event queue the test reads directly, because a hook's thread would not
+/// follow tokio's paused clock.
 async fn observed() -> (Node, Script, Client, EventReceiver) {
     let (net, (sender, events)) = (Net::default(), raftlock::event_queue(EventFilter::All));
     let (mut server, client) =
@@ -81,7 +82,8 @@ async fn a_hook_that_panics_gets_all_events_before_close_returns() {
     let (cluster, (sender, events)) = (Cluster::start(1).await, mpsc::channel());
     let hook = move |event: &LockEvent| {
         sender.send(event.clone()).unwrap();
-        // Unlike `panic!`, this prints no backtrace. Printing one can be so slow that `close` stops waiting for the hook.
+        // Unlike `panic!`, this prints no backtrace. Printing one can be so slow that `close` stops
+        // waiting for the hook.
         std::panic::resume_unwind(Box::new("as the test intends"));
     };
     let client = Client::builder().endpoints(cluster.endpoints()).on_event(hook).lazy().unwrap();
@@ -139,8 +141,9 @@ async fn each_grant_has_one_final_event_even_if_a_lock_delay_is_owed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hook_can_close_its_client() {
-    // `close` normally waits up to a second for the hook to finish. Called from the hook, it must skip that wait, which could
-    // only time out. One fast attempt proves that it does, so retry in case the machine is slow.
+    // `close` normally waits up to a second for the hook to finish. Called from the hook, it must
+    // skip that wait, which could only time out. One fast attempt proves that it does, so retry in
+    // case the machine is slow.
     eventually("`close` returns promptly", async || {
         (close_from_the_hook().await < s(1.0)).then_some(())
     })

@@ -1,5 +1,5 @@
-//! Tests periodic jobs (`every`) against real and scripted servers. A successful run marks the job's lock done, and this *done
-//! mark* makes other hosts skip the job until it is due again.
+//! Tests periodic jobs (`every`) against real and scripted servers. A successful run marks the
+//! job's lock done, and this *done mark* makes other hosts skip the job until it is due again.
 
 use std::cell::RefCell;
 
@@ -16,8 +16,8 @@ async fn succeed(_: &LockGuard) -> Result<(), Error> {
     Ok(())
 }
 
-/// Follows the example of the Java library ShedLock: a 3-minute job runs every 15 minutes, with starts at least 14 minutes apart.
-/// A minute is scaled to 100 ms.
+/// Follows the example of the Java library ShedLock: a 3-minute job runs every 15 minutes, with
+/// starts at least 14 minutes apart. A minute is scaled to 100 ms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_triggered_on_three_hosts_runs_once_per_period() {
     let cluster = Cluster::start(1).await;
@@ -30,7 +30,8 @@ async fn a_job_triggered_on_three_hosts_runs_once_per_period() {
         Ok::<_, Error>(())
     };
     for round in 1..=8 {
-        // Count from the actual start of the last run, so that a slow machine cannot shorten a period.
+        // Count from the actual start of the last run, so that a slow machine cannot shorten
+        // a period.
         let last = starts.borrow().last().copied();
         sleep_until(last.map_or_else(Instant::now, |last| last + schedule.period())).await;
         let outcomes = join_all(hosts.iter().map(|host| host.every("job", schedule, job))).await;

@@ -1,5 +1,6 @@
-//! Tests failover: a lease survives any outage that is shorter than the lease, and there is never a second holder.
-//! This is one file because each test is a variation of the same outage. To *resume* a session is to attach it to a stream.
+//! Tests failover: a lease survives any outage that is shorter than the lease, and there is never a
+//! second holder. This is one file because each test is a variation of the same outage. To *resume*
+//! a session is to attach it to a stream.
 
 use std::time::Duration;
 
@@ -94,7 +95,8 @@ async fn a_grant_whose_response_was_lost_is_discovered_by_the_resume() {
     drop(stream);
     let mut next = b.stream().await;
     next.resumed(1, &[(1, 5)], &[]).await;
-    // The grant may be provisional, with a deadline that the client does not know. Retrying the acquire confirms the grant.
+    // The grant may be provisional, with a deadline that the client does not know. Retrying the
+    // acquire confirms the grant.
     assert_eq!(next.acquire().await.ticket, 1);
     next.granted(1, 1, 5).await;
     assert_eq!(waiting.await.unwrap().unwrap().token().get(), 5);
@@ -257,8 +259,8 @@ async fn a_waiter_that_was_dequeued_during_an_outage_requeues_if_it_has_time_lef
         ..Default::default()
     };
     next.send(Event::Resumed(response)).await;
-    // Ticket 1 was granted and freed again while the client was disconnected. The client sends a new request, and reports the new
-    // request's queue position.
+    // Ticket 1 was granted and freed again while the client was disconnected. The client sends a
+    // new request, and reports the new request's queue position.
     assert_eq!(next.acquire().await.ticket, 2);
     next.queued(1, 2, 7).await;
     match waiting.await.unwrap().unwrap_err() {
@@ -283,7 +285,8 @@ async fn a_renewal_timeout_moves_the_session_to_the_next_server() {
     );
     assert_eq!(guard.state(), GuardState::AtRisk);
     next.resumed(1, &[(1, 5)], &[]).await;
-    // The cluster had not applied the renewal, so the client immediately renews again, with a new number.
+    // The cluster had not applied the renewal, so the client immediately renews again, with a
+    // new number.
     let again = next.renew().await;
     assert!(again.number > renew.number);
     next.renewed(again.number, &[1]).await;
@@ -368,7 +371,8 @@ async fn the_client_leaves_a_draining_server_before_it_stops() {
     let mut next = b.stream().await;
     let resume = next.resumed(1, &[(1, 5), (3, 7)], &[(2, 1)]).await;
     assert_eq!(resume.session, 1);
-    // The old stream is told that the new one has taken over the session. The client must not treat the session as lost.
+    // The old stream is told that the new one has taken over the session. The client must not treat
+    // the session as lost.
     stream.lost(1, v1::session_lost::Reason::Superseded).await;
     drop(stream);
     next.granted(1, 2, 6).await;
@@ -534,7 +538,8 @@ async fn the_client_follows_a_leader_hint() {
         server.reject(Some(status.clone()));
     }
     drop(stream);
-    // This leader is not a configured endpoint, but the client accepts it because it reports the expected cluster ID.
+    // This leader is not a configured endpoint, but the client accepts it because it reports the
+    // expected cluster ID.
     leader.stream().await.resumed(1, &[(1, 5)], &[]).await;
 }
 
@@ -546,7 +551,8 @@ async fn a_failover_uses_the_standby_connection() {
     let dials = net.dials("b:1");
     assert!(dials >= 1 && !b.has_stream());
     a.set(State::Down);
-    // Server `b` accepts no new connections, so the client must use the standby connection that it opened in advance.
+    // Server `b` accepts no new connections, so the client must use the standby connection that it
+    // opened in advance.
     b.set(State::Down);
     drop(stream);
     b.stream().await.resumed(1, &[(1, 5)], &[]).await;
@@ -696,7 +702,8 @@ async fn the_client_fails_over_if_a_request_and_the_following_resume_both_time_o
     assert!(waiting.await.unwrap().unwrap().is_held());
 }
 
-/// Returns the number of streams or dials within `time` seconds, whichever is higher. Passes each new stream to `handle`.
+/// Returns the number of streams or dials within `time` seconds, whichever is higher. Passes each
+/// new stream to `handle`.
 async fn attempts(
     net: &Net,
     servers: &mut [&mut Node],
@@ -830,7 +837,8 @@ async fn the_client_moves_to_the_leader_only_when_it_first_connects() {
         }
     };
     let guard = stream.grant(&client, "k", s(9.0), 5).await;
-    // After a failover, the new server still reports the failed server as the leader, but the client does not move back.
+    // After a failover, the new server still reports the failed server as the leader, but the
+    // client does not move back.
     used.set(State::Down);
     drop(stream);
     let mut back = first.stream().await;
@@ -858,7 +866,8 @@ async fn the_client_stays_on_a_follower_if_the_leader_is_unreachable_or_not_conf
     }
 }
 
-/// A waiter may be gone by the time it is granted the lock, so the grant lasts only ten seconds unless a renewal confirms it.
+/// A waiter may be gone by the time it is granted the lock, so the grant lasts only ten seconds
+/// unless a renewal confirms it.
 #[tokio::test(start_paused = true)]
 async fn a_grant_to_a_waiter_expires_unless_a_renewal_confirms_it() {
     for is_confirmed in [true, false] {

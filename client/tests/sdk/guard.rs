@@ -1,5 +1,5 @@
-//! Tests the guarantees of a lock guard: how long the lock is held, when its loss is signaled, and that it is released. The
-//! *keeper* is the client's background task, which renews leases.
+//! Tests the guarantees of a lock guard: how long the lock is held, when its loss is signaled, and
+//! that it is released. The *keeper* is the client's background task, which renews leases.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -56,7 +56,8 @@ async fn a_slow_renewal_response_does_not_lengthen_the_lease() {
     stream.renews = false;
     let renew = stream.renew().await;
     let queued = Instant::now();
-    // The response timeout is TTL/9, or one second, so this response arrives just before the client would fail over.
+    // The response timeout is TTL/9, or one second, so this response arrives just before the client
+    // would fail over.
     tokio::time::sleep(s(0.9)).await;
     stream.renewed(renew.number, &[1]).await;
     settle().await;
@@ -86,7 +87,8 @@ async fn lost_fires_in_time_when_the_server_falls_silent() {
     assert!(token.is_cancelled() && !guard.is_held());
     assert_eq!(guard.state(), GuardState::Lost(LostReason::Expired));
     assert_eq!(guard.lost().await, LostReason::Expired);
-    // A response that arrives after the deadline has no effect, even if the renewal was sent in time.
+    // A response that arrives after the deadline has no effect, even if the renewal was sent
+    // in time.
     stream.renewed(renew.number + 1, &[1]).await;
     stream.renewed(renew.number + 2, &[1]).await;
     settle().await;
@@ -108,7 +110,8 @@ async fn a_lock_stays_held_while_a_renewal_is_overdue_and_then_recovers() {
     net.set("a:1", State::Up);
     let mut next = server.stream().await;
     next.renews = false;
-    // The cluster applied the renewal, but the response was lost. The resume response acknowledges the renewal instead.
+    // The cluster applied the renewal, but the response was lost. The resume response acknowledges
+    // the renewal instead.
     next.resumed(pending.number, &[(1, 5)], &[]).await;
     settle().await;
     assert_eq!(guard.state(), GuardState::Held);
@@ -405,8 +408,9 @@ async fn a_guard_can_be_dropped_on_a_plain_thread_and_in_a_panic() {
     assert_eq!(stream.release().await.token, 6);
 }
 
-/// A server, and a client on a machine that can be suspended. The returned counter sets the time spent suspended, in seconds. As
-/// in a real suspension, that time counts against leases, but does not advance tokio's timers.
+/// A server, and a client on a machine that can be suspended. The returned counter sets the time
+/// spent suspended, in seconds. As in a real suspension, that time counts against leases, but does
+/// not advance tokio's timers.
 fn suspendable() -> (Node, Client, Arc<AtomicU64>) {
     let net = Net::default();
     let server = net.server("a:1");

@@ -1,5 +1,6 @@
-//! Tests the maximum hold time. When it is reached, the guard signals a loss and renewals stop. The holder's work may still be
-//! running, so the lock stays held on the cluster until the application releases it or the lease expires.
+//! Tests the maximum hold time. When it is reached, the guard signals a loss and renewals stop. The
+//! holder's work may still be running, so the lock stays held on the cluster until the application
+//! releases it or the lease expires.
 
 use raftlock::{Error, GuardState, LockBuilder, LockGuard, LostReason};
 use raftlock_proto::v1::session_op::Op;
@@ -75,7 +76,8 @@ async fn closing_the_client_frees_a_lock_past_its_maximum_hold_time() {
     assert_eq!(guard.state(), GuardState::Lost(LostReason::MaxHold));
 }
 
-/// A lock delay keeps a lost lock from other clients for a while. A release or a close would skip it, so neither is sent.
+/// A lock delay keeps a lost lock from other clients for a while. A release or a close would skip
+/// it, so neither is sent.
 #[tokio::test(start_paused = true)]
 async fn a_lock_past_its_maximum_hold_time_keeps_its_lock_delay() {
     let (_net, mut server, client) = pair().await;

@@ -1,4 +1,5 @@
-//! Tests realistic network problems: slow DNS, slow handshakes, unresponsive servers, and several servers behind one address.
+//! Tests realistic network problems: slow DNS, slow handshakes, unresponsive servers, and several
+//! servers behind one address.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +15,8 @@ use tonic::Status;
 use crate::support::health::Readiness;
 use crate::support::*;
 
-/// Configures a client whose endpoint resolves to `a:1`. The first lookup takes `seconds`, and later lookups never complete.
+/// Configures a client whose endpoint resolves to `a:1`. The first lookup takes `seconds`, and
+/// later lookups never complete.
 fn with_slow_dns(net: &Net, seconds: f64) -> ClientBuilder {
     let (mut environment, lookups) = (net.environment().0, AtomicUsize::new(0));
     environment.resolve = Some(Arc::new(move |_| {
@@ -189,8 +191,8 @@ async fn the_only_address_is_redialed_while_its_server_is_not_ready() {
     stream.send(Event::Draining(v1::Draining {})).await;
     assert!(stream.is_quiet_for(s(2.0)).await, "the stream stays open meanwhile");
     assert!((3..20).contains(&net.dials("a:1")), "{} dials", net.dials("a:1"));
-    // The address stands for a load balancer. From now on, new streams reach a healthy server, while the old server stops
-    // responding to health checks.
+    // The address stands for a load balancer. From now on, new streams reach a healthy server,
+    // while the old server stops responding to health checks.
     server.health.set(Readiness::Frozen);
     server.reject(None);
     let recovered = Instant::now();
@@ -213,7 +215,8 @@ async fn after_a_full_outage_the_old_stream_is_used_if_no_new_one_opens() {
     assert!(stream.is_quiet_for(s(60.0)).await && guard.is_held());
 }
 
-/// The READMEs promise this. Each iteration tests the worst case: an outage that starts just as a renewal is due.
+/// The READMEs promise this. Each iteration tests the worst case: an outage that starts just as a
+/// renewal is due.
 #[tokio::test(start_paused = true)]
 async fn a_ttl_of_30_seconds_survives_an_outage_of_18_seconds_at_any_moment() {
     let (_net, mut server, client) = pair().await;
@@ -258,7 +261,8 @@ async fn a_session_that_expired_during_an_outage_is_closed_soon_after_it() {
     }
 }
 
-/// The mean time until a client notices that a server is back after 5 to 8 s, while half of the servers stay in this state.
+/// The mean time until a client notices that a server is back after 5 to 8 s, while half of the
+/// servers stay in this state.
 async fn mean_time_to_reconnect(others: State) -> f64 {
     let mut total = 0.0;
     for tenths in 50..80 {

@@ -1,5 +1,5 @@
-//! Tests graceful shutdown. After SIGTERM, a running job still marks its lock done, so that no other host runs the job again.
-//! `try_acquire_or_stop` reports the shutdown.
+//! Tests graceful shutdown. After SIGTERM, a running job still marks its lock done, so that no
+//! other host runs the job again. `try_acquire_or_stop` reports the shutdown.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -23,7 +23,8 @@ async fn after_sigterm_new_acquires_fail_and_a_done_mark_is_retried_through_an_o
     assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
     assert_eq!(lines.next().unwrap(), "Err(Stopped)");
 
-    // An exiting process would give up on an ordinary release during an outage this long. It must keep retrying the done mark.
+    // An exiting process would give up on an ordinary release during an outage this long. It must
+    // keep retrying the done mark.
     tokio::time::sleep(s(2.0)).await;
     cluster.restart(0).await;
     wait::eventually("the process exits", async || child.try_wait().unwrap()).await;

@@ -1,8 +1,9 @@
-//! Tests how a large fleet of clients spreads out its reconnects after a failover. An *idle* client, which only holds locks,
-//! delays reconnecting, but other clients do not. A *standby connection* is a spare connection to a second server.
+//! Tests how a large fleet of clients spreads out its reconnects after a failover. An *idle*
+//! client, which only holds locks, delays reconnecting, but other clients do not. A *standby
+//! connection* is a spare connection to a second server.
 //!
-//! A server sends `Draining` to ask the client to switch servers. It sends `Moved` after a leader change, to ask the client to
-//! *resume*: to attach its sessions to the new leader.
+//! A server sends `Draining` to ask the client to switch servers. It sends `Moved` after a leader
+//! change, to ask the client to *resume*: to attach its sessions to the new leader.
 
 use raftlock::{Client, GuardState, LockGuard};
 use raftlock_proto::v1;
@@ -20,7 +21,8 @@ struct Holder {
     guard: LockGuard,
 }
 
-/// Acquires a lock through the first of two servers, which has asked clients to spread their reconnects over 10 s.
+/// Acquires a lock through the first of two servers, which has asked clients to spread their
+/// reconnects over 10 s.
 async fn holder(ttl: f64) -> Holder {
     holder_with(ttl, State::Up).await
 }
@@ -66,7 +68,8 @@ async fn a_release_cancels_the_reconnect_delay() {
     assert!(released.elapsed() < s(0.01), "{:?}", released.elapsed());
 }
 
-/// Also detects a busy loop in the client, which would keep tokio's paused clock from advancing and hang the test.
+/// Also detects a busy loop in the client, which would keep tokio's paused clock from advancing and
+/// hang the test.
 #[tokio::test(start_paused = true)]
 async fn a_resume_that_becomes_due_during_the_reconnect_delay_is_deferred() {
     let Holder { mut stream, second, guard, client: _client, first: _first, .. } =

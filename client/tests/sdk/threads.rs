@@ -1,5 +1,5 @@
-//! Tests the client with its real background thread and clock: a blocked or dropped runtime, a panic, and a fork. The fake server
-//! runs on a separate thread.
+//! Tests the client with its real background thread and clock: a blocked or dropped runtime, a
+//! panic, and a fork. The fake server runs on a separate thread.
 
 use crate::support::table::Table;
 use crate::support::*;
@@ -109,13 +109,14 @@ fn block_on<F: std::future::Future>(future: F) -> F::Output {
     }
 }
 
-/// The child inherits copies of the client and the guard, but not the thread that renews leases, so it must not consider the lock
-/// held.
+/// The child inherits copies of the client and the guard, but not the thread that renews leases, so
+/// it must not consider the lock held.
 #[test]
 fn a_forked_child_holds_no_locks_and_cannot_use_the_client() {
     let (_net, table, client) = cluster();
     let guard = app().block_on(client.lock("k").into_future()).unwrap();
-    // SAFETY: the child runs only the block below, and calls `_exit` without unwinding or running destructors.
+    // SAFETY: the child runs only the block below, and calls `_exit` without unwinding or running
+    // destructors.
     let child = unsafe { libc::fork() };
     if child == 0 {
         let asked = block_on(client.lock("l").into_future());

@@ -8,7 +8,8 @@ use raftlock_proto::v1::watch_request::What;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Builds a watch response from (lock name, fencing token) pairs. A token of 0 means that the lock is free.
+/// Builds a watch response from (lock name, fencing token) pairs. A token of 0 means that the lock
+/// is free.
 fn states(locks: &[(&str, u64)], complete: bool) -> Result<v1::WatchResponse, Status> {
     let state = |&(name, token): &(&str, u64)| v1::GetLockResponse {
         resource_id: name.to_owned(),

@@ -1,4 +1,5 @@
-//! Tests what the client does with a lock while work is running under it, and after that work was canceled.
+//! Tests what the client does with a lock while work is running under it, and after that work
+//! was canceled.
 
 use std::future::pending;
 

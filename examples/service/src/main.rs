@@ -1,6 +1,7 @@
-//! A replicated service built on axum and PostgreSQL. Any instance can charge a payment, and each payment is charged only once.
-//! One instance, the leader, settles the charged payments. On SIGTERM, an instance drains its requests and finishes its current
-//! settlement before the next leader takes over.
+//! A replicated service built on axum and PostgreSQL. Any instance can charge a payment, and each
+//! payment is charged only once. One instance, the leader, settles the charged payments. On
+//! SIGTERM, an instance drains its requests and finishes its current settlement before the next
+//! leader takes over.
 //!
 //! ```sh
 //! cd examples/service
@@ -34,7 +35,8 @@ struct Service {
     provider: Provider,
 }
 
-/// If the caller disconnects, axum drops this future, which releases the lock. The sweep then finishes a claimed payment.
+/// If the caller disconnects, axum drops this future, which releases the lock. The sweep then
+/// finishes a claimed payment.
 async fn charge(State(service): State<Service>, Path(payment): Path<i64>) -> (StatusCode, String) {
     match service.pay(payment).await {
         Ok(Payment::Charged) => (StatusCode::OK, "charged".into()),

@@ -1,5 +1,6 @@
-//! Charges each payment once, on PostgreSQL. `docs/guides/payments.md` explains what each step prevents.
-//! `Service` needs three fields: `locks` (a `raftlock::Client`), `database` (a `PgPool`) and your `provider`.
+//! Charges each payment once, on PostgreSQL. `docs/guides/payments.md` explains what each step
+//! prevents. `Service` needs three fields: `locks` (a `raftlock::Client`), `database` (a `PgPool`)
+//! and your `provider`.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use tokio::time::timeout;
 
 use crate::Service;
 
-/// Keep this below your provider's retention period for idempotency keys, or a late retry charges again.
+/// Keep this below your provider's retention period for idempotency keys, or a late retry
+/// charges again.
 pub const RETRY_WINDOW: &str = "5 hours";
 pub const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Frees the lock if the database connection goes silent. Keep this above the provider's timeout.
@@ -42,7 +44,8 @@ pub enum Payment {
     /// Another request has left the payment in this final state.
     Already(String),
     NotFound,
-    /// The outcome is unknown, and a retry could charge again: check the payment's status with the provider.
+    /// The outcome is unknown, and a retry could charge again: check the payment's status with
+    /// the provider.
     TooOld,
 }
 
@@ -91,7 +94,8 @@ impl Service {
         }
     }
 
-    /// Finishes payments whose outcome is unknown, because their callers may never retry. Call it every minute.
+    /// Finishes payments whose outcome is unknown, because their callers may never retry. Call it
+    /// every minute.
     pub async fn sweep(&self) -> Result<()> {
         for id in query_scalar(SWEEP).bind(RETRY_WINDOW).fetch_all(&self.database).await? {
             if let Err(error) = self.pay(id).await {

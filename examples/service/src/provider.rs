@@ -1,4 +1,5 @@
-//! A fake payment provider, which executes each idempotency key once. Replace it with your provider's client.
+//! A fake payment provider, which executes each idempotency key once. Replace it with your
+//! provider's client.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use sqlx::PgPool;
 pub struct Provider(pub PgPool);
 
 impl Provider {
-    /// Returns whether the charge was approved. Any response other than a definite approval or decline must be an error.
+    /// Returns whether the charge was approved. Any response other than a definite approval or
+    /// decline must be an error.
     pub async fn charge(&self, idempotency_key: &str, cents: i64) -> Result<bool> {
         self.execute(idempotency_key, cents).await?;
         Ok(true)

@@ -1,5 +1,6 @@
-//! The leader pays out the ledger's entries in batches. A settlement follows the same steps as a payment: commit a fenced claim,
-//! call the provider with an idempotency key, and record the result under the fencing token.
+//! The leader pays out the ledger's entries in batches. A settlement follows the same steps as a
+//! payment: commit a fenced claim, call the provider with an idempotency key, and record the result
+//! under the fencing token.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use tokio::time::{sleep, timeout};
 use crate::Service;
 use crate::payments::{PROVIDER_TIMEOUT, RETRY_WINDOW};
 
-/// Without a timeout, a leader whose database connection goes silent would keep leading, and settle nothing.
+/// Without a timeout, a leader whose database connection goes silent would keep leading, and
+/// settle nothing.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Service {
@@ -48,7 +50,8 @@ impl Service {
         }
     }
 
-    /// Takes over an unfinished settlement, or begins one with all unsettled entries. Returns its ID and its amount.
+    /// Takes over an unfinished settlement, or begins one with all unsettled entries. Returns its
+    /// ID and its amount.
     async fn claim_settlement(&self, token: i64) -> Result<Option<(i64, i64)>> {
         let mut transaction = self.database.begin().await?;
         // Otherwise a leader that pauses in this transaction would block its successor.

@@ -1,5 +1,5 @@
-//! Tests three instances of the service against three RaftLock servers and PostgreSQL. `DATABASE_URL` must point to an empty
-//! database, and the `raftlock` binary must be in `PATH`.
+//! Tests three instances of the service against three RaftLock servers and PostgreSQL.
+//! `DATABASE_URL` must point to an empty database, and the `raftlock` binary must be in `PATH`.
 
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -75,8 +75,8 @@ async fn payments_are_charged_once_and_settled_by_one_process_at_a_time() {
         assert_eq!(statuses, [200, 409, 409], "payment {payment}");
     }
 
-    // The provider's responses are delayed while one holder loses its lock, and another's caller disconnects. Neither caller
-    // retries, so the sweep must finish both payments.
+    // The provider's responses are delayed while one holder loses its lock, and another's caller
+    // disconnects. Neither caller retries, so the sweep must finish both payments.
     let mut delay = database.begin().await.expect("a transaction");
     let in_flight = "INSERT INTO provider VALUES ('payment:21', 500), ('payment:22', 500)";
     sqlx::query(in_flight).execute(&mut *delay).await.expect("done");

@@ -1,5 +1,6 @@
-//! Runs the functions of `payment_processor.rs` through fault schedules. A paused process does not check its lease when it resumes
-//! within a step, so such a holder is played by calling `claim` and `record` with a stale fencing token.
+//! Runs the functions of `payment_processor.rs` through fault schedules. A paused process does not
+//! check its lease when it resumes within a step, so such a holder is played by calling `claim` and
+//! `record` with a stale fencing token.
 
 #[allow(dead_code, reason = "`single_process.rs` runs the example's `main`")]
 #[path = "../../payment_processor.rs"]

@@ -1,5 +1,5 @@
-//! Compiles and tests verbatim copies of the Rust code in README.md and docs/comparison.md, and checks the SQL in
-//! docs/guides/fencing.md.
+//! Compiles and tests verbatim copies of the Rust code in README.md and docs/comparison.md, and
+//! checks the SQL in docs/guides/fencing.md.
 
 use std::error::Error;
 use std::time::Duration;
@@ -15,7 +15,8 @@ const FENCING: &str = include_str!("../../../docs/guides/fencing.md");
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Every Rust snippet in the README and the comparison must appear in one of these files, which proves that it compiles.
+/// Every Rust snippet in the README and the comparison must appear in one of these files, which
+/// proves that it compiles.
 const COMPILED: [&str; 2] = [include_str!("../../first_lock.rs"), include_str!("readme.rs")];
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;

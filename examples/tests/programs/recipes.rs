@@ -1,4 +1,5 @@
-//! Checks that the manual's payment code comes from the recipes that `tests/external/sql` runs, and that the recipes agree.
+//! Checks that the manual's payment code comes from the recipes that `tests/external/sql` runs, and
+//! that the recipes agree.
 
 use raftlock_harness::manual::{read, text_files};
 

@@ -29,8 +29,8 @@ pub fn example(name: &str, arguments: &[&str]) -> Ended {
     Ended { code: output.status.code(), output: text(&output.stderr) + &text(&output.stdout) }
 }
 
-/// The path of an example's binary, in `target/PROFILE/examples`. Cargo does not tell a test where that is, and the test's own
-/// depth below `PROFILE` depends on the version of Cargo.
+/// The path of an example's binary, in `target/PROFILE/examples`. Cargo does not tell a test where
+/// that is, and the test's own depth below `PROFILE` depends on the version of Cargo.
 pub fn built(name: &str) -> PathBuf {
     static TEST: LazyLock<PathBuf> =
         LazyLock::new(|| in_target_directory(std::env::current_exe().expect("a test has a path")));
@@ -39,11 +39,13 @@ pub fn built(name: &str) -> PathBuf {
     found.unwrap_or_else(|| panic!("{name} is not built: run `cargo build --workspace --examples`"))
 }
 
-/// Maps a path in Cargo's build directory to the target directory. The two differ if `build.build-dir` is set.
+/// Maps a path in Cargo's build directory to the target directory. The two differ if
+/// `build.build-dir` is set.
 fn in_target_directory(path: PathBuf) -> PathBuf {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["metadata", "--no-deps", "--offline", "--format-version=1"]);
-    // Relative directories in Cargo's environment variables refer to the workspace, where the README's command runs.
+    // Relative directories in Cargo's environment variables refer to the workspace, where the
+    // README's command runs.
     let output = cargo
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
         .output()

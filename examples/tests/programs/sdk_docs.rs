@@ -1,5 +1,5 @@
-//! Checks that each public type of the SDK, and each method that returns a future, has a runnable doc example. `cargo test --doc`
-//! runs the examples.
+//! Checks that each public type of the SDK, and each method that returns a future, has a runnable
+//! doc example. `cargo test --doc` runs the examples.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,7 +26,8 @@ fn exported_files(lib: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns a message for each doc example in a source file that is missing, does not run, or asserts nothing.
+/// Returns a message for each doc example in a source file that is missing, does not run, or
+/// asserts nothing.
 fn problems(text: &str) -> Vec<String> {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let mut problems: Vec<String> = Vec::new();

@@ -12,17 +12,20 @@ use raftlock_testing::{Cluster, wait};
 
 use crate::run::built;
 
-/// Sends SIGTERM twice. This happens under systemd, which signals both the application and a wrapper that forwards signals.
+/// Sends SIGTERM twice. This happens under systemd, which signals both the application and a
+/// wrapper that forwards signals.
 async fn terminate_twice(child: &Child) {
     for _ in 0..2 {
-        // SAFETY: `kill` touches no memory, and the child has not been reaped, so its PID is still valid.
+        // SAFETY: `kill` touches no memory, and the child has not been reaped, so its PID is
+        // still valid.
         assert_eq!(unsafe { libc::kill(child.id() as i32, libc::SIGTERM) }, 0);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Waits until the child has printed `text`, and leaves the rest of its output unread. Polling the cluster would not be enough,
-/// because the cluster shows a grant before the holder has received it.
+/// Waits until the child has printed `text`, and leaves the rest of its output unread. Polling the
+/// cluster would not be enough, because the cluster shows a grant before the holder has
+/// received it.
 async fn after_printing(mut child: Child, text: &'static str) -> Child {
     let read = tokio::task::spawn_blocking(move || {
         let (mut printed, mut byte) = (Vec::new(), [0]);
@@ -48,7 +51,8 @@ async fn output(child: Child) -> String {
     String::from_utf8(ended.stdout).expect("text")
 }
 
-/// The example runs three candidates in one process. After SIGTERM, neither of the waiting candidates may become the leader.
+/// The example runs three candidates in one process. After SIGTERM, neither of the waiting
+/// candidates may become the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_finishes_its_work_and_releases_the_lock() {
     let cluster = Cluster::start_with(1, |config| {

@@ -1,5 +1,5 @@
-//! Runs the `simultaneous` example, which embeds a server, in three processes. One process acquires the lock, and the next waiter
-//! takes over when the holder exits or is killed.
+//! Runs the `simultaneous` example, which embeds a server, in three processes. One process acquires
+//! the lock, and the next waiter takes over when the holder exits or is killed.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -127,7 +127,8 @@ impl Terminals {
 
     fn signal(&self, who: usize, signal: i32) {
         let id = self.processes[who].as_ref().expect("it runs").id();
-        // SAFETY: `kill` touches no memory. The child has not been reaped, so its PID cannot have been reused.
+        // SAFETY: `kill` touches no memory. The child has not been reaped, so its PID cannot have
+        // been reused.
         assert_eq!(unsafe { libc::kill(i32::try_from(id).expect("an id"), signal) }, 0);
     }
 
@@ -158,8 +159,8 @@ fn read(who: usize, output: impl BufRead + Send + 'static, sender: Sender<Line>)
     });
 }
 
-/// One process acquires the lock, renews it, and exits. The TTL is longer than the test, so the next waiter can get the lock only
-/// if it was released.
+/// One process acquires the lock, renews it, and exits. The TTL is longer than the test, so the
+/// next waiter can get the lock only if it was released.
 fn hands_over_on_exit(how: Formation, order: [usize; 3]) {
     let mut three = Terminals::start(how, order, &["--ttl=600", "--renew-after=3", "--every=1"]);
     let (winner, token) = three.winner();
@@ -181,7 +182,8 @@ fn hands_over_on_exit(how: Formation, order: [usize; 3]) {
     three.leaves(last);
 }
 
-/// One process acquires the lock and is killed. The next waiter gets the lock when the lease expires, and not earlier.
+/// One process acquires the lock and is killed. The next waiter gets the lock when the lease
+/// expires, and not earlier.
 fn expires_after_a_kill(how: Formation) {
     let ttl = Duration::from_secs(6);
     let mut three =

@@ -1,4 +1,5 @@
-//! Runs the examples that need only one process, and checks that each does what its documentation says.
+//! Runs the examples that need only one process, and checks that each does what its
+//! documentation says.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
-//! The workload for all databases: lock holders charge payments, sometimes after the lock has passed to another holder. A
-//! database trigger records every stale write, meaning one that follows a write with a higher fencing token.
+//! The workload for all databases: lock holders charge payments, sometimes after the lock has
+//! passed to another holder. A database trigger records every stale write, meaning one that follows
+//! a write with a higher fencing token.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -16,7 +17,8 @@ const SLOW_MS_MAX: u64 = 8;
 
 const TOKEN: &str = "SELECT token FROM payments WHERE id = 1";
 
-/// A database connection. Statements have no bound parameters: [`interpolate`] substitutes the values into the SQL.
+/// A database connection. Statements have no bound parameters: [`interpolate`] substitutes the
+/// values into the SQL.
 pub trait Session {
     /// Returns the number of changed rows.
     fn execute(&mut self, statement: &str) -> Result<u64, Failure>;
@@ -73,7 +75,8 @@ fn interpolate(statement: &str, parameters: &[&str]) -> String {
     })
 }
 
-/// A database with the tables `payments` and `fences`, and a trigger that fills the table `stale_writes`.
+/// A database with the tables `payments` and `fences`, and a trigger that fills the table
+/// `stale_writes`.
 pub struct Database<'a> {
     pub connect: &'a (dyn Fn() -> Box<dyn Session> + Sync),
     /// The statement that begins a write transaction.
@@ -81,8 +84,8 @@ pub struct Database<'a> {
 }
 
 impl Database<'_> {
-    /// Runs slow holders that concurrently charge the same payments. Each uses the fencing token of its own grant, and some write
-    /// after a later holder. Panics if a stale write succeeds.
+    /// Runs slow holders that concurrently charge the same payments. Each uses the fencing token of
+    /// its own grant, and some write after a later holder. Panics if a stale write succeeds.
     pub fn assert_rejects_stale_writes(&self, charge: Charge) {
         self.reset();
         let tokens = &AtomicU64::new(1);
@@ -132,8 +135,9 @@ impl Database<'_> {
         Ok(charged)
     }
 
-    /// The first holder begins a transaction and reads. The next holder then charges the payment, after which the first holder
-    /// tries to charge it too. Returns whether that stale write succeeded.
+    /// The first holder begins a transaction and reads. The next holder then charges the payment,
+    /// after which the first holder tries to charge it too. Returns whether that stale
+    /// write succeeded.
     pub fn accepts_stale_write_after_read(&self, charge: Charge) -> Result<bool, Failure> {
         self.reset();
         let (mut frozen, mut next) = ((self.connect)(), (self.connect)());
@@ -146,7 +150,8 @@ impl Database<'_> {
         Ok(charged)
     }
 
-    /// Shows that a stale write succeeds if the application reads and compares the fencing token itself, outside a transaction.
+    /// Shows that a stale write succeeds if the application reads and compares the fencing token
+    /// itself, outside a transaction.
     pub fn assert_application_check_is_unsafe(&self) {
         self.reset();
         let (mut frozen, mut next) = ((self.connect)(), (self.connect)());

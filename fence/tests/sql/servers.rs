@@ -1,5 +1,6 @@
-//! Tests the fencing statements on PostgreSQL, MariaDB and MySQL. `tests/external/run sql` starts the servers and runs these
-//! tests. Each connection is a child process running the database's command-line client, so no driver is needed.
+//! Tests the fencing statements on PostgreSQL, MariaDB and MySQL. `tests/external/run sql` starts
+//! the servers and runs these tests. Each connection is a child process running the database's
+//! command-line client, so no driver is needed.
 
 use std::io::{BufRead, BufReader, PipeReader, Write, pipe};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -16,7 +17,8 @@ struct Client {
     statements: ChildStdin,
     /// The client's stdout and stderr, interleaved.
     responses: BufReader<PipeReader>,
-    /// A command that prints the marker `end`, followed by the number of rows that the last statement changed.
+    /// A command that prints the marker `end`, followed by the number of rows that the last
+    /// statement changed.
     end: &'static str,
 }
 
@@ -53,7 +55,8 @@ impl Client {
                 None => printed += &line,
             }
         };
-        // These SQLSTATEs require retrying the transaction: a serialization failure, and PostgreSQL's deadlock error.
+        // These SQLSTATEs require retrying the transaction: a serialization failure, and
+        // PostgreSQL's deadlock error.
         match printed.contains("ERROR") {
             true if printed.contains("40001") || printed.contains("40P01") => {
                 Err(Failure::Conflict)
@@ -109,7 +112,8 @@ fn postgresql() {
          EXECUTE FUNCTION notice()",
     ];
     psql(&[PAYMENTS, STALE_WRITES, sql::TABLE, TRIGGER[0], TRIGGER[1]]);
-    // Under repeatable read, PostgreSQL rejects a write to a concurrently updated row with a serialization failure.
+    // Under repeatable read, PostgreSQL rejects a write to a concurrently updated row with a
+    // serialization failure.
     let levels = [("READ COMMITTED", Ok(false)), ("REPEATABLE READ", Err(Failure::Conflict))];
     for (level, late) in levels {
         let begin = format!("BEGIN ISOLATION LEVEL {level}");

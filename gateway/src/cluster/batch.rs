@@ -1,8 +1,9 @@
-//! Combines concurrent `Lock`, `Unlock` and `Renew` calls into `Batch` calls, which cost the gateway and the leader much less CPU time.
+//! Combines concurrent `Lock`, `Unlock` and `Renew` calls into `Batch` calls, which cost the
+//! gateway and the leader much less CPU time.
 //!
-//! A call is never delayed to fill a batch, and only calls with the same credentials share one. A lone call is sent unbatched, as
-//! are all calls to a server that does not implement `Batch`. Once a batch is sent, its calls are executed even if their callers
-//! have given up.
+//! A call is never delayed to fill a batch, and only calls with the same credentials share one. A
+//! lone call is sent unbatched, as are all calls to a server that does not implement `Batch`. Once
+//! a batch is sent, its calls are executed even if their callers have given up.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,8 +46,8 @@ pub struct Batcher {
     channel: ServerChannel,
     /// How long a batch may take. Its callers have given up by then.
     limit: Duration,
-    /// The calls collected for the next batch, grouped by their `authorization` header. Each caller waits for its result, so it
-    /// has at most one call here.
+    /// The calls collected for the next batch, grouped by their `authorization` header. Each caller
+    /// waits for its result, so it has at most one call here.
     waiting: Mutex<HashMap<Option<AsciiMetadataValue>, Vec<Waiting>>>,
     is_unsupported: AtomicBool,
 }
@@ -185,7 +186,8 @@ fn fitting(calls: &[Waiting]) -> usize {
     calls.iter().take(BATCH_OPERATIONS_MAX).take_while(fits).count().max(1)
 }
 
-/// Converts an error in a batch to the status of the equivalent unary call. Maps only the codes that the gateway distinguishes.
+/// Converts an error in a batch to the status of the equivalent unary call. Maps only the codes
+/// that the gateway distinguishes.
 fn status(error: BatchError) -> Status {
     let code = match error.code.as_str() {
         "unavailable" => Code::Unavailable,

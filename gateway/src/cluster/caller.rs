@@ -18,9 +18,10 @@ pub const PATIENCE: Duration = Duration::from_secs(5);
 /// The pause before a retry, and between two checks on a call whose server is silent.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-/// When an overloaded leader rejects an acquire, the gateway retries it after each of these pauses, less some jitter. If the last
-/// retry is rejected too, the client gets an error. In total, the pauses are longer than a slow commit. They also delay the
-/// error, which slows down clients that retry immediately.
+/// When an overloaded leader rejects an acquire, the gateway retries it after each of these pauses,
+/// less some jitter. If the last retry is rejected too, the client gets an error. In total, the
+/// pauses are longer than a slow commit. They also delay the error, which slows down clients that
+/// retry immediately.
 const BUSY_PAUSES_MS: [u64; 4] = [100, 200, 400, 800];
 
 /// Makes the calls of one Redis command.
@@ -67,9 +68,9 @@ impl Caller {
         if !self.servers.dialer.is_public {
             return Ok(());
         }
-        // Success proves nothing if the server accepts any password. `Dialer::dial` ruled that out when it connected, but a proxy
-        // can keep the connection open while the servers behind it restart without an ACL file. So check again that invalid
-        // credentials are rejected.
+        // Success proves nothing if the server accepts any password. `Dialer::dial` ruled that out
+        // when it connected, but a proxy can keep the connection open while the servers behind it
+        // restart without an ACL file. So check again that invalid credentials are rejected.
         match self.call((), greet_as_stranger).await.response {
             Err(Rejection::NoAuth(_)) => Ok(()),
             Err(other) => Err(other),
@@ -149,7 +150,8 @@ impl Caller {
         Called { response, has_lost_attempt: has_lost_attempt || is_running }
     }
 
-    /// Completes when a call has waited unusually long, and the gateway has switched to another connection.
+    /// Completes when a call has waited unusually long, and the gateway has switched to
+    /// another connection.
     async fn replaced(&self, link: &Arc<Link>) {
         sleep(PROBE_DELAY).await;
         while self.servers.is_current(link) {

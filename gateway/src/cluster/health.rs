@@ -1,8 +1,9 @@
-//! Determines whether the gateway is partitioned from the cluster, so that health checks can send its clients elsewhere.
+//! Determines whether the gateway is partitioned from the cluster, so that health checks can send
+//! its clients elsewhere.
 //!
-//! A health check never waits, and does not fail during an ordinary election. If no leader has responded recently, the check
-//! starts a probe in the background. The probe uses the checking client's credentials, because the gateway may have none of its
-//! own.
+//! A health check never waits, and does not fail during an ordinary election. If no leader has
+//! responded recently, the check starts a probe in the background. The probe uses the checking
+//! client's credentials, because the gateway may have none of its own.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -35,8 +36,8 @@ impl Health {
         Health { servers, probe: Mutex::default() }
     }
 
-    /// Fails if no leader has responded for [`PATIENCE`]. If the caller's own command has just timed out, `waited` is how long it
-    /// waited, which counts toward that limit.
+    /// Fails if no leader has responded for [`PATIENCE`]. If the caller's own command has just
+    /// timed out, `waited` is how long it waited, which counts toward that limit.
     pub fn check(&self, credentials: &Credentials, waited: Duration) -> Result<(), Rejection> {
         let (now, responded) = (Instant::now(), self.servers.last_response());
         let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);

@@ -50,7 +50,8 @@ impl Credentials {
             })
     }
 
-    /// Invalid credentials that only a server without an ACL file accepts. Unlike a wrong auth token, they are not audit-logged.
+    /// Invalid credentials that only a server without an ACL file accepts. Unlike a wrong auth
+    /// token, they are not audit-logged.
     pub fn invented() -> Credentials {
         Credentials::Client(AsciiMetadataValue::from_static(INVENTED_HEADER))
     }
@@ -87,7 +88,8 @@ pub enum DialError {
 pub struct Dialer {
     pub environment: ClientEnvironment,
     pub has_tls: bool,
-    /// Whether other machines can reach the gateway. If so, every client needs a password, which the servers must check.
+    /// Whether other machines can reach the gateway. If so, every client needs a password, which
+    /// the servers must check.
     pub is_public: bool,
 }
 
@@ -101,8 +103,8 @@ pub struct Link {
 }
 
 impl Dialer {
-    /// Connects to `target`. A public gateway also checks that the server has an ACL file. Turning off authorization takes a
-    /// server restart, so one check per connection is enough.
+    /// Connects to `target`. A public gateway also checks that the server has an ACL file. Turning
+    /// off authorization takes a server restart, so one check per connection is enough.
     pub async fn dial(&self, target: &ConnectTarget) -> Result<Link, DialError> {
         let own_token = self.own_token(target).await?;
         let open = async {
@@ -127,7 +129,8 @@ impl Dialer {
         }
     }
 
-    /// The `authorization` header for the gateway's own auth token. A token file is reread on each call.
+    /// The `authorization` header for the gateway's own auth token. A token file is reread on
+    /// each call.
     async fn own_token(
         &self,
         target: &ConnectTarget,
@@ -151,8 +154,8 @@ impl Dialer {
         send: impl Fn(LockClient, Request<Q>) -> F,
     ) -> Result<Response<A>, Miss> {
         let authorization = match credentials {
-            // The client has sent no password. Reject the call here, because servers with an [anonymous] principal would allow
-            // it.
+            // The client has sent no password. Reject the call here, because servers with an
+            // [anonymous] principal would allow it.
             Credentials::Gateway if self.is_public => {
                 return Err(Miss::Rejected(Rejection::NoAuth(
                     "Authentication required.".to_owned(),
@@ -189,14 +192,15 @@ impl Dialer {
     }
 }
 
-/// Probes a server by opening an empty session stream, which needs valid credentials but no permission. The response headers
-/// contain the cluster ID and, if the server is a follower, the leader's address.
+/// Probes a server by opening an empty session stream, which needs valid credentials but no
+/// permission. The response headers contain the cluster ID and, if the server is a follower, the
+/// leader's address.
 pub async fn greet(client: LockClient, request: Request<()>) -> Result<Response<()>, Status> {
     Ok(client.grpc().session(request.map(|()| stream::empty::<SessionRequest>())).await?.map(drop))
 }
 
-/// Like [`greet`], but sends [`Credentials::invented`]. The caller keeps its valid credentials, because it needs them to find the next
-/// leader if this server does not respond.
+/// Like [`greet`], but sends [`Credentials::invented`]. The caller keeps its valid credentials,
+/// because it needs them to find the next leader if this server does not respond.
 pub async fn greet_as_stranger(
     client: LockClient,
     mut request: Request<()>,
@@ -212,7 +216,8 @@ fn classify(status: &Status) -> Miss {
         Some(source) => raftlock::innermost_text(source),
         None => status.message().to_owned(),
     };
-    // RaftLock servers attach an `ErrorInfo`, so a status without one comes from a proxy or from the transport.
+    // RaftLock servers attach an `ErrorInfo`, so a status without one comes from a proxy or from
+    // the transport.
     let Some(info) = status.get_details_error_info() else { return Miss::Unknown(message) };
     match (status.code(), info.reason.as_str()) {
         (_, reason::NO_LEADER | reason::NOT_LEADER | reason::NOT_CONFIGURED) => {
@@ -220,8 +225,8 @@ fn classify(status: &Status) -> Miss {
         }
         (_, reason::REQUEST_ID_FINISHED) => Miss::Rejected(Rejection::Canceled(message)),
         (_, reason::QUEUE_BUSY) => Miss::Busy(message),
-        // UNAVAILABLE does not prove that nothing was executed: a server also uses it to end running calls, for example when a
-        // JWT expires.
+        // UNAVAILABLE does not prove that nothing was executed: a server also uses it to end
+        // running calls, for example when a JWT expires.
         (Code::Unavailable | Code::DeadlineExceeded | Code::Internal, _) => Miss::Unknown(message),
         (Code::Unauthenticated, _) => Miss::Rejected(Rejection::NoAuth(format!(
             "{message}; use a valid auth token as the password, or remove a leftover Redis password"

@@ -2,11 +2,13 @@
 //! delivered late never gives a lock two holders, but a late `Lock` renews the lease, and so undoes
 //! a shorter TTL. The gateway therefore resets the connections that it closes (`settings.rs`).
 //!
-//! A [`Hold`] is one grant of a lock, identified by its fencing token. A [`Claim`] is the client ID and metadata with which the
-//! gateway acquires it. An attempt is "lost" if it got no response, so the cluster may or may not have executed it.
+//! A [`Hold`] is one grant of a lock, identified by its fencing token. A [`Claim`] is the client ID
+//! and metadata with which the gateway acquires it. An attempt is "lost" if it got no response, so
+//! the cluster may or may not have executed it.
 //!
-//! All calls have the same `request_id`, because each claim has its own `client_id`. Passing it to `Unlock` has two benefits: the
-//! servers then reject delayed copies of the `Lock` call, and a lock that was not acquired through a gateway does not match.
+//! All calls have the same `request_id`, because each claim has its own `client_id`. Passing it to
+//! `Unlock` has two benefits: the servers then reject delayed copies of the `Lock` call, and a lock
+//! that was not acquired through a gateway does not match.
 
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -29,8 +31,8 @@ pub enum Acquired {
     Taken(Hold),
 }
 
-/// A hold that a Redis command has acquired or is renewing. The reply tells the client that it has the lock for `ttl`, so the
-/// lease must not have expired when the reply is sent.
+/// A hold that a Redis command has acquired or is renewing. The reply tells the client that it has
+/// the lock for `ttl`, so the lease must not have expired when the reply is sent.
 pub struct Lease {
     pub name: String,
     pub claim: Claim,
@@ -80,14 +82,16 @@ impl Lease {
         }
     }
 
-    /// Returns the time at which half of the lease will have elapsed, and makes the lease due for renewal at that time.
+    /// Returns the time at which half of the lease will have elapsed, and makes the lease due for
+    /// renewal at that time.
     pub fn expect_renewal(&mut self) -> Instant {
         self.is_reconfirmed = false;
         self.confirmed.map_or_else(Instant::now, |sent| sent + self.ttl / 2)
     }
 
-    /// Whether the lease needs a renewal before the reply is sent. Normally it does if less than half of it is left. On a slow
-    /// cluster, that could be true again after every renewal. So after one such renewal, any remaining time is enough.
+    /// Whether the lease needs a renewal before the reply is sent. Normally it does if less than
+    /// half of it is left. On a slow cluster, that could be true again after every renewal. So
+    /// after one such renewal, any remaining time is enough.
     fn is_due(&self) -> bool {
         let usable = if self.is_reconfirmed { self.ttl } else { self.ttl / 2 };
         self.confirmed.is_none_or(|sent| sent.elapsed() >= usable)
@@ -127,7 +131,8 @@ impl Caller {
             true => {
                 let lease =
                     Lease::unconfirmed(name.to_owned(), claim.clone(), lock.fencing_token, ttl);
-                // A lost attempt may have acquired the lock already, so this version is not known to be the initial one.
+                // A lost attempt may have acquired the lock already, so this version is not known
+                // to be the initial one.
                 let version =
                     IssuedVersion::new(lock.lease_version, Instant::now(), !has_lost_attempt);
                 Acquired::Granted(Lease { confirmed: Some(sent), version, ..lease })
@@ -137,7 +142,8 @@ impl Caller {
         Called { response, has_lost_attempt }
     }
 
-    /// Makes sure that a lost attempt cannot acquire the lock after the client has been denied. Returns the grant if it already has.
+    /// Makes sure that a lost attempt cannot acquire the lock after the client has been denied.
+    /// Returns the grant if it already has.
     async fn settle_denial(
         &self,
         name: &str,
@@ -145,8 +151,8 @@ impl Caller {
         ttl: Duration,
         denial: LockResponse,
     ) -> Result<LockResponse, Rejection> {
-        // A fencing token that cannot match cancels the claim unless it holds the lock. Token 0 would free a hold that the client
-        // may have adopted through another connection.
+        // A fencing token that cannot match cancels the claim unless it holds the lock. Token 0
+        // would free a hold that the client may have adopted through another connection.
         let resent = match self.unlock(name, claim, u64::MAX).await.response {
             Ok(_) => self.call(lock_request(name, claim, ttl), Batcher::lock).await.response,
             Err(rejection) => Err(rejection),
@@ -161,7 +167,8 @@ impl Caller {
         }
     }
 
-    /// Renews each lease that is running low, until none is. If a hold is gone, returns the name of its lock.
+    /// Renews each lease that is running low, until none is. If a hold is gone, returns the name of
+    /// its lock.
     pub async fn confirm(&self, leases: &mut [Lease]) -> Result<Option<String>, Rejection> {
         while let Some(lease) = leases.iter_mut().find(|lease| lease.is_due()) {
             lease.is_reconfirmed = lease.confirmed.is_some();
@@ -182,8 +189,8 @@ impl Caller {
     ) -> Called<Updated> {
         let sent = Instant::now();
         let Called { response, has_lost_attempt } = self.unlock(name, claim, token).await;
-        // If the hold was already gone, but its lease cannot have expired yet, assume that the lost attempt released it. That is
-        // impossible if the next hold is older than that attempt.
+        // If the hold was already gone, but its lease cannot have expired yet, assume that the lost
+        // attempt released it. That is impossible if the next hold is older than that attempt.
         let may_have_released = has_lost_attempt && Instant::now() < lasts_until;
         let gone = async || {
             self.check_gone(name, token).await?;
@@ -200,8 +207,8 @@ impl Caller {
         Called { response, has_lost_attempt }
     }
 
-    /// Makes the lease last at least its TTL. Shortens it only if `version` is still current: a delayed renewal must not undo a later,
-    /// longer one.
+    /// Makes the lease last at least its TTL. Shortens it only if `version` is still current: a
+    /// delayed renewal must not undo a later, longer one.
     pub async fn renew(
         &self,
         lease: &mut Lease,
@@ -239,9 +246,9 @@ impl Caller {
         Ok(Updated::Done)
     }
 
-    /// Extends the lease by sending the `Lock` again. This is the fallback for state machine versions 1 and 2, whose `Renew`
-    /// ignores `at_least_ms`. A resent `Lock` never shortens a lease. But if the hold has just ended, it starts a new hold, which
-    /// must be released.
+    /// Extends the lease by sending the `Lock` again. This is the fallback for state machine
+    /// versions 1 and 2, whose `Renew` ignores `at_least_ms`. A resent `Lock` never shortens a
+    /// lease. But if the hold has just ended, it starts a new hold, which must be released.
     async fn resend_lock(&self, lease: &Lease) -> Result<Updated, Rejection> {
         let Lease { ref name, ref claim, token, ttl, .. } = *lease;
         let resent = self
@@ -257,8 +264,9 @@ impl Caller {
         Ok(Updated::Gone)
     }
 
-    /// Fails if the hold with this fencing token still exists. `Unlock` and `Renew` give the same response for another
-    /// principal's hold as for a hold that has ended, so only a read tells the two apart.
+    /// Fails if the hold with this fencing token still exists. `Unlock` and `Renew` give the same
+    /// response for another principal's hold as for a hold that has ended, so only a read tells the
+    /// two apart.
     async fn check_gone(&self, name: &str, token: u64) -> Result<(), Rejection> {
         match self
             .get_lock(name, token)
@@ -292,12 +300,14 @@ impl Caller {
             .await
             .response
         };
-        // An overloaded leader can reject a read of many waiters, and renewals depend on this read. Waiters matter only without a holder.
+        // An overloaded leader can reject a read of many waiters, and renewals depend on this read.
+        // Waiters matter only without a holder.
         let lock = read(u32::MAX).await?;
         if lock.holders.is_empty() && lock.queue_length > 0 { read(0).await } else { Ok(lock) }
     }
 
-    /// With a fencing token of 0, releases any hold of the claim, and cancels its `Lock` call if that is still in flight.
+    /// With a fencing token of 0, releases any hold of the claim, and cancels its `Lock` call if
+    /// that is still in flight.
     pub async fn unlock(
         &self,
         name: &str,

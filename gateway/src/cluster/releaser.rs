@@ -1,8 +1,10 @@
-//! Resends an `Unlock` that got no response, after its command has failed. The lost attempt could take effect at any time, and
-//! free a hold that its client has since adopted. Only a response shows that the hold is gone.
+//! Resends an `Unlock` that got no response, after its command has failed. The lost attempt could
+//! take effect at any time, and free a hold that its client has since adopted. Only a response
+//! shows that the hold is gone.
 //!
-//! This gateway may have been partitioned for a long time, while the client adopted the hold through another. So the `Unlock` is
-//! resent only if a read shows that the lease has not been renewed since the command failed. An older leader cannot show that.
+//! This gateway may have been partitioned for a long time, while the client adopted the hold
+//! through another. So the `Unlock` is resent only if a read shows that the lease has not been
+//! renewed since the command failed. An older leader cannot show that.
 
 use raftlock_proto::limits::TTL_MAX;
 use tokio::time::{Instant, sleep};
@@ -14,7 +16,8 @@ use super::link::ATTEMPT_LIMIT;
 use crate::hold::{Claim, Hold};
 use crate::rejection::Rejection;
 
-/// With this many unanswered releases, new ones are rejected. Those that are already in flight can still be added.
+/// With this many unanswered releases, new ones are rejected. Those that are already in flight can
+/// still be added.
 const UNANSWERED_MAX: usize = 4_096;
 
 #[derive(Default)]
@@ -34,7 +37,8 @@ impl Releaser {
         }
     }
 
-    /// Resends an `Unlock` in the background, for as long as a lease can last. Keeps `guard` until then.
+    /// Resends an `Unlock` in the background, for as long as a lease can last. Keeps `guard`
+    /// until then.
     pub fn resend(
         &self,
         caller: &Caller,
@@ -59,7 +63,8 @@ impl Releaser {
                 match resent {
                     Ok(()) => return,
                     Err(Rejection::NoLeader(_) | Rejection::Overloaded) => sleep(RETRY_PAUSE).await,
-                    // For example, the client's JWT has expired. Wait for the deadline of the last attempt.
+                    // For example, the client's JWT has expired. Wait for the deadline of the
+                    // last attempt.
                     Err(_) => return sleep(ATTEMPT_LIMIT).await,
                 }
             }

@@ -1,7 +1,9 @@
-//! Chooses the server that gets all calls: the leader if the gateway can reach it, or else a follower, which forwards them.
+//! Chooses the server that gets all calls: the leader if the gateway can reach it, or else a
+//! follower, which forwards them.
 //!
-//! To find the leader, the gateway asks every address directly, so its endpoints need not match the addresses that the servers
-//! advertise. This search uses the credentials of the call that triggered it, because the gateway may have none of its own.
+//! To find the leader, the gateway asks every address directly, so its endpoints need not match the
+//! addresses that the servers advertise. This search uses the credentials of the call that
+//! triggered it, because the gateway may have none of its own.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,10 +26,12 @@ use crate::settings::StartError;
 /// The pause before a search asks the same server again. Short compared with an election.
 const SEARCH_PAUSE: Duration = Duration::from_millis(50);
 
-/// How often a busy gateway checks that its server is still the leader, and how long it then looks for the leader.
+/// How often a busy gateway checks that its server is still the leader, and how long it then looks
+/// for the leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Replaces [`CHECK_INTERVAL`] after a search that did not find the leader, which can happen behind a load balancer.
+/// Replaces [`CHECK_INTERVAL`] after a search that did not find the leader, which can happen behind
+/// a load balancer.
 const CHECK_BACKOFF: Duration = Duration::from_secs(10);
 
 pub struct Servers {
@@ -43,8 +47,8 @@ struct ServersState {
     current: Option<Arc<Link>>,
     /// The open connections: at most one for each address of each endpoint.
     links: Vec<Arc<Link>>,
-    /// The ID of the first cluster that responded. The gateway uses no other, because another cluster would grant locks that are
-    /// still held in this one.
+    /// The ID of the first cluster that responded. The gateway uses no other, because another
+    /// cluster would grant locks that are still held in this one.
     cluster: Option<AsciiMetadataValue>,
     /// When the leader of that cluster, or a follower that is connected to it, last responded.
     last_response: Option<Instant>,
@@ -61,7 +65,8 @@ impl Servers {
         Servers { dialer, endpoints, state: Mutex::default(), searching: Semaphore::new(1) }
     }
 
-    /// Checks that at least one server responds, and that no responding server accepts an invalid password.
+    /// Checks that at least one server responds, and that no responding server accepts an
+    /// invalid password.
     pub async fn check_acl_files(&self) -> Result<(), StartError> {
         let check = |name| async move {
             let targets = timeout(DIAL_LIMIT, self.resolve(name)).await.unwrap_or_default();
@@ -182,8 +187,8 @@ impl Servers {
         Ok(link)
     }
 
-    /// Polls all servers until one is the leader or rejects the credentials. Meanwhile, sends the followers it finds to
-    /// `followers`.
+    /// Polls all servers until one is the leader or rejects the credentials. Meanwhile, sends the
+    /// followers it finds to `followers`.
     async fn find_leader(
         &self,
         credentials: &Credentials,
@@ -230,7 +235,8 @@ impl Servers {
                 Err(Miss::NotExecuted(why)) if Instant::now() < redial => {
                     self.note(&target.name, why)
                 }
-                // Also reconnect periodically to a server that has no leader: a load balancer may pick a better server next time.
+                // Also reconnect periodically to a server that has no leader: a load balancer may
+                // pick a better server next time.
                 Err(Miss::NotExecuted(why) | Miss::Unknown(why)) => {
                     self.discard(&link, why);
                     redial = Instant::now() + REDIAL_DELAY;

@@ -1,9 +1,11 @@
 //! Caches Lua scripts, and decides on which thread they run.
 //!
-//! A script changes only a [`Draft`], a local copy of the keys, so it can safely be restarted. Each script first runs inline, on
-//! the connection's own thread, with a budget too small to delay other connections. That is enough for the scripts of lock
-//! libraries. A script that exceeds it starts over with the full budget on a background thread, one script at a time. This also
-//! bounds memory: there is at most one small Lua interpreter ("state") per runtime thread, and one large one in the background.
+//! A script changes only a [`Draft`], a local copy of the keys, so it can safely be restarted. Each
+//! script first runs inline, on the connection's own thread, with a budget too small to delay other
+//! connections. That is enough for the scripts of lock libraries. A script that exceeds it starts
+//! over with the full budget on a background thread, one script at a time. This also bounds memory:
+//! there is at most one small Lua interpreter ("state") per runtime thread, and one large one in
+//! the background.
 
 mod sandbox;
 mod values;
@@ -27,21 +29,25 @@ use sandbox::{Budget, OverBudget, Ran, Sandbox};
 /// The maximum size of a script. The scripts of lock libraries are at most 2 KiB.
 const SOURCE_BYTES_MAX: usize = 32 << 10;
 
-/// The capacity of the cache. The oldest script is evicted first, and its client loads it again after a `NOSCRIPT` error.
+/// The capacity of the cache. The oldest script is evicted first, and its client loads it again
+/// after a `NOSCRIPT` error.
 const CACHED_MAX: usize = 256;
 
-/// The budget on the connection's own thread. A lock script takes a few dozen instructions for each key.
+/// The budget on the connection's own thread. A lock script takes a few dozen instructions for
+/// each key.
 const INLINE: Budget =
     Budget { instructions: 1_000, memory_bytes: 64 << 10, time: Duration::from_millis(1) };
 
-/// The script time that consumes one unit of tokio's cooperative scheduling budget. A task has 128 units, so a connection that
-/// runs many scripts yields about every millisecond.
+/// The script time that consumes one unit of tokio's cooperative scheduling budget. A task has 128
+/// units, so a connection that runs many scripts yields about every millisecond.
 const BUDGET_UNIT_MICROS: u128 = 8;
 
-/// The largest script that runs inline. The budget cannot interrupt compilation, so only this limit keeps it short.
+/// The largest script that runs inline. The budget cannot interrupt compilation, so only this limit
+/// keeps it short.
 const INLINE_SOURCE_BYTES_MAX: usize = 4 << 10;
 
-/// A thread's Lua state is replaced once compiled scripts and garbage have grown it beyond this size.
+/// A thread's Lua state is replaced once compiled scripts and garbage have grown it beyond
+/// this size.
 const INLINE_STATE_BYTES_MAX: usize = 192 << 10;
 
 /// The budget on the background thread. Ample for a script with 64 keys.

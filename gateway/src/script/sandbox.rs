@@ -1,8 +1,9 @@
 //! A Lua state (an interpreter instance) that runs scripts under a [`Budget`].
 //!
-//! Creating a state costs several times as much as running a lock script, so states and compiled scripts are reused. No run may
-//! affect the next one, so `sandbox.lua` makes the globals and libraries read-only. A script could still replace all its globals
-//! by assigning to `_ENV`. [`PROLOGUE`] therefore makes `_ENV` a local variable, which lasts for only one run.
+//! Creating a state costs several times as much as running a lock script, so states and compiled
+//! scripts are reused. No run may affect the next one, so `sandbox.lua` makes the globals and
+//! libraries read-only. A script could still replace all its globals by assigning to `_ENV`.
+//! [`PROLOGUE`] therefore makes `_ENV` a local variable, which lasts for only one run.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -23,7 +24,8 @@ use crate::resp::{Reply, Word, keyword};
 /// Prepended to each script. It has no newline, so the line numbers in errors stay correct.
 const PROLOGUE: &[u8] = b"local _ENV, KEYS, ARGV = ...; ";
 
-/// Instructions between two checks of the budget. Few, because one instruction can copy or compare a long string.
+/// Instructions between two checks of the budget. Few, because one instruction can copy or compare
+/// a long string.
 const CHECK_INTERVAL: u32 = 4;
 
 /// An upper bound on the number of Lua values that Rust code references at a time.
@@ -68,8 +70,8 @@ impl Sandbox {
     fn try_new() -> mlua::Result<Sandbox> {
         let lua =
             Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
-        // mlua keeps the values that Rust references on a Lua stack, and panics if the memory limit keeps that stack from
-        // growing. So grow it now, before there is a limit.
+        // mlua keeps the values that Rust references on a Lua stack, and panics if the memory limit
+        // keeps that stack from growing. So grow it now, before there is a limit.
         drop((0..REFERENCES_MAX).map(|_| lua.create_table()).collect::<mlua::Result<Vec<_>>>()?);
         let run = Rc::new(RefCell::new(None::<Run>));
         let (called, metered) = (run.clone(), run.clone());
@@ -175,8 +177,9 @@ impl Run {
         None
     }
 
-    /// Charges the instructions and the time since the last check to the budget, and returns whether the script may continue. The
-    /// longest interval between two checks is not charged, because the operating system may have paused the thread.
+    /// Charges the instructions and the time since the last check to the budget, and returns
+    /// whether the script may continue. The longest interval between two checks is not charged,
+    /// because the operating system may have paused the thread.
     fn charge(&mut self) -> bool {
         let interval = std::mem::replace(&mut self.checked, Instant::now()).elapsed();
         self.left.time = self.left.time.saturating_sub(interval.min(self.longest_interval));
@@ -194,8 +197,8 @@ fn root_cause(error: &Error) -> &Error {
     }
 }
 
-/// The error for a failed script. The code `ERR` is reserved for what Redis would reject too. This script may work in Redis,
-/// which has more commands and libraries, so the code is `NOTALOCK`.
+/// The error for a failed script. The code `ERR` is reserved for what Redis would reject too. This
+/// script may work in Redis, which has more commands and libraries, so the code is `NOTALOCK`.
 fn failed(message: &str) -> Stop {
     let message = quoted(message.lines().next().unwrap_or_default().as_bytes());
     Rejection::NotALock(format!("the script failed and changed nothing: {message}")).into()

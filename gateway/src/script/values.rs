@@ -1,5 +1,6 @@
-//! Converts between Lua values and Redis values, as Redis does. A Lua table can refer to one string or table many times, and so
-//! expand far beyond the script's memory limit when it is copied. Each conversion from Lua therefore has its own size limit.
+//! Converts between Lua values and Redis values, as Redis does. A Lua table can refer to one string
+//! or table many times, and so expand far beyond the script's memory limit when it is copied. Each
+//! conversion from Lua therefore has its own size limit.
 
 use mlua::{Error, Lua, Result, Table, Value};
 
@@ -8,7 +9,8 @@ use crate::resp::{REQUEST_BYTES_MAX, Reply, WORDS_MAX, Word};
 /// The deepest nesting in a script's reply. It also stops cycles.
 const DEPTH_MAX: usize = 8;
 
-/// The largest reply of a script. Each value counts [`VALUE_OVERHEAD_BYTES`] in addition to its text.
+/// The largest reply of a script. Each value counts [`VALUE_OVERHEAD_BYTES`] in addition to
+/// its text.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 const VALUE_OVERHEAD_BYTES: usize = 64;
 

@@ -1,8 +1,9 @@
 //! Commits a command that acquires locks.
 //!
-//! An acquire is never undone, even if it timed out or its client has left. The client may have retried through any gateway, found
-//! its own value, and started to work. As in Redis, a hold that nobody uses lasts for its TTL. Only a command that got some of
-//! its locks, but not all, gives them back.
+//! An acquire is never undone, even if it timed out or its client has left. The client may have
+//! retried through any gateway, found its own value, and started to work. As in Redis, a hold that
+//! nobody uses lasts for its TTL. Only a command that got some of its locks, but not all, gives
+//! them back.
 
 use super::{Knowledge, Transaction};
 use crate::cluster::{Acquired, Lease};
@@ -71,9 +72,10 @@ impl Transaction<'_> {
         Ok(false)
     }
 
-    /// For an acquire whose client may not learn of its grant. Returns whether the command is reentrant, so that a retry treats
-    /// the holds as its own. The client may be using them by the time that its earlier release runs, so that release loses its
-    /// right to free them without a proof of age.
+    /// For an acquire whose client may not learn of its grant. Returns whether the command is
+    /// reentrant, so that a retry treats the holds as its own. The client may be using them by the
+    /// time that its earlier release runs, so that release loses its right to free them without a
+    /// proof of age.
     async fn spare(&mut self, locks: &[Acquisition], reply: &Reply, known: &Knowledge) -> bool {
         let is_reentrant =
             Box::pin(self.work.is_reentrant(locks, reply, known.snapshot.clone())).await;
@@ -83,7 +85,8 @@ impl Transaction<'_> {
         is_reentrant
     }
 
-    /// Gives back the locks of a partial acquire. Waits for that, because the next run would otherwise read them as taken.
+    /// Gives back the locks of a partial acquire. Waits for that, because the next run would
+    /// otherwise read them as taken.
     async fn roll_back(&mut self, leases: Vec<Lease>, doubtful: Option<(String, Claim)>) {
         self.place.begin_reduction();
         for Lease { name, claim, token, .. } in leases {

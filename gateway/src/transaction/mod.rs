@@ -1,14 +1,19 @@
-//! Executes a command or script optimistically: runs it on copies of the locks, then commits on condition that they have not
-//! changed. A [`Hold`] is one grant of a lock, identified by its fencing token.
+//! Executes a command or script optimistically: runs it on copies of the locks, then commits on
+//! condition that they have not changed. A [`Hold`] is one grant of a lock, identified by its
+//! fencing token.
 //!
-//! - A run that needs an unread lock stops, and starts over once the lock is read. So a running script never blocks on I/O.
+//! - A run that needs an unread lock stops, and starts over once the lock is read. So a running
+//!   script never blocks on I/O.
 //! - If an acquire finds its lock taken, the locks are read again and the run starts over.
-//! - A release or renewal is bound to the fencing token that it first read. If that hold is gone, the run starts over as if the
-//!   key had expired. The lock is not read again, because the command could then release the next holder's lock.
-//! - Before it commits or replies, a command waits for earlier releases and shorter TTLs of its locks. See `order.rs`.
-//! - Success is reported only if the leases involved have not expired yet, because most libraries do not check how long a call
-//!   took. A reply can wait behind others on its connection. So the leases are checked at the command's *turn*, the moment when
-//!   its reply is the next to be written.
+//! - A release or renewal is bound to the fencing token that it first read. If that hold is gone,
+//!   the run starts over as if the key had expired. The lock is not read again, because the command
+//!   could then release the next holder's lock.
+//! - Before it commits or replies, a command waits for earlier releases and shorter TTLs of its
+//!   locks. See `order.rs`.
+//! - Success is reported only if the leases involved have not expired yet, because most libraries
+//!   do not check how long a call took. A reply can wait behind others on its connection. So the
+//!   leases are checked at the command's *turn*, the moment when its reply is the next to
+//!   be written.
 //!
 //! `acquire.rs` and `update.rs` commit the changes.
 
@@ -78,7 +83,8 @@ impl Knowledge {
         self.learn(name, None);
     }
 
-    /// Whether the transaction has only read so far, and one of the Redis clients' leases that it read may have expired since.
+    /// Whether the transaction has only read so far, and one of the Redis clients' leases that it
+    /// read may have expired since.
     fn may_be_outdated(&self) -> bool {
         let mut holds = self.snapshot.values().flatten().filter(|hold| hold.claim.is_some());
         self.settled.is_empty()
@@ -114,7 +120,8 @@ impl Transaction<'_> {
                 known.learn(name, None);
             }
         }
-        // Join the queues only now, after admission. Otherwise admitted commands could wait for one that needs their permits.
+        // Join the queues only now, after admission. Otherwise admitted commands could wait for one
+        // that needs their permits.
         self.place.join(names);
         if let Some(reply) = self.release_without_read(&mut known).await? {
             return Ok(reply);
@@ -138,9 +145,10 @@ impl Transaction<'_> {
             let is_committed = match changes {
                 Changes::Nothing => self.confirm_reads(has_shown_lease, &mut known).await,
                 Changes::Acquire(locks) => {
-                    // A contended lock can be free at every read, and yet taken at every acquire. So if this last attempt fails
-                    // too, do not read again, and let the command see the lock as taken. The holder's value is then unknown, so
-                    // this works only if the reply does not depend on that value.
+                    // A contended lock can be free at every read, and yet taken at every acquire.
+                    // So if this last attempt fails too, do not read again, and let the command see
+                    // the lock as taken. The holder's value is then unknown, so this works only if
+                    // the reply does not depend on that value.
                     if conflicts + 1 == CONFLICTS_MAX
                         && !Box::pin(self.work.is_reentrant(&locks, &reply, known.snapshot.clone()))
                             .await
@@ -183,7 +191,8 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Waits for the earlier commands that may release or shorten the locks. Returns false if a hold must be read again.
+    /// Waits for the earlier commands that may release or shorten the locks. Returns false if a
+    /// hold must be read again.
     async fn follow_reducers(
         &mut self,
         changes: &Changes,
@@ -200,7 +209,8 @@ impl Transaction<'_> {
         Ok(reduced.is_empty())
     }
 
-    /// Waits until the command's reply is the next on its connection. Returns false if it already was.
+    /// Waits until the command's reply is the next on its connection. Returns false if it
+    /// already was.
     async fn turn(&mut self) -> bool {
         if self.position.is_first() {
             return false;
@@ -210,10 +220,12 @@ impl Transaction<'_> {
         true
     }
 
-    /// Keeps renewing the leases until the command's turn. If a hold is gone, returns the name of its lock.
+    /// Keeps renewing the leases until the command's turn. If a hold is gone, returns the name of
+    /// its lock.
     ///
-    /// Renewing only at the turn would be simpler, but slow after a stall. Each renewal would hold up the replies behind it,
-    /// whose leases would then run low and need renewals too, one after another.
+    /// Renewing only at the turn would be simpler, but slow after a stall. Each renewal would hold
+    /// up the replies behind it, whose leases would then run low and need renewals too, one
+    /// after another.
     async fn confirm_until_turn(
         &mut self,
         leases: &mut [Lease],
@@ -234,9 +246,10 @@ impl Transaction<'_> {
         }
     }
 
-    /// For a command that changes nothing: waits for its turn, and checks that its reads are still valid. A client that reads its
-    /// own value concludes that it still holds the lock, so the lease must not have expired during any wait. A `PTTL`
-    /// (`has_shown_lease`) must be reduced by the wait. Returns false if the command must run again.
+    /// For a command that changes nothing: waits for its turn, and checks that its reads are still
+    /// valid. A client that reads its own value concludes that it still holds the lock, so the
+    /// lease must not have expired during any wait. A `PTTL` (`has_shown_lease`) must be reduced by
+    /// the wait. Returns false if the command must run again.
     async fn confirm_reads(&mut self, has_shown_lease: bool, known: &mut Knowledge) -> bool {
         if !(self.turn().await | self.place.take_has_waited()) {
             return true;

@@ -1,8 +1,9 @@
 //! Commits a command that releases or renews locks.
 //!
-//! A release frees only a hold that is older than the command. Redlock libraries release after each failed attempt to acquire, and
-//! then try again with the same value, so a delayed release would match the next attempt's hold. Likewise, a shorter TTL must not
-//! undo a later renewal. `order.rs` prevents both once the command has started on this gateway. The checks here cover other
+//! A release frees only a hold that is older than the command. Redlock libraries release after each
+//! failed attempt to acquire, and then try again with the same value, so a delayed release would
+//! match the next attempt's hold. Likewise, a shorter TTL must not undo a later renewal. `order.rs`
+//! prevents both once the command has started on this gateway. The checks here cover other
 //! gateways, and commands that waited in a socket or a pipeline.
 
 use std::sync::Arc;
@@ -19,14 +20,15 @@ use crate::rejection::Rejection;
 use crate::resp::Reply;
 use crate::work::DryRun;
 
-/// A grant or renewal up to this long after a command's arrival still counts as older than the command. Both times are estimates,
-/// so without a tolerance, a release sent right after its grant could be rejected. A client that has closed its connection may
-/// have given up on the command, so it gets no tolerance.
+/// A grant or renewal up to this long after a command's arrival still counts as older than the
+/// command. Both times are estimates, so without a tolerance, a release sent right after its grant
+/// could be rejected. A client that has closed its connection may have given up on the command, so
+/// it gets no tolerance.
 const TOLERANCE: Duration = Duration::from_millis(100);
 
 impl Transaction<'_> {
-    /// A fast path for a command that only releases a lock that was acquired through this gateway. Returns `None` if it does not
-    /// apply.
+    /// A fast path for a command that only releases a lock that was acquired through this gateway.
+    /// Returns `None` if it does not apply.
     pub(super) async fn release_without_read(
         &mut self,
         known: &mut Knowledge,
@@ -48,9 +50,10 @@ impl Transaction<'_> {
         if self.update(holds, known).await? {
             return Ok(Some(reply));
         }
-        // The cached hold is gone. The client may have acquired the lock again through another gateway, so start over with a
-        // read. But the release above may also have succeeded with its response lost, and a new holder may have followed
-        // immediately. `missed_at` protects that holder.
+        // The cached hold is gone. The client may have acquired the lock again through another
+        // gateway, so start over with a read. But the release above may also have succeeded with
+        // its response lost, and a new holder may have followed immediately. `missed_at` protects
+        // that holder.
         *known = Knowledge { missed_at: Some(started), ..Knowledge::default() };
         Ok(None)
     }
@@ -83,7 +86,8 @@ impl Transaction<'_> {
                 HoldUpdate::SetTtl(_) if hold.outlasts(ttl) => {
                     Box::pin(self.shorten(&mut lease, &hold, known)).await?
                 }
-                // The version lets the cluster store this TTL. The lease that was read is no longer, so it cannot get shorter.
+                // The version lets the cluster store this TTL. The lease that was read is no
+                // longer, so it cannot get shorter.
                 HoldUpdate::SetTtl(_) => self.caller.renew(&mut lease, hold.version).await?,
                 _ => Updated::Done,
             };
@@ -125,10 +129,11 @@ impl Transaction<'_> {
         called.response
     }
 
-    /// Shortens a lease. The client may have given up on this command and renewed the lease since, through any gateway.
+    /// Shortens a lease. The client may have given up on this command and renewed the lease since,
+    /// through any gateway.
     ///
-    /// Every renewal changes the lease's version, and the cluster shortens a lease only if it is given the current version. So
-    /// this function passes only a version that predates the command.
+    /// Every renewal changes the lease's version, and the cluster shortens a lease only if it is
+    /// given the current version. So this function passes only a version that predates the command.
     async fn shorten(
         &mut self,
         lease: &mut Lease,
@@ -167,12 +172,14 @@ impl Transaction<'_> {
         if updated == Updated::Gone || !lease.needs_shortening() {
             return Ok(updated);
         }
-        // Remember the current lease version, so that the command succeeds when the client sends it again.
+        // Remember the current lease version, so that the command succeeds when the client sends
+        // it again.
         self.grants.note_renewal(lease);
         Err(too_late)
     }
 
-    /// Returns the version if it predates the command, or came with the grant to an earlier command of this connection.
+    /// Returns the version if it predates the command, or came with the grant to an earlier command
+    /// of this connection.
     fn if_older(
         &self,
         lease: &Lease,
@@ -214,15 +221,17 @@ impl Transaction<'_> {
         {
             return Ok(());
         }
-        // Other replies would mislead. 0 would tell the client that it no longer holds the lock. TRYAGAIN could make a library
-        // resend the stale release, which would then arrive after the grant and pass this check.
+        // Other replies would mislead. 0 would tell the client that it no longer holds the lock.
+        // TRYAGAIN could make a library resend the stale release, which would then arrive after the
+        // grant and pass this check.
         Err(Rejection::Refused(format!(
             "{name:?} was not released, because it may have been acquired after this command arrived; if you hold it, release it again"
         )))
     }
 
-    /// A response that was delayed, for example by a frozen leader, makes a hold look younger than it is. So a command reads once
-    /// more before it is rejected. Returns `None` if the hold has ended.
+    /// A response that was delayed, for example by a frozen leader, makes a hold look younger than
+    /// it is. So a command reads once more before it is rejected. Returns `None` if the hold
+    /// has ended.
     async fn read_again(&self, name: &str, token: u64) -> Result<Option<Hold>, Rejection> {
         Ok(self.caller.read(name).await?.filter(|hold| hold.token == token))
     }

@@ -1,5 +1,5 @@
-//! Passwords, permissions and quotas. A gateway is "public" if other machines can reach it. These tests bind such a gateway to
-//! `0.0.0.0`, but connect only over loopback.
+//! Passwords, permissions and quotas. A gateway is "public" if other machines can reach it. These
+//! tests bind such a gateway to `0.0.0.0`, but connect only over loopback.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -179,7 +179,8 @@ async fn a_public_gateway_stops_serving_when_the_servers_lose_their_acl_file() {
 
 #[tokio::test]
 async fn a_removed_token_stops_working_on_open_connections() {
-    // Each connection has its own token, because a rejection closes all connections with that token.
+    // Each connection has its own token, because a rejection closes all connections with
+    // that token.
     let old_tokens = ["locking", "scripting"]
         .map(|name| principal(name, &format!("rlk_{name}"), "lock = [\"*\"]"));
     let (cluster, acl) = with_acl(&(old_tokens.concat() + ANONYMOUS)).await;
@@ -324,7 +325,8 @@ async fn concurrent_commands_keep_their_own_credentials_and_replies() {
     for (password, prefix, expected) in cases.into_iter().cycle().take(120) {
         clients.push((logged_in(&address, password).await, prefix, expected));
     }
-    // Together, the values exceed the servers' size limit for one request, so the gateway must split its batches.
+    // Together, the values exceed the servers' size limit for one request, so the gateway must
+    // split its batches.
     let value = "v".repeat(3_000);
     for (at, (redis, prefix, _)) in clients.iter_mut().enumerate() {
         redis.write(&request(&["SET", &format!("{prefix}:{at}"), &value, "NX", "EX", "600"])).await;

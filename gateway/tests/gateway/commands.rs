@@ -90,8 +90,8 @@ async fn pttl_never_overstates_a_lease_and_shortening_requires_state_machine_ver
         assert_eq!(redis.eval(RENEW, "1 k v 600000").await, "1");
         let after_pttl = "redis.call('pttl', KEYS[1]) return redis.call('pexpire', KEYS[1], 1000)";
         assert_eq!(redis.eval(after_pttl, "1 k").await, "1");
-        // The servers' clock lags real time by up to `DT_MAX`, so they can overstate the remaining lease by that much. `PTTL`
-        // must subtract it.
+        // The servers' clock lags real time by up to `DT_MAX`, so they can overstate the remaining
+        // lease by that much. `PTTL` must subtract it.
         let client = cluster.connect().await;
         for _ in 0..20 {
             let on_server = client.get("k").await.expect("a response").holders[0].remaining;

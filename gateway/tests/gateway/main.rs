@@ -1,4 +1,5 @@
-//! The gateway in front of in-process clusters. `tests/external/redis/` has the tests with real libraries and a real Redis.
+//! The gateway in front of in-process clusters. `tests/external/redis/` has the tests with real
+//! libraries and a real Redis.
 
 mod support;
 

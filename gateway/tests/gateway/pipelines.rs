@@ -1,4 +1,5 @@
-//! Many commands on one connection. `server/cli/tests/processes/redis_faults/pipelined.rs` has the cases with a slow command.
+//! Many commands on one connection. `server/cli/tests/processes/redis_faults/pipelined.rs` has the
+//! cases with a slow command.
 
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ async fn replies_keep_their_order_and_so_do_the_commands_on_each_lock() {
     let keys: Vec<String> = (0..200).map(|at| format!("k{at}")).collect();
     let values: Vec<String> = keys.iter().map(|key| format!("\"{key}\"")).collect();
     let mut dialog = Vec::new();
-    // Each lock gets five commands. For the first 190 locks, send all the `SET`s, then all the `GET`s, and so on. For the other
-    // locks, send each lock's five commands in a row.
+    // Each lock gets five commands. For the first 190 locks, send all the `SET`s, then all the
+    // `GET`s, and so on. For the other locks, send each lock's five commands in a row.
     for group in keys.chunks(190) {
         let steps = |key| {
             let value = &values[keys.iter().position(|other| other == key).expect("listed")];

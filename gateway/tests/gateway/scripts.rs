@@ -121,8 +121,8 @@ async fn several_keys_are_acquired_together_or_not_at_all() {
         "-REFUSED a command or script may use at most 64 keys",
     );
 
-    // On a busy machine, 64 commits in a row can exceed the gateway's 5 s timeout. The locks may then still be held, so each
-    // attempt uses new keys.
+    // On a busy machine, 64 commits in a row can exceed the gateway's 5 s timeout. The locks may
+    // then still be held, so each attempt uses new keys.
     let mut attempt = 0;
     let reply = eventually("the script finishes in time", async || {
         attempt += 1;
@@ -196,8 +196,9 @@ async fn scripts_cannot_leave_the_sandbox_or_affect_later_ones() {
     }
 }
 
-/// mlua could panic if a script runs out of memory inside a Rust callback, and a panic would abort the gateway. The script fills
-/// varying amounts of memory first, so that it reaches the limit at different points.
+/// mlua could panic if a script runs out of memory inside a Rust callback, and a panic would abort
+/// the gateway. The script fills varying amounts of memory first, so that it reaches the limit at
+/// different points.
 #[tokio::test]
 async fn running_out_of_memory_at_any_point_is_an_error() {
     let (_cluster, _, mut redis) = simple().await;
@@ -220,8 +221,8 @@ async fn greedy_scripts_fail_and_a_flood_of_them_is_shed() {
         let reply = redis.eval(script, "0").await;
         assert!(reply.starts_with("-REFUSED the script exceeded"), "{script}: {reply}");
     }
-    // Expensive scripts run one at a time, and 240 would take about ten seconds. Each may queue for only one second, so some must
-    // be rejected.
+    // Expensive scripts run one at a time, and 240 would take about ten seconds. Each may queue for
+    // only one second, so some must be rejected.
     let flood = join_all(GREEDY.iter().cycle().take(240).map(async |script| {
         let mut greedy = Redis::connect(&address).await;
         [greedy.eval(script, "0").await, greedy.eval(script, "0").await]

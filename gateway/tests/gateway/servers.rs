@@ -18,7 +18,8 @@ use crate::support::{RELEASE, Redis, settings, start};
 struct Tap {
     /// How many bytes the gateway has sent to each address.
     sent: Mutex<BTreeMap<String, usize>>,
-    /// While this is set, responses are dropped. A connection that has lost one response also loses all later ones.
+    /// While this is set, responses are dropped. A connection that has lost one response also loses
+    /// all later ones.
     drops_responses: AtomicBool,
 }
 
@@ -86,7 +87,8 @@ async fn a_lock_with_an_unknown_outcome_is_kept_because_a_retry_can_recognize_it
     redis.expect_no_leader(&["SET", "k", DROP_TRIGGER, "NX", "EX", "600"]).await;
     assert_eq!(other.ask("GET k").await, format!("\"{DROP_TRIGGER}\""));
     tap.drops_responses.store(false, Ordering::SeqCst);
-    // A shutdown waits for background releases, so a wrongly started release would finish before the check below.
+    // A shutdown waits for background releases, so a wrongly started release would finish before
+    // the check below.
     stop.cancel();
     serving.await.expect("the gateway stops");
     other.check("SET k second NX EX 600 => nil").await;

@@ -54,8 +54,8 @@ fn assert_reply(command: &str, expected: &str, reply: &str) {
     assert!(matches, "{command} => {expected}, but got {reply}");
 }
 
-/// A Redis client that returns replies as text: `OK`, `-NOAUTH …`, `1`, `nil`, `"value"`, `[1, nil]`, or `closed` at the end of
-/// the connection.
+/// A Redis client that returns replies as text: `OK`, `-NOAUTH …`, `1`, `nil`, `"value"`,
+/// `[1, nil]`, or `closed` at the end of the connection.
 pub struct Redis(pub BufReader<TcpStream>);
 
 impl Redis {
@@ -77,13 +77,15 @@ impl Redis {
         self.call(&line.split(' ').collect::<Vec<_>>()).await
     }
 
-    /// Runs a script with `EVAL`. `rest` is the number of keys, the keys and the arguments, separated by spaces.
+    /// Runs a script with `EVAL`. `rest` is the number of keys, the keys and the arguments,
+    /// separated by spaces.
     pub async fn eval(&mut self, script: &str, rest: &str) -> String {
         self.call(&["EVAL", script].into_iter().chain(rest.split(' ')).collect::<Vec<_>>()).await
     }
 
-    /// Like [`eval`](Self::eval), but retries if the script exceeds the gateway's execution budget. The budget includes wall
-    /// time, so even a short script can exceed it on a busy machine. Such a run changes nothing.
+    /// Like [`eval`](Self::eval), but retries if the script exceeds the gateway's execution budget.
+    /// The budget includes wall time, so even a short script can exceed it on a busy machine. Such
+    /// a run changes nothing.
     pub async fn eval_in_budget(&mut self, script: &str, rest: &str) -> String {
         let over_budget = ["-REFUSED the script exceeded", "-REFUSED too many long scripts"];
         eventually("the script stays within its budget", async || {
@@ -124,7 +126,8 @@ impl Redis {
         reply
     }
 
-    /// Fails on `NOLEADER`, which no test expects unless it calls [`expect_no_leader`](Self::expect_no_leader).
+    /// Fails on `NOLEADER`, which no test expects unless it calls
+    /// [`expect_no_leader`](Self::expect_no_leader).
     pub async fn reply(&mut self) -> String {
         let reply = self.any_reply().await;
         assert!(!reply.starts_with("-NOLEADER"), "{reply}");

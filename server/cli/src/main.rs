@@ -149,11 +149,12 @@ fn program() -> clap::Command {
     help::with_groups(env::with_variables(target::hidden_from_serve(Cli::command())))
 }
 
-/// The process aborts at most this long after a panic, even if writing the message to stderr blocks.
+/// The process aborts at most this long after a panic, even if writing the message to
+/// stderr blocks.
 const PANIC_MESSAGE_LIMIT: Duration = Duration::from_secs(1);
 
-/// Aborts the process when a thread panics. tokio would stop only the task that panicked, and a server with a broken invariant
-/// would keep running.
+/// Aborts the process when a thread panics. tokio would stop only the task that panicked, and a
+/// server with a broken invariant would keep running.
 fn abort_on_panic() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -167,12 +168,14 @@ fn abort_on_panic() {
     }));
 }
 
-/// How many free bytes glibc keeps at the top of the heap. With the default of 128 KiB, a server would return memory to the
-/// kernel after each batch of requests, and fault it back in for the next.
+/// How many free bytes glibc keeps at the top of the heap. With the default of 128 KiB, a server
+/// would return memory to the kernel after each batch of requests, and fault it back in for
+/// the next.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const TRIM_THRESHOLD: libc::c_int = 8 * 1024 * 1024;
 
-/// Blocks of at least this size get a mapping of their own, and go back to the kernel when they are freed.
+/// Blocks of at least this size get a mapping of their own, and go back to the kernel when they
+/// are freed.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const MMAP_THRESHOLD: libc::c_int = 2 * 1024 * 1024;
 
@@ -203,8 +206,8 @@ fn show(mut shown: clap::Error) -> ExitCode {
 
 fn execute(command: Subcommands, target: Result<Target, Failure>) -> Result<ExitCode, Failure> {
     match command {
-        // `serve`, `cert`, `token`, `check` and `completions` call no server, so they ignore invalid endpoints in the
-        // environment.
+        // `serve`, `cert`, `token`, `check` and `completions` call no server, so they ignore
+        // invalid endpoints in the environment.
         Subcommands::Serve(_) if target.as_ref().is_ok_and(|target| target.is_named) => Err(Failure::Usage(
             "--host, --port and --endpoints are client options; to set the address of `serve`, use --listen ADDRESS:PORT".to_owned(),
         )),

@@ -7,8 +7,8 @@ use raftlock_harness::manual::MarkdownPage;
 use crate::args::one_dash;
 use crate::commands::help::GROUPS;
 
-/// The `raftlock` commands in a shell script, each split into words. A word with a shell variable is replaced by the dummy value
-/// `1`.
+/// The `raftlock` commands in a shell script, each split into words. A word with a shell variable
+/// is replaced by the dummy value `1`.
 fn commands_in(script: &str) -> Vec<Vec<String>> {
     let script = script.replace("\\\n", " ");
     let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));

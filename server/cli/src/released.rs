@@ -1,6 +1,7 @@
-//! Tests that the commands, flags, defaults and exit codes of every release still work, because users' scripts depend on them.
-//! The test describes the current command line as one fact per line. That list must contain every line that an earlier release
-//! recorded, see `tests/harness/src/released.rs`.
+//! Tests that the commands, flags, defaults and exit codes of every release still work, because
+//! users' scripts depend on them. The test describes the current command line as one fact per line.
+//! That list must contain every line that an earlier release recorded, see
+//! `tests/harness/src/released.rs`.
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
 use raftlock_harness::released::keeps;
@@ -101,8 +102,9 @@ fn of_argument(command: &str, arg: &Arg) -> Vec<String> {
     lines
 }
 
-/// Extracts the default from the help text. clap does not know the defaults that our code applies after parsing. Returns only a
-/// literal value, meaning a single word that the argument accepts. A description, such as "the host name", may be reworded.
+/// Extracts the default from the help text. clap does not know the defaults that our code applies
+/// after parsing. Returns only a literal value, meaning a single word that the argument accepts. A
+/// description, such as "the host name", may be reworded.
 fn default_in_help(arg: &Arg) -> Option<String> {
     let help = arg.get_long_help().or(arg.get_help())?.to_string();
     let mut words = help.split_once("Default: ")?.1.split_whitespace();

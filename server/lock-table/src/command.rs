@@ -1,14 +1,17 @@
-//! The content of a log entry, and its encoding: a batch of renewals and commands, plus the time elapsed since the previous
-//! batch.
+//! The content of a log entry, and its encoding: a batch of renewals and commands, plus the time
+//! elapsed since the previous batch.
 //!
-//! Each batch specifies its state machine version (`rules` in the code), so every server applies it identically or not at all.
-//! Decoding rejects malformed input with a [`DecodeError`]. Configurable limits are checked later, when the batch is applied.
+//! Each batch specifies its state machine version (`rules` in the code), so every server applies it
+//! identically or not at all. Decoding rejects malformed input with a [`DecodeError`]. Configurable
+//! limits are checked later, when the batch is applied.
 //!
 //! Terms:
 //! - The *proposer* is the leader's task that builds batches.
 //! - *Cluster time* is the sum of the elapsed times of all batches. Leases are measured in it.
-//! - A *session* is one lease that covers a client's locks. A *ticket* numbers a request within its session.
-//! - A *unary lock* is acquired with a unary `Lock` call instead of on a stream, and has a session of its own.
+//! - A *session* is one lease that covers a client's locks. A *ticket* numbers a request within
+//!   its session.
+//! - A *unary lock* is acquired with a unary `Lock` call instead of on a stream, and has a session
+//!   of its own.
 //! - A *done mark* records that a lock's job has finished, so that no other client runs it again.
 
 use crate::envelope::{self, BATCH_FORMAT, DecodeError, invalid};
@@ -19,43 +22,49 @@ use crate::types::{
     RevokeReason, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };
 
-/// The oldest state machine version that this code can apply. A version defines what a batch does to a table, so every behavior
-/// change needs a new version. Because each batch specifies its version, a newer server can replay the log of an older one, which
-/// allows rolling upgrades.
+/// The oldest state machine version that this code can apply. A version defines what a batch does
+/// to a table, so every behavior change needs a new version. Because each batch specifies its
+/// version, a newer server can replay the log of an older one, which allows rolling upgrades.
 pub const RULES_OLDEST: u32 = 1;
 
 /// The newest state machine version.
 ///
 /// - 2: a waiting unary call can still be canceled after it was retried; see `table/unary.rs`.
-/// - 3: the leases of unary locks have a [`LeaseVersion`], the metadata of unary locks can be replaced, the minimum fencing token
-///   of an existing cluster can be raised, and jobs can be periodic.
+/// - 3: the leases of unary locks have a [`LeaseVersion`], the metadata of unary locks can be
+///   replaced, the minimum fencing token of an existing cluster can be raised, and jobs can
+///   be periodic.
 ///
-/// Versions 1 to 3 are released and frozen: their outputs, snapshots and fingerprints (state hashes) must never change. When this
-/// code applies a batch of an older version, it ignores any fields that later versions added. A server of an older release would
-/// skip those fields, and both must reach the same state.
+/// Versions 1 to 3 are released and frozen: their outputs, snapshots and fingerprints (state
+/// hashes) must never change. When this code applies a batch of an older version, it ignores any
+/// fields that later versions added. A server of an older release would skip those fields, and both
+/// must reach the same state.
 pub const RULES_NEWEST: u32 = 3;
 
-/// From this version on, a waiting unary request that has a request ID can be canceled even after a retry: by canceling its most
-/// recent `Lock` call, or by an `Unlock` with that ID.
+/// From this version on, a waiting unary request that has a request ID can be canceled even after a
+/// retry: by canceling its most recent `Lock` call, or by an `Unlock` with that ID.
 pub const RULES_OF_WAITS: u32 = 2;
 
-/// From this version on, unary leases have a [`LeaseVersion`], and [`Command::UnaryRenew`] honors `at_least` and `version`.
+/// From this version on, unary leases have a [`LeaseVersion`], and [`Command::UnaryRenew`] honors
+/// `at_least` and `version`.
 pub const RULES_OF_LEASE_VERSIONS: u32 = 3;
 
-/// From this version on, [`Command::RaiseTokenFloor`] may be proposed. An older server cannot decode that command.
+/// From this version on, [`Command::RaiseTokenFloor`] may be proposed. An older server cannot
+/// decode that command.
 pub const RULES_OF_TOKEN_FLOOR: u32 = 3;
 
 /// From this version on, a request may carry a [`JobSchedule`].
 pub const RULES_OF_SCHEDULES: u32 = 3;
 
-/// From this version on, [`Command::UnaryAnnotate`] may be proposed. An older server cannot decode that command.
+/// From this version on, [`Command::UnaryAnnotate`] may be proposed. An older server cannot decode
+/// that command.
 pub const RULES_OF_UNARY_ANNOTATIONS: u32 = 3;
 
-/// Maximum size of an encoded batch. A larger one would delay replication to a slow follower for longer than
-/// a heartbeat interval.
+/// Maximum size of an encoded batch. A larger one would delay replication to a slow follower for
+/// longer than a heartbeat interval.
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// The most bytes that [`Batch::seal`] adds: the format, the checksum, and five tagged varints of up to ten bytes each.
+/// The most bytes that [`Batch::seal`] adds: the format, the checksum, and five tagged varints of
+/// up to ten bytes each.
 pub const SEAL_BYTES_MAX: usize = 64;
 
 /// One entry of the log.
@@ -67,11 +76,13 @@ pub struct Batch {
     pub stamp: u64,
     /// The cluster time elapsed since the previous batch, as measured and capped by the proposer.
     pub dt_ms: u64,
-    /// The proposer's wall clock, as Unix time; 0 if the leader runs an older release that does not set it. It provides the
-    /// timestamps for the lock history and for the runs of periodic jobs. No lease depends on it.
+    /// The proposer's wall clock, as Unix time; 0 if the leader runs an older release that does not
+    /// set it. It provides the timestamps for the lock history and for the runs of periodic jobs.
+    /// No lease depends on it.
     pub wall_ms: u64,
-    /// Whether the batch contains every renewal that the proposer had received. If not, cluster time does not advance, and no
-    /// lease or wait expires in this batch. Otherwise a lease could expire although its renewal had reached the leader in time.
+    /// Whether the batch contains every renewal that the proposer had received. If not, cluster
+    /// time does not advance, and no lease or wait expires in this batch. Otherwise a lease could
+    /// expire although its renewal had reached the leader in time.
     pub renewals_complete: bool,
     /// The leases to renew.
     pub renewals: Vec<Renewal>,
@@ -94,15 +105,17 @@ impl Batch {
     }
 }
 
-/// Restarts a session's lease as of this batch. Has no effect on a held unary lock, which needs [`Command::UnaryRenew`].
+/// Restarts a session's lease as of this batch. Has no effect on a held unary lock, which needs
+/// [`Command::UnaryRenew`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renewal {
     /// The session to renew.
     pub session: SessionId,
-    /// The client's sequence number for this renewal. Any number renews the lease; the session stores the highest.
+    /// The client's sequence number for this renewal. Any number renews the lease; the session
+    /// stores the highest.
     pub number: RenewalNumber,
-    /// A new TTL for this and all later renewals. It takes effect immediately, even if that shortens the lease, because the
-    /// client asked for it.
+    /// A new TTL for this and all later renewals. It takes effect immediately, even if that
+    /// shortens the lease, because the client asked for it.
     pub ttl: Option<Ttl>,
 }
 
@@ -121,7 +134,8 @@ pub struct JobSchedule {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "fields named after their types")]
 pub enum Command {
-    /// Initializes the cluster. The lock table rejects all other commands until this one is applied.
+    /// Initializes the cluster. The lock table rejects all other commands until this one
+    /// is applied.
     Configure {
         settings: Settings,
         /// The first grant gets the fencing token `token_start + 1`.
@@ -141,12 +155,14 @@ pub enum Command {
         mode: LockMode,
         wait: Wait,
         metadata: Metadata,
-        /// The client has received the response for every ticket below this one, except those that are still queued. It will not
-        /// retry them, so the table can forget the finished ones. A lower value than before is ignored.
+        /// The client has received the response for every ticket below this one, except those that
+        /// are still queued. It will not retry them, so the table can forget the finished ones. A
+        /// lower value than before is ignored.
         acked: Ticket,
         schedule: Option<Box<JobSchedule>>,
     },
-    /// Cancels the request with this ticket (its number within the session), whether it is queued, held or not yet seen.
+    /// Cancels the request with this ticket (its number within the session), whether it is queued,
+    /// held or not yet seen.
     Cancel { session: SessionId, ticket: Ticket, acked: Ticket },
     /// Releases the locks of a ticket, if the token is current.
     Release {
@@ -154,7 +170,8 @@ pub enum Command {
         ticket: Ticket,
         token: Token,
         acked: Ticket,
-        /// Marks the lock done for this retention period. Until it ends, requests for the lock fail and report the done mark.
+        /// Marks the lock done for this retention period. Until it ends, requests for the lock fail
+        /// and report the done mark.
         keep: Option<Ttl>,
     },
     /// Replaces the metadata of the ticket's hold, if the token is current.
@@ -172,12 +189,12 @@ pub enum Command {
         call: CallId,
         schedule: Option<Box<JobSchedule>>,
     },
-    /// Releases the lock or queue position of a `Lock` call that was canceled or timed out before its response. Has no effect if
-    /// a later call has retried the request, because that call may have received the grant. For abandoning the retry itself, see
-    /// [`RULES_OF_WAITS`].
+    /// Releases the lock or queue position of a `Lock` call that was canceled or timed out before
+    /// its response. Has no effect if a later call has retried the request, because that call may
+    /// have received the grant. For abandoning the retry itself, see [`RULES_OF_WAITS`].
     UnaryAbandon { owner: Owner, name: Name, request_id: Option<RequestId>, call: CallId },
-    /// Releases a unary lock and marks its request ID finished, so that a delayed duplicate of its [`Command::UnaryLock`] is
-    /// rejected.
+    /// Releases a unary lock and marks its request ID finished, so that a delayed duplicate of its
+    /// [`Command::UnaryLock`] is rejected.
     UnaryUnlock {
         owner: Owner,
         name: Name,
@@ -196,26 +213,30 @@ pub enum Command {
         token: Option<Token>,
         /// A new TTL, which may be shorter; `None` keeps the old one.
         ttl: Option<Ttl>,
-        /// Instead of `ttl`: extends the lease and its TTL to at least this long, and never shortens either.
+        /// Instead of `ttl`: extends the lease and its TTL to at least this long, and never
+        /// shortens either.
         at_least: Option<Ttl>,
-        /// The newest lease version that the caller has received. If it is outdated, this renewal may be a delayed one, which
-        /// must not shorten a newer lease. `ttl` then acts like `at_least`.
+        /// The newest lease version that the caller has received. If it is outdated, this renewal
+        /// may be a delayed one, which must not shorten a newer lease. `ttl` then acts
+        /// like `at_least`.
         version: LeaseVersion,
     },
-    /// Revokes a hold: renewals no longer extend it, so it ends when the current lease expires, or earlier if the holder releases
-    /// it. If the lock is marked done, clears the mark.
+    /// Revokes a hold: renewals no longer extend it, so it ends when the current lease expires, or
+    /// earlier if the holder releases it. If the lock is marked done, clears the mark.
     Revoke {
         name: Name,
         /// Must match the holder's fencing token.
         token: Token,
-        /// Ends the hold immediately. The holder may still be running, so only the fencing token protects the resource.
+        /// Ends the hold immediately. The holder may still be running, so only the fencing token
+        /// protects the resource.
         at_once: bool,
         by: Owner,
         reason: Option<RevokeReason>,
     },
     /// Every later grant gets a fencing token above `floor`. Never lowers the tokens.
     RaiseTokenFloor { floor: Token },
-    /// Replaces the metadata of a unary lock, if the token is current and the update's `number` is the highest so far.
+    /// Replaces the metadata of a unary lock, if the token is current and the update's `number` is
+    /// the highest so far.
     UnaryAnnotate { owner: Owner, name: Name, token: Token, metadata: Metadata, number: u64 },
 }
 
@@ -256,8 +277,8 @@ const RENEWAL: u32 = 5;
 const COMMAND: u32 = 6;
 const WALL_MS: u32 = 7;
 
-/// The decoder preallocates space for at most this many commands. That covers a typical large batch, and bounds what invalid
-/// input can allocate.
+/// The decoder preallocates space for at most this many commands. That covers a typical large
+/// batch, and bounds what invalid input can allocate.
 const RESERVED_MAX: usize = 4_096;
 
 impl Batch {
@@ -269,8 +290,9 @@ impl Batch {
         self.seal(&content)
     }
 
-    /// Encodes this batch using `content` instead of its own renewals and commands. `content` holds the output of
-    /// [`Renewal::encode_into`], then that of [`Command::encode_into`]. The result is at most [`SEAL_BYTES_MAX`] bytes longer.
+    /// Encodes this batch using `content` instead of its own renewals and commands. `content` holds
+    /// the output of [`Renewal::encode_into`], then that of [`Command::encode_into`]. The result is
+    /// at most [`SEAL_BYTES_MAX`] bytes longer.
     pub fn seal(&self, content: &[u8]) -> Vec<u8> {
         envelope::seal(BATCH_FORMAT, SEAL_BYTES_MAX + content.len(), |out| {
             self.rules.put(out, RULES);
@@ -314,8 +336,9 @@ fn read_batch(body: &[u8]) -> Result<Batch, DecodeError> {
             DT_MS => batch.dt_ms = value.number()?,
             WALL_MS => batch.wall_ms = value.number()?,
             RENEWALS_COMPLETE => batch.renewals_complete = value.number()? != 0,
-            // The state machine version is the first field, so it has been read by now. If it is unsupported, stop, so that the
-            // error names the version instead of some unknown command.
+            // The state machine version is the first field, so it has been read by now. If it is
+            // unsupported, stop, so that the error names the version instead of some
+            // unknown command.
             _ if !(RULES_OLDEST..=RULES_NEWEST).contains(&batch.rules) => break,
             RENEWAL => batch.renewals.push(Renewal::read(value, None)?),
             COMMAND => {
@@ -373,7 +396,8 @@ mod tests {
         Command::UnaryRenew { owner: owner(), name: name("a"), token, ttl, at_least, version }
     }
 
-    /// A batch with the basic commands and their fields. [`extended_batch`] and [`version_3_batch`] cover later additions.
+    /// A batch with the basic commands and their fields. [`extended_batch`] and [`version_3_batch`]
+    /// cover later additions.
     fn batch() -> Batch {
         let (session, ticket, acked) = (SessionId::new(300), Ticket::new(7), Ticket::new(6));
         let metadata = |pairs: &[(&str, &str)]| {
@@ -459,7 +483,8 @@ mod tests {
         }
     }
 
-    /// Every release must be able to read the logs of all earlier releases, so these bytes must never change.
+    /// Every release must be able to read the logs of all earlier releases, so these bytes must
+    /// never change.
     #[test]
     fn the_encoding_never_changes() {
         let bytes = batch().encode();

@@ -1,9 +1,11 @@
-//! A copy-on-write ordered map, whose point-in-time snapshot can be read incrementally while the map keeps changing.
+//! A copy-on-write ordered map, whose point-in-time snapshot can be read incrementally while the
+//! map keeps changing.
 //!
-//! [`scan_begin`](CowMap::scan_begin) starts a scan. [`scan_next`](CowMap::scan_next) then yields the entries as they were at
-//! that moment, in key order, a few at a time. Before the map modifies an entry that the scan has yet to reach, it saves a copy
-//! for the scan. No other change needs a copy. The scan ends at the key that was highest when it began, so adding higher keys
-//! costs nothing extra.
+//! [`scan_begin`](CowMap::scan_begin) starts a scan. [`scan_next`](CowMap::scan_next) then yields
+//! the entries as they were at that moment, in key order, a few at a time. Before the map modifies
+//! an entry that the scan has yet to reach, it saves a copy for the scan. No other change needs a
+//! copy. The scan ends at the key that was highest when it began, so adding higher keys costs
+//! nothing extra.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, RangeBounds};
@@ -20,8 +22,8 @@ struct Scan<K, V> {
     passed: Option<K>,
     /// The highest key when the scan began.
     last: K,
-    /// Original values of the modified entries with keys above `passed` and up to `last`. `None` means that the key did not exist
-    /// when the scan began.
+    /// Original values of the modified entries with keys above `passed` and up to `last`. `None`
+    /// means that the key did not exist when the scan began.
     before: BTreeMap<K, Option<V>>,
 }
 
@@ -81,12 +83,14 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
             self.last_key().map(|last| Scan { passed: None, last, before: BTreeMap::new() });
     }
 
-    /// Passes the next entries, as they were at [`scan_begin`](Self::scan_begin), to `take` until it returns `Break`. Every entry
-    /// passed to `take` is consumed. Returns `true` if entries may remain, or `false` once the scan is complete.
+    /// Passes the next entries, as they were at [`scan_begin`](Self::scan_begin), to `take` until
+    /// it returns `Break`. Every entry passed to `take` is consumed. Returns `true` if entries may
+    /// remain, or `false` once the scan is complete.
     pub(crate) fn scan_next(&mut self, mut take: impl FnMut(K, &V) -> ControlFlow<()>) -> bool {
         let Some(scan) = &mut self.scan else { return false };
         let above = scan.passed.map_or(Bound::Unbounded, Bound::Excluded);
-        // Iterate over a single range: in a large map, each separate lookup would cost several cache misses.
+        // Iterate over a single range: in a large map, each separate lookup would cost several
+        // cache misses.
         let mut map = self.map.range((above, Bound::Included(scan.last))).peekable();
         loop {
             let saved = scan.before.first_key_value().map(|(key, _)| *key);

@@ -1,11 +1,14 @@
-//! The envelope of every batch and snapshot chunk that this crate encodes: a format byte and a checksum.
+//! The envelope of every batch and snapshot chunk that this crate encodes: a format byte and
+//! a checksum.
 //!
-//! The checksum (CRC32C) also covers the format byte. It detects corruption caused by a disk or a bug, but not tampering.
+//! The checksum (CRC32C) also covers the format byte. It detects corruption caused by a disk or a
+//! bug, but not tampering.
 
 /// Format byte of a batch, first version.
 pub(crate) const BATCH_FORMAT: u8 = 0x11;
-/// Format byte of a snapshot chunk, second version. The first version is unsupported: it had no fingerprint (state hash), so a
-/// correctly restored table was indistinguishable from a corrupt one.
+/// Format byte of a snapshot chunk, second version. The first version is unsupported: it had no
+/// fingerprint (state hash), so a correctly restored table was indistinguishable from a
+/// corrupt one.
 pub(crate) const SNAPSHOT_FORMAT: u8 = 0x22;
 
 /// Size of the format byte and the checksum.

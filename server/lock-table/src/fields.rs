@@ -1,11 +1,13 @@
 //! Encodes and decodes this crate's types directly as protobuf, one field at a time.
 //!
-//! A message is declared as a list of field numbers and names, from which [`messages!`] and [`oneof!`] generate the encoder and
-//! decoder. Going through prost-generated structs would copy each string twice: into the struct, and from there into this crate's
-//! type. That cost matters, because every server decodes every batch.
+//! A message is declared as a list of field numbers and names, from which [`messages!`] and
+//! [`oneof!`] generate the encoder and decoder. Going through prost-generated structs would copy
+//! each string twice: into the struct, and from there into this crate's type. That cost matters,
+//! because every server decodes every batch.
 //!
-//! The encoding follows proto3: zero and empty values are omitted, unknown fields are skipped, and the last value of a field
-//! wins. Field numbers never change meaning, and the number of a removed field is never reused.
+//! The encoding follows proto3: zero and empty values are omitted, unknown fields are skipped, and
+//! the last value of a field wins. Field numbers never change meaning, and the number of a removed
+//! field is never reused.
 
 use std::num::NonZeroU64;
 
@@ -33,7 +35,8 @@ pub(crate) trait Field: Sized {
         None
     }
 
-    /// Decodes the field. `before` is the value accumulated from earlier occurrences, to which a `repeated` field appends.
+    /// Decodes the field. `before` is the value accumulated from earlier occurrences, to which a
+    /// `repeated` field appends.
     fn read(value: Value<'_>, before: Option<Self>) -> Result<Self, DecodeError>;
 
     /// Appends the field unless proto3 omits its value.
@@ -44,8 +47,8 @@ pub(crate) trait Field: Sized {
     }
 }
 
-/// Decodes the fields of a message into variables: `read_fields!(bytes; 1 session, 2 ticket)`. A value that spans several field
-/// numbers is written `5..=6 wait`.
+/// Decodes the fields of a message into variables: `read_fields!(bytes; 1 session, 2 ticket)`. A
+/// value that spans several field numbers is written `5..=6 wait`.
 macro_rules! read_fields {
     ($bytes:expr; $($tag:literal $(..= $last:literal)? $name:ident),*) => {
         $(let mut $name = None;)*
@@ -81,8 +84,9 @@ macro_rules! messages {
     )*};
 }
 
-/// Encodes an enum as a `oneof`, with one field of the enclosing message per variant. A variant listed as `Variant { … }` becomes
-/// a nested message. A variant listed as `Variant.member` has only that member, which is encoded without a wrapper.
+/// Encodes an enum as a `oneof`, with one field of the enclosing message per variant. A variant
+/// listed as `Variant { … }` becomes a nested message. A variant listed as `Variant.member` has
+/// only that member, which is encoded without a wrapper.
 macro_rules! oneof {
     ($oneof:ident {
         $($number:literal $variant:ident { $($tag:literal $(..= $last:literal)? $name:ident),* })*
@@ -122,7 +126,8 @@ pub(crate) use {messages, oneof, read_fields};
 /// Appends a message, even if it is empty.
 pub(crate) fn message(out: &mut Vec<u8>, tag: u32, content: impl FnOnce(&mut Vec<u8>)) {
     encoding::encode_key(tag, WireType::LengthDelimited, out);
-    // Reserve one byte for the length prefix. That suffices for messages under 128 bytes, which is nearly all of them.
+    // Reserve one byte for the length prefix. That suffices for messages under 128 bytes, which is
+    // nearly all of them.
     out.push(0);
     let start = out.len();
     content(out);
@@ -206,7 +211,8 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// Sets the name to use in errors. `first` is the lowest field number of the value being decoded.
+    /// Sets the name to use in errors. `first` is the lowest field number of the value
+    /// being decoded.
     pub(crate) fn named(self, name: &'static str, first: u32) -> Self {
         Value { nth: self.tag - first, name, ..self }
     }
@@ -235,8 +241,9 @@ impl<'a> Value<'a> {
 
 // ------------------------------------------------------------------------------------------------ types
 
-/// Implements `Field` for types that convert to and from `u64`. Small numbers are shortest as a varint (`write_number`,
-/// `number`), while hashes and random numbers are usually shorter as a `fixed64` (`write_fixed`, `fixed`).
+/// Implements `Field` for types that convert to and from `u64`. Small numbers are shortest as a
+/// varint (`write_number`, `number`), while hashes and random numbers are usually shorter as a
+/// `fixed64` (`write_fixed`, `fixed`).
 macro_rules! numbers {
     ($write:ident, $read:ident; $($number:ty: $get:expr, $new:expr;)*) => {$(
         impl $crate::fields::Field for $number {
@@ -382,7 +389,8 @@ impl Field for Metadata {
     }
 }
 
-/// A message with the fields 1 `shared`, 2 `permits` and 3 `capacity`. The exclusive mode is omitted.
+/// A message with the fields 1 `shared`, 2 `permits` and 3 `capacity`. The exclusive mode
+/// is omitted.
 impl Field for LockMode {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
         message(out, tag, |out| match self {

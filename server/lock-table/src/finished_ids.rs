@@ -1,8 +1,8 @@
-//! Remembers the request IDs of recent `Unlock` calls. Such an ID is *finished*: a delayed duplicate of the `Lock` call with that
-//! ID cannot acquire the lock again.
+//! Remembers the request IDs of recent `Unlock` calls. Such an ID is *finished*: a delayed
+//! duplicate of the `Lock` call with that ID cannot acquire the lock again.
 //!
-//! Only `Unlock` finishes an ID. After an expired lease, a timed-out wait or an interrupted call, the caller may not know whether
-//! it held the lock, and may retry with the same ID.
+//! Only `Unlock` finishes an ID. After an expired lease, a timed-out wait or an interrupted call,
+//! the caller may not know whether it held the lock, and may retry with the same ID.
 //!
 //! IDs are stored as hashes, because every server keeps up to a million of them in memory.
 
@@ -12,16 +12,17 @@ use crate::cow::CowMap;
 use crate::session::Fnv;
 use crate::types::{ClusterTime, Name, Owner, RequestId};
 
-/// How long an ID is retained. A duplicate `Lock` is delayed by at most 30 s: 20 s on a stalled connection until the server's
-/// keepalive closes it, plus 10 s until the call times out. Another 30 s allow for automatic retries by callers and proxies.
+/// How long an ID is retained. A duplicate `Lock` is delayed by at most 30 s: 20 s on a stalled
+/// connection until the server's keepalive closes it, plus 10 s until the call times out. Another
+/// 30 s allow for automatic retries by callers and proxies.
 const KEPT_MS: u64 = 60_000;
 
-/// Maximum number of IDs. Beyond it, the oldest IDs are evicted early. At 30,000 locks per second that happens after 33 s, and
-/// the IDs use 50 MB.
+/// Maximum number of IDs. Beyond it, the oldest IDs are evicted early. At 30,000 locks per second
+/// that happens after 33 s, and the IDs use 50 MB.
 pub(crate) const FINISHED_IDS_MAX: usize = 1_000_000;
 
-/// Hash of an owner, a lock name and a request ID. A collision wrongly rejects one `Lock`. At full load, with
-/// [`FINISHED_IDS_MAX`] IDs, that happens about once in 20 years.
+/// Hash of an owner, a lock name and a request ID. A collision wrongly rejects one `Lock`. At full
+/// load, with [`FINISHED_IDS_MAX`] IDs, that happens about once in 20 years.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct IdHash(pub(crate) u64);
 

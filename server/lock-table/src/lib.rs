@@ -1,36 +1,43 @@
-//! The lock table: RaftLock's replicated state machine. It stores each lock's holders and waiters, and the deadline of each
-//! lease.
+//! The lock table: RaftLock's replicated state machine. It stores each lock's holders and waiters,
+//! and the deadline of each lease.
 //!
-//! The lock table makes every locking decision. Its input is batches of commands, each with the elapsed time. Its output is
-//! outcomes and events. Servers that apply the same batches have identical tables.
+//! The lock table makes every locking decision. Its input is batches of commands, each with the
+//! elapsed time. Its output is outcomes and events. Servers that apply the same batches have
+//! identical tables.
 //!
-//! **Deterministic**: this crate uses no clock, disk, socket or randomness, spawns no tasks and does not log. No ordering depends
-//! on a hash. Applying a command never fails: a lock that is already held is an ordinary outcome, and a command that cannot be
-//! executed gets a [`Rejection`]. No input causes a panic.
+//! **Deterministic**: this crate uses no clock, disk, socket or randomness, spawns no tasks and
+//! does not log. No ordering depends on a hash. Applying a command never fails: a lock that is
+//! already held is an ordinary outcome, and a command that cannot be executed gets a [`Rejection`].
+//! No input causes a panic.
 //!
 //! # Invariants
 //!
 //! [`LockTable::check`] verifies the table's invariants. Tests run it after every batch.
 //!
-//! - An exclusive lock has at most one holder. Shared holders coexist only with other shared holders. Each request for a
-//!   semaphore specifies a capacity, and the permits held never exceed the capacity that the newest holder specified.
+//! - An exclusive lock has at most one holder. Shared holders coexist only with other shared
+//!   holders. Each request for a semaphore specifies a capacity, and the permits held never exceed
+//!   the capacity that the newest holder specified.
 //! - Each grant gets a higher fencing token than every earlier grant, across all locks.
-//! - Waiters are served in FIFO order. A request for multiple locks joins all their queues together, and holds none of the locks
-//!   while it waits. The oldest waiter in the table is therefore first in each of its queues, so waiters cannot deadlock each
-//!   other or starve.
-//! - No request stays queued when it could be granted. A session whose lease has expired is never granted a lock.
-//! - Cluster time advances only by the elapsed time in the batches. A lease expires when cluster time has advanced by its TTL
-//!   since the last renewal, never earlier. No command takes a lock from its holder before the current lease expires, except a
-//!   revocation with `at_once`.
-//! - A delayed `Renew` call never shortens a lease if its [`LeaseVersion`] shows that the lease has been renewed since.
-//! - A ticket (a session's numbered request) is executed at most once, even if its command arrives several times. A unary `Lock`
-//!   call with a request ID is not granted if it arrives after its own `Unlock`.
+//! - Waiters are served in FIFO order. A request for multiple locks joins all their queues
+//!   together, and holds none of the locks while it waits. The oldest waiter in the table is
+//!   therefore first in each of its queues, so waiters cannot deadlock each other or starve.
+//! - No request stays queued when it could be granted. A session whose lease has expired is never
+//!   granted a lock.
+//! - Cluster time advances only by the elapsed time in the batches. A lease expires when cluster
+//!   time has advanced by its TTL since the last renewal, never earlier. No command takes a lock
+//!   from its holder before the current lease expires, except a revocation with `at_once`.
+//! - A delayed `Renew` call never shortens a lease if its [`LeaseVersion`] shows that the lease has
+//!   been renewed since.
+//! - A ticket (a session's numbered request) is executed at most once, even if its command arrives
+//!   several times. A unary `Lock` call with a request ID is not granted if it arrives after its
+//!   own `Unlock`.
 //!
 //! # Applying a batch
 //!
-//! [`LockTable::begin`] advances cluster time. Each call to [`LockTable::step`] does a bounded part of the remaining work: first
-//! renewals, then expired leases and waits, then commands. Locks released by one of these are granted to waiters before the next
-//! one is processed. Even ending a session with a million locks is split into short steps.
+//! [`LockTable::begin`] advances cluster time. Each call to [`LockTable::step`] does a bounded part
+//! of the remaining work: first renewals, then expired leases and waits, then commands. Locks
+//! released by one of these are granted to waiters before the next one is processed. Even ending a
+//! session with a million locks is split into short steps.
 //!
 //! ```
 //! use lock_table::*;

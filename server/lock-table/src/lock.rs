@@ -1,8 +1,9 @@
 //! One lock: the sequence numbers of the requests that hold it and wait for it.
 //!
-//! The table stores the requests themselves, and numbers them in arrival order. A `Lock` is only an entry in the index that finds
-//! those requests by lock name. It exists while at least one request holds the lock or waits for it. The common case, one holder
-//! and no waiter, is stored as a single number.
+//! The table stores the requests themselves, and numbers them in arrival order. A `Lock` is only an
+//! entry in the index that finds those requests by lock name. It exists while at least one request
+//! holds the lock or waits for it. The common case, one holder and no waiter, is stored as a
+//! single number.
 
 use crate::types::{LockMode, Sequence};
 
@@ -16,7 +17,8 @@ pub(crate) enum Lock {
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct HoldersAndWaiters {
-    /// Ordered by sequence number. That is also fencing token order, because requests for a lock are granted in arrival order.
+    /// Ordered by sequence number. That is also fencing token order, because requests for a lock
+    /// are granted in arrival order.
     holders: SequenceSet,
     queue: SequenceSet,
     /// Sum of the holders' permits.
@@ -24,7 +26,8 @@ pub(crate) struct HoldersAndWaiters {
 }
 
 impl Lock {
-    /// Creates a lock with one waiter and no holder. This happens when a request for multiple locks is blocked on another lock.
+    /// Creates a lock with one waiter and no holder. This happens when a request for multiple locks
+    /// is blocked on another lock.
     pub(crate) fn of_waiter(sequence: Sequence) -> Self {
         let mut expanded = Box::<HoldersAndWaiters>::default();
         expanded.enqueue(sequence);
@@ -54,8 +57,8 @@ impl Lock {
         single.into_iter().chain(expanded.into_iter().flatten())
     }
 
-    /// Binary-searches for the first holder for which `predicate` is false. It must be true for all earlier holders and false for
-    /// all later ones.
+    /// Binary-searches for the first holder for which `predicate` is false. It must be true for all
+    /// earlier holders and false for all later ones.
     pub(crate) fn first_holder_not(
         &self,
         mut predicate: impl FnMut(Sequence) -> bool,
@@ -81,8 +84,8 @@ impl Lock {
         }
     }
 
-    /// Converts the lock to [`Lock::Expanded`], which can store more requests. `single_mode` looks up the mode of the existing
-    /// holder of a [`Lock::Single`].
+    /// Converts the lock to [`Lock::Expanded`], which can store more requests. `single_mode` looks
+    /// up the mode of the existing holder of a [`Lock::Single`].
     pub(crate) fn grow(
         &mut self,
         single_mode: impl FnOnce(Sequence) -> LockMode,
@@ -98,7 +101,8 @@ impl Lock {
         }
     }
 
-    /// Converts the lock to its most compact form. Returns `false` if it has no holders or waiters left.
+    /// Converts the lock to its most compact form. Returns `false` if it has no holders or
+    /// waiters left.
     pub(crate) fn shrink(&mut self) -> bool {
         if let Self::Expanded(expanded) = self {
             match (&expanded.holders, &expanded.queue) {
@@ -120,7 +124,8 @@ impl HoldersAndWaiters {
         }
     }
 
-    /// Adds a waiter. Its sequence number must be higher than that of every other request for this lock.
+    /// Adds a waiter. Its sequence number must be higher than that of every other request for
+    /// this lock.
     pub(crate) fn enqueue(&mut self, sequence: Sequence) {
         self.queue.push(sequence);
     }
@@ -140,7 +145,8 @@ impl HoldersAndWaiters {
         true
     }
 
-    /// Removes a waiter. Returns `true` if it was the head of the queue: the next waiter may be grantable now.
+    /// Removes a waiter. Returns `true` if it was the head of the queue: the next waiter may be
+    /// grantable now.
     pub(crate) fn leave_queue(&mut self, sequence: Sequence) -> bool {
         let was_head = self.queue.first() == Some(sequence);
         self.queue.remove(sequence);
@@ -148,17 +154,19 @@ impl HoldersAndWaiters {
     }
 }
 
-/// Maximum number of entries in one chunk of a [`SequenceSet`] (2 KB). A removal shifts up to this many entries, which is still
-/// faster than one lookup in a map.
+/// Maximum number of entries in one chunk of a [`SequenceSet`] (2 KB). A removal shifts up to this
+/// many entries, which is still faster than one lookup in a map.
 const CHUNK_LEN: usize = 256;
-/// A chunk shorter than this is merged with its neighbor if their combined length is at most half of [`CHUNK_LEN`].
+/// A chunk shorter than this is merged with its neighbor if their combined length is at most half
+/// of [`CHUNK_LEN`].
 const CHUNK_LEN_LOW: usize = 64;
 
 /// A set of sequence numbers: the holders of one lock, or its queue.
 ///
-/// A new number is always the highest, so it is appended. Any number can be removed. Most sets have at most one number, which
-/// needs no allocation. Larger sets are stored in sorted chunks, so a removal shifts at most one chunk. A queue position is
-/// computed by summing the lengths of the preceding chunks: at most about 1,600 additions for 100,000 waiters.
+/// A new number is always the highest, so it is appended. Any number can be removed. Most sets have
+/// at most one number, which needs no allocation. Larger sets are stored in sorted chunks, so a
+/// removal shifts at most one chunk. A queue position is computed by summing the lengths of the
+/// preceding chunks: at most about 1,600 additions for 100,000 waiters.
 #[derive(Debug, Default)]
 pub(crate) enum SequenceSet {
     #[default]
@@ -234,8 +242,8 @@ impl SequenceSet {
         self.partition(|other| other < sequence).0
     }
 
-    /// Binary search: `predicate` must be true for all numbers up to some point and false after it. Returns how
-    /// many numbers come before that point, and the first number after it.
+    /// Binary search: `predicate` must be true for all numbers up to some point and false after it.
+    /// Returns how many numbers come before that point, and the first number after it.
     pub(crate) fn partition(
         &self,
         mut predicate: impl FnMut(Sequence) -> bool,

@@ -1,10 +1,12 @@
-//! The outputs of a batch: one outcome per command, and events for the sessions that the batch affected.
+//! The outputs of a batch: one outcome per command, and events for the sessions that the
+//! batch affected.
 //!
-//! Applying a command never fails: a lock that is already held is an ordinary outcome. A [`Rejection`] means that a command was
-//! not executed at all, and says why.
+//! Applying a command never fails: a lock that is already held is an ordinary outcome. A
+//! [`Rejection`] means that a command was not executed at all, and says why.
 //!
-//! A *ticket* identifies a lock request within its session. A *hold* is a granted request. A *unary lock* is acquired with a
-//! single RPC instead of a session stream. A *done mark* keeps a lock unavailable for a while after its work has been completed.
+//! A *ticket* identifies a lock request within its session. A *hold* is a granted request. A *unary
+//! lock* is acquired with a single RPC instead of a session stream. A *done mark* keeps a lock
+//! unavailable for a while after its work has been completed.
 
 use crate::types::{
     LeaseVersion, Metadata, Name, Owner, Rejection, RenewalNumber, RevocationCause, SessionId,
@@ -43,7 +45,8 @@ pub enum Outcome {
     },
     /// The session has ended and its locks are released.
     Closed { session: SessionId },
-    /// The ticket holds its locks. A retry gets the same fencing token. Only a unary lock has a `version`.
+    /// The ticket holds its locks. A retry gets the same fencing token. Only a unary lock has
+    /// a `version`.
     Granted {
         session: SessionId,
         ticket: Ticket,
@@ -55,7 +58,8 @@ pub enum Outcome {
     Queued {
         session: SessionId,
         ticket: Ticket,
-        /// The queue position, where 1 is next. For a request with multiple locks, the highest of its positions.
+        /// The queue position, where 1 is next. For a request with multiple locks, the highest of
+        /// its positions.
         place: u32,
     },
     /// The locks are unavailable, and the request was not queued.
@@ -66,12 +70,15 @@ pub enum Outcome {
     NotHolder {
         session: SessionId,
         ticket: Ticket,
-        /// The current holder of the ticket's first lock. `None` if that lock has no holder, or the ticket is unknown.
+        /// The current holder of the ticket's first lock. `None` if that lock has no holder, or the
+        /// ticket is unknown.
         holder: Option<(Owner, Token)>,
     },
-    /// An earlier call of the same owner already acquired this unary lock. The grant is unchanged, and its lease is renewed.
+    /// An earlier call of the same owner already acquired this unary lock. The grant is unchanged,
+    /// and its lease is renewed.
     AlreadyHeld { token: Token, remaining_ms: u64, version: LeaseVersion },
-    /// The lock is unavailable, and the unary call was not queued. The table stores nothing about the call.
+    /// The lock is unavailable, and the unary call was not queued. The table stores nothing about
+    /// the call.
     UnaryRefused { contention: Contention },
     /// The unary lock is released.
     Unlocked { token: Token },
@@ -79,12 +86,14 @@ pub enum Outcome {
     Renewed { token: Token, remaining_ms: u64, version: LeaseVersion },
     /// The unary lock's metadata was updated, or a newer update had already been applied.
     Annotated { token: Token },
-    /// The unary caller does not hold this lock, or holds it with a different fencing token. Nothing changed.
+    /// The unary caller does not hold this lock, or holds it with a different fencing token.
+    /// Nothing changed.
     UnaryNotHolder {
         /// The current holder, if there is one.
         holder: Option<Contention>,
     },
-    /// The hold was revoked, by this command or an earlier one. Also the outcome of renewing a revoked unary lock.
+    /// The hold was revoked, by this command or an earlier one. Also the outcome of renewing a
+    /// revoked unary lock.
     Revoked(Box<RevokedHold>),
     /// The command was not executed, for this reason.
     Rejected(Rejection),
@@ -99,8 +108,8 @@ pub struct Contention {
     pub kind: ContentionKind,
     /// The first lock name on which the request is blocked.
     pub name: Name,
-    /// The owner of the blocking request. For `QueuedBehind`, that is the oldest waiter. Otherwise it is the holder whose lease
-    /// expires last, among the 64 newest holders.
+    /// The owner of the blocking request. For `QueuedBehind`, that is the oldest waiter. Otherwise
+    /// it is the holder whose lease expires last, among the 64 newest holders.
     pub owner: Owner,
     /// The holder's fencing token; `None` for a waiter.
     pub token: Option<Token>,
@@ -112,7 +121,8 @@ pub struct Contention {
     pub queue_length: u32,
     /// The metadata of the done mark, if the lock is marked done. Otherwise empty.
     pub metadata: Metadata,
-    /// If a done mark blocks a run of a periodic job: how long after the previous run this run started. Otherwise 0.
+    /// If a done mark blocks a run of a periodic job: how long after the previous run this run
+    /// started. Otherwise 0.
     pub last_run_ms: u64,
 }
 
@@ -121,9 +131,11 @@ pub struct Contention {
 pub enum ContentionKind {
     /// One or more conflicting holders.
     Held,
-    /// An older waiter, which is served first. The holders, if there are any, would not block the request.
+    /// An older waiter, which is served first. The holders, if there are any, would not block
+    /// the request.
     QueuedBehind,
-    /// A done mark, which lasts another `remaining_ms`. Requests cannot wait for a lock that is marked done.
+    /// A done mark, which lasts another `remaining_ms`. Requests cannot wait for a lock that is
+    /// marked done.
     Done,
 }
 
@@ -147,17 +159,20 @@ pub struct RevokedHold {
 pub enum ReleaseCause {
     /// The client released or canceled the ticket while it held its locks.
     Released,
-    /// The ticket was canceled before it was granted. If its acquire command arrives later, that command is not executed.
+    /// The ticket was canceled before it was granted. If its acquire command arrives later, that
+    /// command is not executed.
     Cancelled,
     /// The wait ended without a grant.
     WaitEnded,
     /// The locks were unavailable, and the request was not queued.
     Refused,
-    /// The ticket was granted after a wait, but the client did not confirm the grant in time with a renewal or a retry.
+    /// The ticket was granted after a wait, but the client did not confirm the grant in time with a
+    /// renewal or a retry.
     Unconfirmed,
     /// The hold was revoked.
     Revoked,
-    /// The ticket has ended and the client has acknowledged it, so the table no longer knows the cause.
+    /// The ticket has ended and the client has acknowledged it, so the table no longer knows
+    /// the cause.
     Forgotten,
 }
 
@@ -180,19 +195,21 @@ pub enum Event {
         session: SessionId,
         ticket: Ticket,
         token: Token,
-        /// The time left on the lease, or the shorter time in which the client must confirm the grant (see `renewal`).
+        /// The time left on the lease, or the shorter time in which the client must confirm the
+        /// grant (see `renewal`).
         remaining_ms: u64,
-        /// The client may have died while it waited. If this is `Some`, the client must therefore confirm the grant with another
-        /// renewal or a retry of the request, or else it loses the locks after `remaining_ms`. The value is the highest renewal
-        /// number that the session has received so far.
+        /// The client may have died while it waited. If this is `Some`, the client must therefore
+        /// confirm the grant with another renewal or a retry of the request, or else it loses the
+        /// locks after `remaining_ms`. The value is the highest renewal number that the session has
+        /// received so far.
         renewal: Option<RenewalNumber>,
         /// How long the request waited, in cluster time.
         waited_ms: u64,
     },
     /// A hold was revoked. It continues for `ends_in_ms`, after which [`Event::TakenBack`] follows.
     Revoked(Box<RevokedHold>),
-    /// A hold has ended without a release: it was revoked, or its client did not confirm the grant in time (see
-    /// [`Event::Granted`]).
+    /// A hold has ended without a release: it was revoked, or its client did not confirm the grant
+    /// in time (see [`Event::Granted`]).
     TakenBack { session: SessionId, ticket: Ticket, how: ReleaseCause },
     /// A wait ended without a grant. A waiting unary call has a session of its own, which ends too.
     WaitEnded {

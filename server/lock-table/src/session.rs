@@ -1,7 +1,8 @@
-//! The records that the lock table stores and writes to snapshots: sessions, their lock requests, and finished requests.
+//! The records that the lock table stores and writes to snapshots: sessions, their lock requests,
+//! and finished requests.
 //!
-//! A session is one lease. It belongs to a client on a stream, to a single unary `Lock` call, or to a *done mark*, which keeps a
-//! lock unavailable after its work is finished. For example:
+//! A session is one lease. It belongs to a client on a stream, to a single unary `Lock` call, or to
+//! a *done mark*, which keeps a lock unavailable after its work is finished. For example:
 //!
 //! ```text
 //! session                                       its requests
@@ -11,11 +12,13 @@
 //! 4 done    owner web-1, lease until 86,400,000 holds report, token 4: a done mark
 //! ```
 //!
-//! Times are cluster time in milliseconds. Session 1 expires at 31,000 unless its client renews it first. Its expiry frees `a`
-//! and empties the queue of `b`. A ticket is the number of a request within its session. When a request ends, the table keeps a
-//! *finished ticket* in order to respond to retries, until the client acknowledges the response.
+//! Times are cluster time in milliseconds. Session 1 expires at 31,000 unless its client renews it
+//! first. Its expiry frees `a` and empties the queue of `b`. A ticket is the number of a request
+//! within its session. When a request ends, the table keeps a *finished ticket* in order to respond
+//! to retries, until the client acknowledges the response.
 //!
-//! The logic that operates on these records is in `table/tickets.rs`, `table/unary.rs` and `table/grant.rs`.
+//! The logic that operates on these records is in `table/tickets.rs`, `table/unary.rs` and
+//! `table/grant.rs`.
 
 use std::num::NonZeroU64;
 
@@ -26,8 +29,9 @@ use crate::types::{
     RenewalNumber, RequestId, ScheduledRun, Secret, SessionId, Ticket, Token, Ttl, Wait,
 };
 
-/// The index of a principal's usage counters in `table/principals.rs`. Servers can assign different indexes to the same
-/// principal. That must not make their tables unequal, so all values of this type compare equal.
+/// The index of a principal's usage counters in `table/principals.rs`. Servers can assign different
+/// indexes to the same principal. That must not make their tables unequal, so all values of this
+/// type compare equal.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PrincipalId(u32);
 
@@ -55,8 +59,8 @@ pub(crate) struct Session {
     pub(crate) ttl: Ttl,
     /// The cluster time at which the lease expires.
     pub(crate) deadline: ClusterTime,
-    /// The number of locks that the session holds or waits for, derived from its requests. Memory runs out long before this
-    /// overflows.
+    /// The number of locks that the session holds or waits for, derived from its requests. Memory
+    /// runs out long before this overflows.
     pub(crate) lock_count: u32,
     pub(crate) highest: HighestTicket,
     /// Set when the session is inserted into the table.
@@ -77,20 +81,23 @@ impl Session {
         }
     }
 
-    /// When a stream session was last opened or renewed. Computed from the deadline, because every renewal starts a full lease.
+    /// When a stream session was last opened or renewed. Computed from the deadline, because every
+    /// renewal starts a full lease.
     pub(crate) fn heard_at(&self) -> ClusterTime {
         ClusterTime::new(self.deadline.get().saturating_sub(self.ttl.get()))
     }
 
-    /// How long the client has to confirm a grant (with a renewal or a retry) if one of its queued requests is granted at `now`.
+    /// How long the client has to confirm a grant (with a renewal or a retry) if one of its queued
+    /// requests is granted at `now`.
     pub(crate) fn unconfirmed_ms(&self, now: ClusterTime) -> u64 {
         if now.since(self.heard_at()) > UNCONFIRMED_MS { ABSENT_MS } else { UNCONFIRMED_MS }
     }
 }
 
-/// An upper bound on a session's queued, held and finished tickets, so that a higher ticket is known to be new without a lookup.
-/// Snapshots omit the bound, and a restore may compute a lower one from the remaining tickets. That must not make two tables
-/// unequal, so all values of this type compare equal.
+/// An upper bound on a session's queued, held and finished tickets, so that a higher ticket is
+/// known to be new without a lookup. Snapshots omit the bound, and a restore may compute a lower
+/// one from the remaining tickets. That must not make two tables unequal, so all values of this
+/// type compare equal.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HighestTicket(Ticket);
 
@@ -113,19 +120,22 @@ impl PartialEq for HighestTicket {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum SessionKind {
     Stream(StreamSession),
-    /// A single lock acquired by a unary call. It is looked up by its `UnaryKey` and has one request, under [`ONLY_TICKET`].
+    /// A single lock acquired by a unary call. It is looked up by its `UnaryKey` and has one
+    /// request, under [`ONLY_TICKET`].
     Unary {
         name: Name,
         request_id: Option<RequestId>,
-        /// The `Lock` call whose cancellation releases this lock. Set to [`CallId::NONE`] once a second `Lock` call or a `Renew`
-        /// relies on the lock, so that canceling the first call no longer releases it.
+        /// The `Lock` call whose cancellation releases this lock. Set to [`CallId::NONE`] once a
+        /// second `Lock` call or a `Renew` relies on the lock, so that canceling the first call no
+        /// longer releases it.
         call: CallId,
         /// Changes with every response that grants or renews the lease: see `table/unary_lease.rs`.
         version: LeaseVersion,
         /// The sequence number of the last metadata update, or 0 if there was none.
         annotation: u64,
     },
-    /// A done mark, which has no client. Its only request, under [`ONLY_TICKET`], holds the lock for the retention period.
+    /// A done mark, which has no client. Its only request, under [`ONLY_TICKET`], holds the lock
+    /// for the retention period.
     Done,
 }
 
@@ -138,7 +148,8 @@ pub(crate) struct StreamSession {
     pub(crate) secret: Secret,
     /// The highest renewal number received.
     pub(crate) number: RenewalNumber,
-    /// The client has received the response for every ticket below this one, except those that are still queued.
+    /// The client has received the response for every ticket below this one, except those that are
+    /// still queued.
     pub(crate) acked: Ticket,
 }
 
@@ -156,7 +167,8 @@ pub(crate) struct Request {
     pub(crate) run: Option<Box<ScheduledRun>>,
 }
 
-/// Whether a request is held or queued. The `NonZeroU64` fields let this enum fit in three machine words.
+/// Whether a request is held or queued. The `NonZeroU64` fields let this enum fit in three
+/// machine words.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum RequestState {
     Held {
@@ -165,8 +177,9 @@ pub(crate) enum RequestState {
         since: ClusterTime,
         /// The cluster time at which the hold ends even if its session is still alive.
         ///
-        /// Set for a grant after a wait, because the client may have died meanwhile, and cleared once the client confirms the
-        /// grant with a renewal or a retry. Also set if the hold was revoked.
+        /// Set for a grant after a wait, because the client may have died meanwhile, and cleared
+        /// once the client confirms the grant with a renewal or a retry. Also set if the hold
+        /// was revoked.
         ends: Option<NonZeroU64>,
     },
     Queued {
@@ -175,13 +188,14 @@ pub(crate) enum RequestState {
     },
 }
 
-/// How long a session keeps a lock that was granted after a wait, if its client then neither renews nor retries the request.
-/// Longer than an election, and longer than three renewal intervals of a waiting SDK client.
+/// How long a session keeps a lock that was granted after a wait, if its client then neither renews
+/// nor retries the request. Longer than an election, and longer than three renewal intervals of a
+/// waiting SDK client.
 pub(crate) const UNCONFIRMED_MS: u64 = 10_000;
 
-/// Replaces [`UNCONFIRMED_MS`] for a client that is probably dead, because at the time of the grant it has not renewed for longer
-/// than that. Each dead waiter in a queue blocks the lock for this long in turn, so the time is short. It is still enough for a
-/// live client to confirm the grant.
+/// Replaces [`UNCONFIRMED_MS`] for a client that is probably dead, because at the time of the grant
+/// it has not renewed for longer than that. Each dead waiter in a queue blocks the lock for this
+/// long in turn, so the time is short. It is still enough for a live client to confirm the grant.
 pub(crate) const ABSENT_MS: u64 = 1_000;
 
 impl RequestState {
@@ -240,8 +254,8 @@ pub(crate) struct Finished {
     pub(crate) arguments: Option<ArgumentsHash>,
 }
 
-/// The lock names of a request: at least one, no duplicates. A single name, the usual case, is stored inline. More
-/// names are boxed, so that this type stays as small as one name.
+/// The lock names of a request: at least one, no duplicates. A single name, the usual case, is
+/// stored inline. More names are boxed, so that this type stays as small as one name.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Names {
     One(Name),
@@ -249,7 +263,8 @@ pub(crate) enum Names {
 }
 
 impl Names {
-    /// Validates a client's list of names. Fails if it is empty, exceeds the hard limit, or contains a duplicate.
+    /// Validates a client's list of names. Fails if it is empty, exceeds the hard limit, or
+    /// contains a duplicate.
     pub(crate) fn new(mut names: NameList) -> Result<Self, Rejection> {
         if names.is_empty() {
             return Err(Rejection::invalid("names", "must not be empty"));
@@ -289,8 +304,8 @@ impl Names {
     }
 }
 
-/// A 64-bit FNV-1a hash of a request's arguments, which distinguishes a retry from a different request with the same ticket. A
-/// client that crafts a collision harms only itself.
+/// A 64-bit FNV-1a hash of a request's arguments, which distinguishes a retry from a different
+/// request with the same ticket. A client that crafts a collision harms only itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ArgumentsHash(NonZeroU64);
 
@@ -382,8 +397,8 @@ impl Fnv {
         }
     }
 
-    /// Hashes a number as eight little-endian bytes. Most numbers are small, and one multiplication covers all their high zero
-    /// bytes.
+    /// Hashes a number as eight little-endian bytes. Most numbers are small, and one multiplication
+    /// covers all their high zero bytes.
     fn number(&mut self, number: u64) {
         let len = (u64::BITS - number.leading_zeros()).div_ceil(8) as usize;
         self.bytes(&number.to_le_bytes()[..len]);

@@ -1,7 +1,9 @@
-//! The value types used in commands and outcomes: numbers, validated strings, and rejection reasons.
+//! The value types used in commands and outcomes: numbers, validated strings, and
+//! rejection reasons.
 //!
-//! Each kind of number is a newtype, so that a ticket cannot be mistaken for a fencing token. Configurable limits are in
-//! `limits.rs`. Nothing here reads a clock: [`ClusterTime`] is a counter that only batches advance.
+//! Each kind of number is a newtype, so that a ticket cannot be mistaken for a fencing token.
+//! Configurable limits are in `limits.rs`. Nothing here reads a clock: [`ClusterTime`] is a counter
+//! that only batches advance.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -44,18 +46,22 @@ number_types! {
     pub Ticket;
     /// A fencing token. Each grant gets a higher token than every earlier grant, across all locks.
     pub Token;
-    /// The sequence number of a renewal. The client increments it each time it opens or renews the session.
+    /// The sequence number of a renewal. The client increments it each time it opens or renews
+    /// the session.
     pub RenewalNumber;
-    /// Distinguishes unary calls by the same owner for the same lock. Chosen by the server that executes the call.
+    /// Distinguishes unary calls by the same owner for the same lock. Chosen by the server that
+    /// executes the call.
     pub CallId;
-    /// The version of a unary lock's lease. Each response that confirms a lease carries a new version, unique across all locks. A
-    /// renewal that carries an outdated version may have been delayed, so it is not allowed to shorten the lease.
+    /// The version of a unary lock's lease. Each response that confirms a lease carries a new
+    /// version, unique across all locks. A renewal that carries an outdated version may have been
+    /// delayed, so it is not allowed to shorten the lease.
     pub LeaseVersion;
     /// Cluster time in milliseconds. It does not advance while there is no leader.
     pub ClusterTime;
     /// The length of a lease in milliseconds. Its bounds are in [`Limits`](crate::Limits).
     pub Ttl;
-    /// The table-wide sequence number of a request, assigned when it is first granted or queued. It determines queue order.
+    /// The table-wide sequence number of a request, assigned when it is first granted or queued. It
+    /// determines queue order.
     pub(crate) Sequence;
 }
 
@@ -91,7 +97,8 @@ impl CallId {
 }
 
 impl LeaseVersion {
-    /// No version: the caller sent none, or the lease was last confirmed under state machine version 1 or 2.
+    /// No version: the caller sent none, or the lease was last confirmed under state machine
+    /// version 1 or 2.
     pub const NONE: Self = Self(0);
 }
 
@@ -125,15 +132,17 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Key-value pairs that other clients see alongside the holder's owner name. The table does not interpret them. Code that prints
-/// them must escape them.
+/// Key-value pairs that other clients see alongside the holder's owner name. The table does not
+/// interpret them. Code that prints them must escape them.
 ///
-/// Empty metadata takes one machine word. `clone` and `byte_count` take constant time. That matters because one batch can report
-/// the same metadata, with thousands of entries, to thousands of callers.
+/// Empty metadata takes one machine word. `clone` and `byte_count` take constant time. That matters
+/// because one batch can report the same metadata, with thousands of entries, to thousands
+/// of callers.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Metadata(Option<Arc<MetadataEntries>>);
 
-/// Two allocations of the exact size. A map of strings would take more memory than the replicated estimate in `memory.rs` allows.
+/// Two allocations of the exact size. A map of strings would take more memory than the replicated
+/// estimate in `memory.rs` allows.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct MetadataEntries {
     /// All keys and values, in key order.
@@ -177,7 +186,8 @@ impl Metadata {
         Self((!entries.is_empty()).then(|| Arc::new(all)))
     }
 
-    /// Adds an entry, or replaces the one with this key. Fast only in key order, in which all servers encode metadata.
+    /// Adds an entry, or replaces the one with this key. Fast only in key order, in which all
+    /// servers encode metadata.
     pub(crate) fn insert(&mut self, key: &str, value: &str) {
         let entries = Arc::make_mut(self.0.get_or_insert_default());
         if entries.bounds.last().is_none_or(|last| entries.entry(last).0 < key) {
@@ -217,8 +227,9 @@ pub enum LockMode {
     Exclusive,
     /// Compatible with other shared holders.
     Shared,
-    /// A semaphore: granted if the requested and held permits together fit within this request's `capacity`. The capacity belongs
-    /// to the request, not to the lock. So a service can roll out a new capacity while its old instances still run.
+    /// A semaphore: granted if the requested and held permits together fit within this request's
+    /// `capacity`. The capacity belongs to the request, not to the lock. So a service can roll out
+    /// a new capacity while its old instances still run.
     Permits {
         /// How many permits the request takes: 1 to `capacity`.
         permits: u32,
@@ -291,9 +302,10 @@ impl Rejection {
 
 // ------------------------------------------------------------------------------------------------ texts
 //
-// These strings are validated once, on creation, and are cheap to clone. They are compared bytewise, without case folding or
-// Unicode normalization: servers that normalized differently would disagree on whether two names are the same lock. Characters
-// that could corrupt a log line or a terminal are rejected.
+// These strings are validated once, on creation, and are cheap to clone. They are compared
+// bytewise, without case folding or Unicode normalization: servers that normalized differently
+// would disagree on whether two names are the same lock. Characters that could corrupt a log line
+// or a terminal are rejected.
 
 /// Hard upper bound on the length of a lock name, in bytes. Bounds the size of a snapshot record.
 pub const NAME_BYTES_CEILING: usize = 512;
@@ -313,7 +325,8 @@ macro_rules! texts {
         impl $name {
             /// Validates and copies the string.
             ///
-            /// Fails with [`Rejection::InvalidArgument`] if it is empty, is too long, or contains a forbidden character.
+            /// Fails with [`Rejection::InvalidArgument`] if it is empty, is too long, or contains a
+            /// forbidden character.
             pub fn new(text: &str) -> Result<Self, Rejection> {
                 check($field, text, $ceiling)?;
                 Ok(Self(Text::new(text)))
@@ -324,7 +337,8 @@ macro_rules! texts {
                 self.0.as_str()
             }
 
-            /// The string's bytes. Cheaper than [`as_str`](Self::as_str), which revalidates an inline string as UTF-8.
+            /// The string's bytes. Cheaper than [`as_str`](Self::as_str), which revalidates an
+            /// inline string as UTF-8.
             pub(crate) fn as_bytes(&self) -> &[u8] {
                 self.0.as_bytes()
             }
@@ -365,11 +379,13 @@ texts! {
 /// The lock names of one request. There is nearly always just one.
 pub type NameList = SmallVec<[Name; 1]>;
 
-/// The longest string that is stored inline: three machine words, minus the enum tag and the length.
+/// The longest string that is stored inline: three machine words, minus the enum tag and
+/// the length.
 pub(crate) const INLINE_BYTES: usize = 22;
 
-/// A string that occupies three machine words. Short strings are stored inline, so that a map compares keys without following a
-/// pointer. Longer strings are allocated once and shared by all clones.
+/// A string that occupies three machine words. Short strings are stored inline, so that a map
+/// compares keys without following a pointer. Longer strings are allocated once and shared by
+/// all clones.
 #[derive(Clone)]
 enum Text {
     /// `bytes` is padded with zeros.
@@ -408,9 +424,9 @@ impl Text {
 }
 
 impl Ord for Text {
-    /// Orders bytewise. Two inline strings are compared eight bytes at a time, including their zero padding. Zero is the lowest
-    /// byte, so padding never sorts a string after a longer one that starts with it. If the padded bytes are equal, the shorter
-    /// string comes first.
+    /// Orders bytewise. Two inline strings are compared eight bytes at a time, including their zero
+    /// padding. Zero is the lowest byte, so padding never sorts a string after a longer one that
+    /// starts with it. If the padded bytes are equal, the shorter string comes first.
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
@@ -426,12 +442,13 @@ impl Ord for Text {
     }
 }
 
-/// The offset of an inline string's last eight bytes. `INLINE_BYTES` is not a multiple of 8, so this word overlaps the previous
-/// one. That is harmless: by the time `cmp` reaches the last word, it has found the overlapping bytes equal.
+/// The offset of an inline string's last eight bytes. `INLINE_BYTES` is not a multiple of 8, so
+/// this word overlaps the previous one. That is harmless: by the time `cmp` reaches the last word,
+/// it has found the overlapping bytes equal.
 const LAST_WORD: usize = INLINE_BYTES - 8;
 
-/// Eight bytes as a big-endian number, which has the same order as the bytes. Comparing numbers is faster than
-/// calling a function that compares bytes.
+/// Eight bytes as a big-endian number, which has the same order as the bytes. Comparing numbers is
+/// faster than calling a function that compares bytes.
 #[inline]
 fn word(bytes: &[u8; INLINE_BYTES], at: usize) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|next| bytes[at + next]))
@@ -493,7 +510,8 @@ pub struct ScheduledRun {
     pub period_ms: u64,
     /// This run is due if the last one started at least this much earlier.
     pub min_gap_ms: u64,
-    /// When the client started this run, which may be long before it got the lock. Unix time by the leader's clock.
+    /// When the client started this run, which may be long before it got the lock. Unix time by the
+    /// leader's clock.
     pub started_ms: u64,
 }
 

@@ -1,14 +1,16 @@
 //! Compares the actual memory usage of lock tables with their own estimate.
 //!
-//! A server must neither use much more memory than its operator allowed, nor reject locks that would fit. So the estimate in
-//! `src/table/memory.rs` must be close to the allocated size for every kind of record.
+//! A server must neither use much more memory than its operator allowed, nor reject locks that
+//! would fit. So the estimate in `src/table/memory.rs` must be close to the allocated size for
+//! every kind of record.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use lock_table::*;
 
-/// An allocator that counts bytes like malloc: each block has an 8-byte header and is rounded up to a multiple of 16.
+/// An allocator that counts bytes like malloc: each block has an 8-byte header and is rounded up to
+/// a multiple of 16.
 struct Counting;
 
 static TAKEN: AtomicUsize = AtomicUsize::new(0);
@@ -35,7 +37,8 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// How many records of each kind a table gets. Enough for the maps' overhead per record to match that of a large table.
+/// How many records of each kind a table gets. Enough for the maps' overhead per record to match
+/// that of a large table.
 const MANY: u64 = 20_000;
 
 fn apply(table: &mut LockTable, commands: Vec<Command>) {
@@ -162,7 +165,8 @@ fn the_estimate_is_close_to_the_allocated_memory() {
         let configure = Command::Configure { settings, token_start: Token::new(0) };
         let commands = std::iter::once(configure).chain((0..100).map(open)).collect();
         apply(&mut table, commands);
-        // These commands need held locks. Acquire those first, so that only the additional memory is measured.
+        // These commands need held locks. Acquire those first, so that only the additional memory
+        // is measured.
         if ["done marks", "revocations"].contains(&what) {
             apply(&mut table, (0..count).map(held).collect());
         }

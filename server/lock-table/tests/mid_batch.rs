@@ -1,5 +1,6 @@
-//! The lock table applies a batch in several steps, and [`MidBatchView`] reads the half-updated table between two of them. This
-//! test checks that none of those reads panics, after any step of randomly generated batches.
+//! The lock table applies a batch in several steps, and [`MidBatchView`] reads the half-updated
+//! table between two of them. This test checks that none of those reads panics, after any step of
+//! randomly generated batches.
 
 #[allow(dead_code, reason = "shared with `properties.rs`")]
 mod history;
@@ -41,8 +42,8 @@ fn read_all(view: MidBatchView<'_>, commands: &[Command]) {
     }
 }
 
-/// Builds unary calls with the owner and fencing token of each current hold. That includes holds acquired on a session stream,
-/// because nothing stops a client from sending such a call.
+/// Builds unary calls with the owner and fencing token of each current hold. That includes holds
+/// acquired on a session stream, because nothing stops a client from sending such a call.
 fn calls_for_holds(table: &LockTable) -> Vec<Command> {
     let mut calls = Vec::new();
     for name in (0..3).map(name) {
@@ -80,8 +81,8 @@ proptest! {
             model.apply(&batch);
             batches.push(batch);
         }
-        // Some reads take a command, so try every command of the history. To the table, those already applied look like retries,
-        // and the rest like new requests.
+        // Some reads take a command, so try every command of the history. To the table, those
+        // already applied look like retries, and the rest like new requests.
         let all: Vec<Command> = batches.iter().flat_map(|batch| batch.commands.clone()).collect();
         let mut table = LockTable::new();
         for batch in batches {

@@ -1,8 +1,10 @@
-//! Property tests over random command histories. The lock table must produce the same outputs as the reference model in
-//! `model/mod.rs`. The table applies each batch in steps, and neither the size of those steps nor restoring a snapshot may change
-//! the outputs. Decoding arbitrary bytes must not panic.
+//! Property tests over random command histories. The lock table must produce the same outputs as
+//! the reference model in `model/mod.rs`. The table applies each batch in steps, and neither the
+//! size of those steps nor restoring a snapshot may change the outputs. Decoding arbitrary bytes
+//! must not panic.
 //!
-//! A failure prints the minimized history and saves its seed in `properties.proptest-regressions`, which later runs try first.
+//! A failure prints the minimized history and saves its seed in `properties.proptest-regressions`,
+//! which later runs try first.
 
 mod history;
 mod model;
@@ -23,7 +25,8 @@ fn config() -> ProptestConfig {
     }
 }
 
-/// Invariants that can be checked from the outputs alone: fencing tokens increase, and an ended session is never granted a lock.
+/// Invariants that can be checked from the outputs alone: fencing tokens increase, and an ended
+/// session is never granted a lock.
 #[derive(Default)]
 struct OutputInvariants {
     token: Option<Token>,
@@ -59,8 +62,8 @@ impl OutputInvariants {
 proptest! {
     #![proptest_config(config())]
 
-    /// Outputs and lock states must match the model's. `table` applies each batch in one step. `twin` gets the batch after an
-    /// encoding round trip, and applies it in small steps.
+    /// Outputs and lock states must match the model's. `table` applies each batch in one step.
+    /// `twin` gets the batch after an encoding round trip, and applies it in small steps.
     #[test]
     fn the_table_matches_the_reference_model(rounds in history(1..40), budget in 1usize..20) {
         let mut model = Model::default();
@@ -90,8 +93,9 @@ proptest! {
         prop_assert!(table == twin);
     }
 
-    /// A server of an older release skips the command fields added in state machine version 3, while a current server decodes
-    /// them. Both can be in a cluster that runs version 1 or 2, so both must end up with the same table.
+    /// A server of an older release skips the command fields added in state machine version 3,
+    /// while a current server decodes them. Both can be in a cluster that runs version 1 or 2, so
+    /// both must end up with the same table.
     #[test]
     fn older_state_machine_versions_ignore_newer_fields(rounds in history(1..40), rules in RULES_OLDEST..=2) {
         let mut model = Model::default();
@@ -113,9 +117,10 @@ proptest! {
         prop_assert!(new == old);
     }
 
-    /// Each response confirms a lease and gives it a new version. The caller sends each renewal with the newest version that it
-    /// has received. The network delays, reorders and duplicates the renewals. A renewal must never shorten a lease that was
-    /// confirmed after the renewal was sent.
+    /// Each response confirms a lease and gives it a new version. The caller sends each renewal
+    /// with the newest version that it has received. The network delays, reorders and duplicates
+    /// the renewals. A renewal must never shorten a lease that was confirmed after the renewal
+    /// was sent.
     #[test]
     fn a_delayed_renewal_never_shortens_a_lease_confirmed_later(
         steps in prop::collection::vec((0u8..4, 1u64..60, any::<prop::sample::Index>(), 0u64..20), 1..40),
@@ -150,14 +155,15 @@ proptest! {
         };
         let (mut version, end) = deliver(lock(Ttl::new(30_000)), 0);
         let mut promises = vec![end];
-        // Each command sent so far, paired with the number of lease confirmations (`promises`) that the caller had received by
-        // then.
+        // Each command sent so far, paired with the number of lease confirmations (`promises`) that
+        // the caller had received by then.
         let mut in_flight = Vec::new();
         for (kind, seconds, pick, dt_ms) in steps {
             let ttl = Ttl::new(seconds * 1_000);
             in_flight.push(match kind {
                 0 => (renew(Some(ttl), None, version), promises.len()),
-                // The remaining kinds may never shorten the lease. `usize::MAX` makes the check below always apply to them.
+                // The remaining kinds may never shorten the lease. `usize::MAX` makes the check
+                // below always apply to them.
                 1 => (renew(None, Some(ttl), LeaseVersion::NONE), usize::MAX),
                 2 => (renew(None, None, LeaseVersion::NONE), usize::MAX),
                 _ => (lock(ttl), usize::MAX),
@@ -201,8 +207,9 @@ proptest! {
         }
     }
 
-    /// A snapshot is written in chunks, and the table may apply new batches between them. The chunks must be the same as without
-    /// those batches. The restored table must then produce the same outputs as the original.
+    /// A snapshot is written in chunks, and the table may apply new batches between them. The
+    /// chunks must be the same as without those batches. The restored table must then produce the
+    /// same outputs as the original.
     #[test]
     fn a_snapshot_ignores_batches_applied_after_it_began(
         before in history(1..25),
@@ -270,8 +277,9 @@ proptest! {
         prop_assert!(Batch::decode(&bytes).is_err());
     }
 
-    /// The leader encodes commands one by one, and `Batch::seal` wraps those bytes into a batch. Sealing adds at most
-    /// `SEAL_BYTES_MAX`, so the leader knows in advance how many commands fit within the size limit.
+    /// The leader encodes commands one by one, and `Batch::seal` wraps those bytes into a batch.
+    /// Sealing adds at most `SEAL_BYTES_MAX`, so the leader knows in advance how many commands fit
+    /// within the size limit.
     #[test]
     fn a_batch_can_be_built_from_already_encoded_parts(round in round()) {
         let batch = batch(&round, &Model::default());

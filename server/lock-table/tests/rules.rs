@@ -1,8 +1,10 @@
-//! Checks that current code reads the logs and snapshots of older releases with identical results. For each state machine version
-//! (`rules` in the code), `tests/rules` has a log, a snapshot, and the fingerprint (state hash) of the resulting table.
+//! Checks that current code reads the logs and snapshots of older releases with identical results.
+//! For each state machine version (`rules` in the code), `tests/rules` has a log, a snapshot, and
+//! the fingerprint (state hash) of the resulting table.
 //!
-//! `UPDATE_RULES=1 cargo test -p lock-table --test rules` writes the files of an unreleased version. It never overwrites those of
-//! a released version, because that would hide the incompatibilities that this test must detect.
+//! `UPDATE_RULES=1 cargo test -p lock-table --test rules` writes the files of an unreleased
+//! version. It never overwrites those of a released version, because that would hide the
+//! incompatibilities that this test must detect.
 
 mod interpreter;
 mod support;
@@ -17,8 +19,8 @@ use support::apply;
 /// The newest version that has been released. `tests/compat/make` raises it.
 const RULES_FROZEN: u32 = 3;
 
-/// Covers every command, every lock mode, and every way in which a request can end. The final table has held, queued and finished
-/// requests.
+/// Covers every command, every lock mode, and every way in which a request can end. The final table
+/// has held, queued and finished requests.
 const SCRIPT: &str = "
 acquire a name=k ttl=60 meta=x
 acquire b name=k,l wait ttl=30
@@ -143,7 +145,8 @@ fn read(rules: u32) {
         restore.push(chunk).expect("it was written by a server");
     }
     assert!(restore.finish().expect("a valid table") == table, "version {rules}");
-    // Current code must also write the same bytes, because it may send its snapshot to a server of an older release.
+    // Current code must also write the same bytes, because it may send its snapshot to a server of
+    // an older release.
     assert_eq!(snapshot(&mut table), golden("snapshot"), "version {rules}");
 }
 

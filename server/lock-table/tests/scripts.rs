@@ -1,11 +1,14 @@
-//! Runs the golden scripts in `tests/scripts`, which list lock table commands and their expected outputs.
+//! Runs the golden scripts in `tests/scripts`, which list lock table commands and their
+//! expected outputs.
 //!
-//! A script consists of blocks separated by blank lines. Each block has comments and commands, a `---` line, and the expected
-//! outputs. `interpreter/mod.rs` documents the commands. All invariants are checked after each batch. Finally, all batches are
-//! encoded, decoded and replayed on a second table, which pauses after every unit of work. The replay must produce the same
+//! A script consists of blocks separated by blank lines. Each block has comments and commands, a
+//! `---` line, and the expected outputs. `interpreter/mod.rs` documents the commands. All
+//! invariants are checked after each batch. Finally, all batches are encoded, decoded and replayed
+//! on a second table, which pauses after every unit of work. The replay must produce the same
 //! outputs and state.
 //!
-//! `UPDATE_SCRIPTS=1 cargo test -p lock-table --test scripts` writes the outputs into the files. Review the diff.
+//! `UPDATE_SCRIPTS=1 cargo test -p lock-table --test scripts` writes the outputs into the files.
+//! Review the diff.
 
 mod interpreter;
 mod support;

@@ -1,7 +1,8 @@
 //! **Deprecated.** A no-op replacement for the `base2histogram` crate.
 //!
-//! Applications that embed a server may name this crate in a `[patch.crates-io]` entry, and it remains so that they still build.
-//! Remove that entry: openraft allocates no histograms unless its `runtime-stats` feature is enabled, so the patch saves no memory.
+//! Applications that embed a server may name this crate in a `[patch.crates-io]` entry, and it
+//! remains so that they still build. Remove that entry: openraft allocates no histograms unless its
+//! `runtime-stats` feature is enabled, so the patch saves no memory.
 
 use std::fmt;
 use std::marker::PhantomData;

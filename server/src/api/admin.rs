@@ -1,5 +1,6 @@
-//! The `Admin` service, for operators. Each server reports its own status, which needs no quorum and therefore works during an
-//! outage. Any server accepts membership changes, and the leader executes them.
+//! The `Admin` service, for operators. Each server reports its own status, which needs no quorum
+//! and therefore works during an outage. Any server accepts membership changes, and the leader
+//! executes them.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -188,7 +189,8 @@ impl AdminService {
         status
     }
 
-    /// Whether this server can execute calls: a leader is known and reachable and, if this server is the leader, commits succeed.
+    /// Whether this server can execute calls: a leader is known and reachable and, if this server
+    /// is the leader, commits succeed.
     pub fn is_ready(&self) -> bool {
         self.edge.is_ready() && !*self.proposer.stuck().borrow()
     }
@@ -238,17 +240,18 @@ impl Admin for AdminService {
         let remote = async |leader, request| AdminClient::new(leader).change_members(request).await;
         let change = request.get_ref().change.as_ref().map(in_words).unwrap_or_default();
         let audited = requester(&request)?.audit(change);
-        // This call may wait for a learner to catch up, yet it uses `CallKind::Write`. A follower limits how many
-        // `CallKind::Wait` calls it forwards, so clients that wait for locks could crowd this call out. Membership changes are
-        // too rare to need a limit.
+        // This call may wait for a learner to catch up, yet it uses `CallKind::Write`. A follower
+        // limits how many `CallKind::Wait` calls it forwards, so clients that wait for locks could
+        // crowd this call out. Membership changes are too rare to need a limit.
         let response =
             execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, remote)
                 .await;
         if let Some(mut line) = audited {
             line.answer = match &response {
                 Ok(_) => Some("done".to_owned()),
-                // `None` omits the audit log line. A denial has already been logged. After `Unavailable`, nothing was executed,
-                // and the caller's retries would each add a line.
+                // `None` omits the audit log line. A denial has already been logged. After
+                // `Unavailable`, nothing was executed, and the caller's retries would each add
+                // a line.
                 Err(status)
                     if matches!(status.code(), Code::PermissionDenied | Code::Unavailable) =>
                 {
@@ -261,7 +264,8 @@ impl Admin for AdminService {
     }
 }
 
-/// Explains to an operator why new locks are being rejected. Returns an empty string if they are not.
+/// Explains to an operator why new locks are being rejected. Returns an empty string if they
+/// are not.
 fn no_new_locks(table: MidBatchView<'_>, disk_is_low: bool) -> String {
     if disk_is_low {
         return "the leader is low on disk space".to_owned();
@@ -275,7 +279,8 @@ fn no_new_locks(table: MidBatchView<'_>, disk_is_low: bool) -> String {
     format!("{full}{}", largest.unwrap_or_default())
 }
 
-/// The maximum number of log entries by which a ready server may lag. Under load, a follower always lags by a few.
+/// The maximum number of log entries by which a ready server may lag. Under load, a follower always
+/// lags by a few.
 pub const LAG_MAX: u64 = 100;
 
 /// Formats a membership change as the CLI command that requests it.

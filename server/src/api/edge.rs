@@ -1,5 +1,5 @@
-//! [`Edge`] is the client-facing state of a server: its current [`Route`] to the leader, which all calls and streams use, and the
-//! registry of open session streams.
+//! [`Edge`] is the client-facing state of a server: its current [`Route`] to the leader, which all
+//! calls and streams use, and the registry of open session streams.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -18,8 +18,9 @@ use crate::raft::{Machine, RaftHandle};
 use crate::responses::event_queue::{Ending, EventQueue, UnreadBytes};
 use crate::system::mutex::lock;
 
-/// How long this server may lack a route to the leader before it asks its clients to switch servers. Longer than an election with
-/// default timeouts; otherwise every election would make all clients reconnect.
+/// How long this server may lack a route to the leader before it asks its clients to switch
+/// servers. Longer than an election with default timeouts; otherwise every election would make all
+/// clients reconnect.
 const LEADERLESS_LIMIT: Duration = Duration::from_secs(1);
 
 /// How long a read waits for this server to apply the entries that the leader has acknowledged.
@@ -61,11 +62,13 @@ fn is_lost(route: &Route) -> bool {
     matches!(route, Route::Nowhere(NoRouteReason::NoLeader))
 }
 
-/// The maximum number of session streams on one server, including those that followers forward to it. An idle stream uses 10 KB
-/// on the leader and 20 KB on a follower, so the total is at most 1.3 GB. One stream serves a whole client process.
+/// The maximum number of session streams on one server, including those that followers forward to
+/// it. An idle stream uses 10 KB on the leader and 20 KB on a follower, so the total is at most
+/// 1.3 GB. One stream serves a whole client process.
 pub const STREAMS_MAX: usize = 65_536;
 
-/// The client-facing state of this server: its cluster ID, its route to the leader and its open session streams.
+/// The client-facing state of this server: its cluster ID, its route to the leader and its open
+/// session streams.
 pub struct Edge {
     cluster: OnceLock<AsciiMetadataValue>,
     route: watch::Sender<Route>,
@@ -108,7 +111,8 @@ impl Edge {
         })
     }
 
-    /// The cluster ID to include in the metadata of each response. `None` until this server belongs to a cluster.
+    /// The cluster ID to include in the metadata of each response. `None` until this server belongs
+    /// to a cluster.
     pub fn cluster(&self) -> Option<&AsciiMetadataValue> {
         self.cluster.get()
     }
@@ -124,7 +128,8 @@ impl Edge {
         self.route.borrow().clone()
     }
 
-    /// Waits until a leader is reachable or this server is stopping, and returns the route. Cancel safe.
+    /// Waits until a leader is reachable or this server is stopping, and returns the route.
+    /// Cancel safe.
     pub async fn wait_for_leader(&self) -> Route {
         let mut route = self.watch_route();
         // Cannot fail, because `self` owns the sender.
@@ -132,7 +137,8 @@ impl Edge {
         route.borrow().clone()
     }
 
-    /// Returns this server's lock table, once it has applied every write that was acknowledged before this call. Cancel safe.
+    /// Returns this server's lock table, once it has applied every write that was acknowledged
+    /// before this call. Cancel safe.
     pub async fn caught_up(&self, raft: Option<&RaftHandle>) -> Result<Machine, Status> {
         let machine = raft.ok_or_else(|| NoRouteReason::Starting.status())?.machine().clone();
         let index = match self.route() {
@@ -218,9 +224,10 @@ impl Edge {
         let _ = self.watch_route().wait_for(is_stopping).await;
     }
 
-    /// Asks all clients to switch servers whenever this server is [leaderless](Self::leaderless), because another server may
-    /// still reach a leader. A client that finds no better server keeps its stream. Once there is a route again, a `Moved` event
-    /// tells that client to resume its sessions. Never returns.
+    /// Asks all clients to switch servers whenever this server is [leaderless](Self::leaderless),
+    /// because another server may still reach a leader. A client that finds no better server keeps
+    /// its stream. Once there is a route again, a `Moved` event tells that client to resume its
+    /// sessions. Never returns.
     pub async fn drain_when_leaderless(&self) {
         loop {
             self.leaderless().await;
@@ -245,7 +252,8 @@ impl Edge {
         }
     }
 
-    /// Registers a new session stream, and returns its number and its queue of responses. Fails at [`STREAMS_MAX`] streams.
+    /// Registers a new session stream, and returns its number and its queue of responses. Fails at
+    /// [`STREAMS_MAX`] streams.
     pub(super) fn register_stream(&self) -> Result<(u64, Arc<EventQueue>), Status> {
         let queue = EventQueue::within(&self.unread);
         let admitted = lock(&self.streams).admit(&queue, STREAMS_MAX);

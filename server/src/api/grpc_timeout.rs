@@ -7,8 +7,9 @@ use http::HeaderMap;
 /// The limit that the gRPC over HTTP/2 specification sets.
 const GRPC_TIMEOUT_DIGITS_MAX: usize = 8;
 
-/// Returns the time left until the caller's deadline. The header consists of digits and a unit. An invalid value means no
-/// deadline. That includes a value with too many digits, which would make tonic panic when a follower forwards the call.
+/// Returns the time left until the caller's deadline. The header consists of digits and a unit. An
+/// invalid value means no deadline. That includes a value with too many digits, which would make
+/// tonic panic when a follower forwards the call.
 pub fn deadline(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = value.split_at_checked(value.len().checked_sub(1)?)?;

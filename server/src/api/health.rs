@@ -1,8 +1,9 @@
 //! The gRPC health service, which clients use to probe a server that has stopped responding.
 //!
-//! `Check` is stricter than the server's readiness. A leader that loses contact with its quorum stays ready for three election
-//! timeouts, so that a brief interruption does not disrupt every client. But the majority may elect a new leader after a single
-//! timeout. So `Check` already reports NOT_SERVING after one timeout, and a probing client tries another server.
+//! `Check` is stricter than the server's readiness. A leader that loses contact with its quorum
+//! stays ready for three election timeouts, so that a brief interruption does not disrupt every
+//! client. But the majority may elect a new leader after a single timeout. So `Check` already
+//! reports NOT_SERVING after one timeout, and a probing client tries another server.
 
 use std::sync::{Arc, OnceLock};
 
@@ -25,7 +26,8 @@ struct QuorumHealth {
     raft_runtime: Handle,
 }
 
-/// Serves the statuses of `reporter`. `raft` is set once this server is a member. Call this on the runtime that runs Raft.
+/// Serves the statuses of `reporter`. `raft` is set once this server is a member. Call this on the
+/// runtime that runs Raft.
 pub fn service(
     reporter: HealthReporter,
     raft: Arc<OnceLock<RaftHandle>>,
@@ -44,8 +46,9 @@ impl Health for QuorumHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        // Raft's thread updates the health status. If that thread has stalled, this one would keep reporting SERVING. So wait for
-        // an empty task to run on Raft's thread. A stall then makes the probe time out, and the client switches servers.
+        // Raft's thread updates the health status. If that thread has stalled, this one would keep
+        // reporting SERVING. So wait for an empty task to run on Raft's thread. A stall then makes
+        // the probe time out, and the client switches servers.
         if is_connection_thread() {
             let _ = self.raft_runtime.spawn(async {}).await;
         }
@@ -60,7 +63,8 @@ impl Health for QuorumHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        // tonic fails only for an unknown service. The specification requires a status instead, on a stream that stays open.
+        // tonic fails only for an unknown service. The specification requires a status instead, on
+        // a stream that stays open.
         let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
         Ok(match self.readiness.watch(request).await {
             Ok(response) => response.map(StreamExt::boxed),

@@ -1,7 +1,9 @@
-//! The `RaftLock` gRPC service: unary calls for scripts and other languages, watches, and session streams for the SDK.
+//! The `RaftLock` gRPC service: unary calls for scripts and other languages, watches, and session
+//! streams for the SDK.
 //!
-//! The leader executes the calls, so a follower forwards them. A caller can forbid forwarding with the `raftlock-no-forward`
-//! metadata key. Followers set that key, so a call is never forwarded twice.
+//! The leader executes the calls, so a follower forwards them. A caller can forbid forwarding with
+//! the `raftlock-no-forward` metadata key. Followers set that key, so a call is never
+//! forwarded twice.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
@@ -49,8 +51,8 @@ impl LockService {
 
 type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Authorizes a call, and executes it on the leader. Calls `local` if this server is the leader, and otherwise `remote`, which
-/// receives a connection to the leader.
+/// Authorizes a call, and executes it on the leader. Calls `local` if this server is the leader,
+/// and otherwise `remote`, which receives a connection to the leader.
 pub(super) async fn execute<Q: Guarded, A>(
     edge: &Edge,
     kind: CallKind,
@@ -137,8 +139,9 @@ impl RaftLock for LockService {
             &request.get_ref().resource_id,
             &request.get_ref().client_id,
         );
-        // Check that the cluster's state machine version supports this method before forwarding. If it does not, the leader may
-        // run an older release and respond with UNIMPLEMENTED, which `relay.rs` would mistake for a broken connection.
+        // Check that the cluster's state machine version supports this method before forwarding. If
+        // it does not, the leader may run an older release and respond with UNIMPLEMENTED, which
+        // `relay.rs` would mistake for a broken connection.
         let check =
             |table: MidBatchView<'_>| table.settings().map(|_| table.check_unary_annotations());
         if let Some(Err(unsupported)) =

@@ -1,5 +1,5 @@
-//! Temporary changes of the log level, for `raftlock log-level`. The process that runs the server owns the logger, and supplies a
-//! [`LogControl`].
+//! Temporary changes of the log level, for `raftlock log-level`. The process that runs the server
+//! owns the logger, and supplies a [`LogControl`].
 
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,8 @@ use tracing::Level;
 use crate::leader::status;
 use crate::system::mutex::lock;
 
-/// The maximum duration of a change. Debug logging slows a server down and fills its disk, so a forgotten change must expire.
+/// The maximum duration of a change. Debug logging slows a server down and fills its disk, so a
+/// forgotten change must expire.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
 const LEVELS: [Level; 4] = [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG];

@@ -1,4 +1,5 @@
-//! The gRPC and JSON services on the client and peer ports, their middleware, and forwarding to the leader.
+//! The gRPC and JSON services on the client and peer ports, their middleware, and forwarding to
+//! the leader.
 //!
 //! ```text
 //! ports/        accepts connections, and serves HTTP on them

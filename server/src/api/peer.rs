@@ -1,8 +1,10 @@
-//! The receiving side of the peer protocol, which servers use to talk to each other. Before a message is processed, the identity
-//! guard (`peers/identity.rs`) checks its envelope, a header that names the cluster, the sender and the recipient.
+//! The receiving side of the peer protocol, which servers use to talk to each other. Before a
+//! message is processed, the identity guard (`peers/identity.rs`) checks its envelope, a header
+//! that names the cluster, the sender and the recipient.
 //!
-//! Until this server belongs to a cluster, it responds only to `Hello`, the discovery call. Through `Hello`, a peer can propose a
-//! new cluster, and this server can promise to join it. This server becomes a member at that cluster's first Raft message.
+//! Until this server belongs to a cluster, it responds only to `Hello`, the discovery call. Through
+//! `Hello`, a peer can propose a new cluster, and this server can promise to join it. This server
+//! becomes a member at that cluster's first Raft message.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -32,11 +34,13 @@ use crate::raft::handle::incoming::MessageRejected;
 use crate::raft::storage::snapshot;
 use crate::raft::{ChangeRejected, Leadership, RaftHandle};
 
-/// The maximum number of snapshot replies queued for one peer. At the limit, this server stops reading chunks.
+/// The maximum number of snapshot replies queued for one peer. At the limit, this server stops
+/// reading chunks.
 const REPLIES_QUEUED_MAX: usize = 64;
 
-/// A follower calls `Lead` to confirm that it can forward requests to this server. If this server was elected but has not
-/// committed its first entry yet, the call waits up to this long. Shorter than the follower's own timeout of 2 seconds.
+/// A follower calls `Lead` to confirm that it can forward requests to this server. If this server
+/// was elected but has not committed its first entry yet, the call waits up to this long. Shorter
+/// than the follower's own timeout of 2 seconds.
 const SERVES_WITHIN: Duration = Duration::from_secs(1);
 
 /// The components that exist once this server belongs to a cluster.
@@ -102,13 +106,13 @@ impl Context {
         checked.map(|()| member).map_err(|rejection| member.rejection_status(&rejection))
     }
 
-    /// Handles a Raft message that arrives before this server has a cluster. It may be the first message from the cluster that
-    /// this server promised to join.
+    /// Handles a Raft message that arrives before this server has a cluster. It may be the first
+    /// message from the cluster that this server promised to join.
     async fn contacted(&self, envelope: &Envelope) -> Result<(), Status> {
         let me = self.bootstrap.me().0;
-        // A server gets a new ID when its data directory is wiped, but peers may still address the old one. Reject such messages,
-        // because this server no longer has the log entries that it acknowledged, or the vote that it cast, under its previous
-        // ID.
+        // A server gets a new ID when its data directory is wiped, but peers may still address the
+        // old one. Reject such messages, because this server no longer has the log entries that it
+        // acknowledged, or the vote that it cast, under its previous ID.
         if envelope.target != me {
             return Err(rejection_status(
                 &PeerRejection::WrongNode { meant: envelope.target, me },
@@ -122,8 +126,8 @@ impl Context {
     }
 }
 
-/// Converts a failed identity check to a status. `stale_proof` shows the sender that its data directory was rolled back or
-/// cloned, which makes the sender shut down.
+/// Converts a failed identity check to a status. `stale_proof` shows the sender that its data
+/// directory was rolled back or cloned, which makes the sender shut down.
 fn rejection_status(rejection: &PeerRejection, stale_proof: Option<peer::StaleStorage>) -> Status {
     let (code, reason) = match rejection {
         PeerRejection::NoEnvelope => (Code::InvalidArgument, reason::NO_ENVELOPE),
@@ -183,7 +187,8 @@ impl From<MessageRejected> for Status {
 
 type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Serves an append stream. An error becomes the last reply, because closing the stream silently would look like success.
+/// Serves an append stream. An error becomes the last reply, because closing the stream silently
+/// would look like success.
 async fn append_replies(
     context: Arc<Context>,
     mut incoming: Streaming<peer::AppendRequest>,
@@ -208,7 +213,8 @@ async fn append_replies(
     });
     let results = member.raft.handle_appends(stream::iter([Ok(first)]).chain(rest));
     Ok(Box::pin(results.map(move |result| {
-        // Capture `open`, so that it is dropped with the reply stream as soon as the connection breaks.
+        // Capture `open`, so that it is dropped with the reply stream as soon as the
+        // connection breaks.
         let _open = &open;
         Ok(context.membership()?.append_reply(envelope.clone(), result?))
     })))
@@ -247,8 +253,9 @@ impl Peer for PeerService {
         let envelope = member.envelope(request.envelope.as_ref());
         let reply = member.raft.handle_vote(request).await?;
         if is_pre_vote && !reply.granted {
-            // The pre-vote shows that a peer has lost the leader. The leader may have crashed without this server noticing yet,
-            // so check whether its port still accepts connections. Only one such check runs at a time.
+            // The pre-vote shows that a peer has lost the leader. The leader may have crashed
+            // without this server noticing yet, so check whether its port still accepts
+            // connections. Only one such check runs at a time.
             let (raft, links) = (member.raft.clone(), member.links.links.clone());
             tokio::spawn(async move { raft.on_leader_suspected(&links).await });
         }
@@ -344,7 +351,8 @@ impl Peer for PeerService {
         if let Some(member) = self.0.membership.get() {
             let listed = member.raft.positions().members.into_iter();
             members = listed.map(|at| peer::Member { id: at.id, node: Some(at.node) }).collect();
-            // The sole member of a cluster counts as serving, because it is certain to elect itself shortly.
+            // The sole member of a cluster counts as serving, because it is certain to elect
+            // itself shortly.
             let is_alone = matches!(&members[..], [only] if only.id == member.raft.me());
             serves = is_alone || member.edge.is_ready();
         }
@@ -390,9 +398,10 @@ impl Peer for PeerService {
         let member = self.0.member(request.envelope.as_ref()).await?;
         let sender = request.envelope.as_ref().map_or(0, |envelope| envelope.sender);
         member.members.ask_at(members::introduced(request.envelope.as_ref(), request.me.as_ref()));
-        // A sender that is told `removed` treats that as permanent, so the response must never rest on stale state. The sender
-        // must be absent from both the applied membership and the latest one, which may be uncommitted. `read_point` (ReadIndex)
-        // then confirms that this server is the leader and is up to date, and the memberships are checked again.
+        // A sender that is told `removed` treats that as permanent, so the response must never rest
+        // on stale state. The sender must be absent from both the applied membership and the latest
+        // one, which may be uncommitted. `read_point` (ReadIndex) then confirms that this server is
+        // the leader and is up to date, and the memberships are checked again.
         let listed = || {
             member.raft.machine().lists(sender)
                 || member.raft.membership().members.contains_key(&sender)

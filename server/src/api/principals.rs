@@ -1,5 +1,5 @@
-//! Reports the usage of each principal (client identity) for the `raftlock teams` command: its share of the lock table, and its
-//! requests to this server.
+//! Reports the usage of each principal (client identity) for the `raftlock teams` command: its
+//! share of the lock table, and its requests to this server.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,8 +14,8 @@ use crate::leader::quota;
 use crate::net::tls::NodeTls;
 use crate::raft::RaftHandle;
 
-/// A response lists at most this many principals besides those in the ACL file. Without an ACL file, each client may count as a
-/// separate principal.
+/// A response lists at most this many principals besides those in the ACL file. Without an ACL
+/// file, each client may count as a separate principal.
 const OTHERS_MAX: usize = 1_000;
 
 /// Returns the usage of all principals, in descending order of memory use.
@@ -39,7 +39,8 @@ pub fn all(raft: &RaftHandle, acl: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<T
             let mut others: Vec<(&str, TeamCounts)> =
                 table.teams().filter(|(name, _)| !named.contains(name)).collect();
             if others.len() > OTHERS_MAX {
-                // Keep only the largest. Clients choose these names, so there could be a million of them.
+                // Keep only the largest. Clients choose these names, so there could be a million
+                // of them.
                 others.select_nth_unstable_by_key(OTHERS_MAX, |(_, counts)| Reverse(counts.bytes));
                 others.truncate(OTHERS_MAX);
             }

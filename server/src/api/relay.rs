@@ -1,8 +1,10 @@
-//! A follower's connection to the leader, over which it forwards its clients' calls and session streams.
+//! A follower's connection to the leader, over which it forwards its clients' calls and
+//! session streams.
 //!
-//! The leader serves forwarded requests on its peer port, with the same services that its own clients use. `node/route.rs`
-//! connects whenever another server becomes the leader. If the connection breaks, this module resends nothing: clients retry
-//! their calls and resume their sessions.
+//! The leader serves forwarded requests on its peer port, with the same services that its own
+//! clients use. `node/route.rs` connects whenever another server becomes the leader. If the
+//! connection breaks, this module resends nothing: clients retry their calls and resume
+//! their sessions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,11 +38,13 @@ pub const ENVELOPE_METADATA: &str = "raftlock-envelope-bin";
 /// How long the leader may take to confirm its leadership, or to return a read index.
 const ACCEPT_LIMIT: Duration = Duration::from_secs(2);
 
-/// The maximum number of forwarded calls per follower that wait for a lock, each for up to ten minutes. The connection's
-/// remaining HTTP/2 streams are reserved for calls that complete immediately.
+/// The maximum number of forwarded calls per follower that wait for a lock, each for up to ten
+/// minutes. The connection's remaining HTTP/2 streams are reserved for calls that complete
+/// immediately.
 const WAITING_CALLS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize / 4 * 3;
 
-/// The kind of a forwarded call, which determines its concurrency limit and the error that is reported if the response is lost.
+/// The kind of a forwarded call, which determines its concurrency limit and the error that is
+/// reported if the response is lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum CallKind {
     /// Changes state, and completes without waiting for a lock.
@@ -67,7 +71,8 @@ impl Relays {
         Arc::new(Relays { links, waits, has_acl_file, rejection_log: LogThrottle::default() })
     }
 
-    /// Handles the failure of the `Lead` call, with which this server asks the leader to serve its clients.
+    /// Handles the failure of the `Lead` call, with which this server asks the leader to serve
+    /// its clients.
     async fn on_lead_failed(&self, leader: u64, error: &PeerCallError) {
         self.links.stop_if_storage_is_stale(leader, error).await;
         if let PeerCallError::Status { status, .. } = error
@@ -89,19 +94,21 @@ pub struct RelayLink {
     broken: CancellationToken,
     /// Canceled when the leader has stopped responding.
     abandoned: CancellationToken,
-    /// Cleared when the leader turns out to run an older release without `Batch`. It never needs to be set again, because
-    /// upgrading that server restarts it, which replaces this `RelayLink`.
+    /// Cleared when the leader turns out to run an older release without `Batch`. It never needs to
+    /// be set again, because upgrading that server restarts it, which replaces this `RelayLink`.
     takes_batches: AtomicBool,
 }
 
-/// The stream on which the leader confirms its leadership. It closes when that server stops leading.
+/// The stream on which the leader confirms its leadership. It closes when that server
+/// stops leading.
 pub type Leading = Streaming<peer::LeadReply>;
 
 /// Why a follower could not connect to the presumed leader.
 pub enum ConnectError {
     /// The dial failed or timed out.
     Unreachable,
-    /// The server did not confirm its leadership, for example because it is overloaded or no longer leads.
+    /// The server did not confirm its leadership, for example because it is overloaded or no
+    /// longer leads.
     Unconfirmed,
 }
 
@@ -116,8 +123,8 @@ impl RelayLink {
         let (envelope, has_acl_file) = (links.identity().envelope(target), shared.has_acl_file);
         let request = peer::LeadRequest { envelope, checks_rights: has_acl_file };
         let lead = async |mut peer: crate::peers::links::Peer| peer.client.lead(request).await;
-        // Unary calls use a separate connection (`Lane::Forward`), so open it now. Otherwise the first forwarded call would wait
-        // for the dial, which takes three round trips with TLS.
+        // Unary calls use a separate connection (`Lane::Forward`), so open it now. Otherwise the
+        // first forwarded call would wait for the dial, which takes three round trips with TLS.
         links.links.dial_ahead(Lane::Forward, address);
         let mut leading = match links.links.call(Lane::Relay, address, ACCEPT_LIMIT, lead).await {
             Ok(leading) => leading,
@@ -152,8 +159,9 @@ impl RelayLink {
         let _ = self.broken.run_until_cancelled(leads).await;
     }
 
-    /// Fails the pending calls to a leader that has stopped responding, so that they can be retried on the next leader. Keepalive
-    /// pings would detect the dead connection only long after the election.
+    /// Fails the pending calls to a leader that has stopped responding, so that they can be retried
+    /// on the next leader. Keepalive pings would detect the dead connection only long after
+    /// the election.
     pub fn abandon_calls(&self) {
         self.abandoned.cancel();
     }
@@ -167,7 +175,8 @@ impl RelayLink {
         self.takes_batches.store(false, Ordering::Relaxed);
     }
 
-    /// Forwards a unary call to the leader, using `call` to send it. `limit` is the time left until the caller's deadline.
+    /// Forwards a unary call to the leader, using `call` to send it. `limit` is the time left until
+    /// the caller's deadline.
     pub async fn call<Q, A>(
         &self,
         kind: CallKind,
@@ -194,7 +203,8 @@ impl RelayLink {
         match response.ok_or_else(no_response)? {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if is_from_leader(&status) => Err(without_metadata(&status)),
-            // The caller's deadline has expired. That does not mean that the connection, which other calls share, is broken.
+            // The caller's deadline has expired. That does not mean that the connection, which
+            // other calls share, is broken.
             Err(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
                 Err(no_response())
             }
@@ -206,7 +216,8 @@ impl RelayLink {
         }
     }
 
-    /// Returns the log index that this server must apply so that a read sees every write acknowledged before this call.
+    /// Returns the log index that this server must apply so that a read sees every write
+    /// acknowledged before this call.
     pub async fn read_index(&self) -> Result<u64, Status> {
         let links = &self.shared.links;
         let request = peer::ReadPointRequest { envelope: links.identity().envelope(self.leader.0) };
@@ -217,13 +228,14 @@ impl RelayLink {
         checked.map(|()| reply.index).map_err(|_| status::no_leader())
     }
 
-    /// Forwards a client's session stream until the client or the leader closes it. `requests` yields the client's requests, and
-    /// `events` receives the leader's events.
+    /// Forwards a client's session stream until the client or the leader closes it. `requests`
+    /// yields the client's requests, and `events` receives the leader's events.
     pub async fn session(&self, requests: mpsc::Receiver<SessionRequest>, events: &EventQueue) {
         let Err(status) = self.forward_stream(requests, events).await else { return };
         match status.code() {
-            // A status with details comes from the leader's service. The leader closed only this stream, because the client is
-            // not reading or there are too many streams. Without details, these codes mean that the HTTP/2 connection broke.
+            // A status with details comes from the leader's service. The leader closed only this
+            // stream, because the client is not reading or there are too many streams. Without
+            // details, these codes mean that the HTTP/2 connection broke.
             Code::Aborted | Code::ResourceExhausted if !status.details().is_empty() => {
                 events.end(Ending::Failed(without_metadata(&status)));
             }
@@ -236,8 +248,8 @@ impl RelayLink {
         mut requests: mpsc::Receiver<SessionRequest>,
         events: &EventQueue,
     ) -> Result<(), Status> {
-        // Open the stream only at its first request. Otherwise a new leader would receive all streams of all followers
-        // simultaneously.
+        // Open the stream only at its first request. Otherwise a new leader would receive all
+        // streams of all followers simultaneously.
         let Some(first) = requests.recv().await else { return Ok(()) };
         let dialled = self.shared.links.links.peer(Lane::Relay, &self.leader.1.peer_address).await;
         let channel = dialled.map_err(|_| status::no_leader())?.channel;
@@ -245,13 +257,14 @@ impl RelayLink {
         let mut responses = RaftLockClient::new(channel).session(request).await?.into_inner();
         while let Some(response) = responses.message().await? {
             for event in response.events.into_iter().filter_map(|event| event.event) {
-                // `Draining` asks the leader's own clients to switch servers. This server's clients can stay, because it will
-                // route them to the next leader.
+                // `Draining` asks the leader's own clients to switch servers. This server's clients
+                // can stay, because it will route them to the next leader.
                 if !matches!(event, Event::Draining(_)) {
                     events.push(event);
                 }
             }
-            // Wait for the client to read, so that its backpressure reaches the leader through HTTP/2 flow control.
+            // Wait for the client to read, so that its backpressure reaches the leader through
+            // HTTP/2 flow control.
             events.emptied().await;
         }
         Ok(())
@@ -276,8 +289,9 @@ impl RelayLink {
 
 /// Whether `status` came from the leader's service rather than from the transport.
 ///
-/// Only the service sends the cluster ID, but the ID alone is no proof. If the connection breaks after the response headers,
-/// tonic copies those headers into its transport error. Unlike a status from the leader, that error has a `source()`.
+/// Only the service sends the cluster ID, but the ID alone is no proof. If the connection breaks
+/// after the response headers, tonic copies those headers into its transport error. Unlike a status
+/// from the leader, that error has a `source()`.
 fn is_from_leader(status: &Status) -> bool {
     status.metadata().contains_key(CLUSTER_ID_KEY) && std::error::Error::source(status).is_none()
 }
@@ -297,7 +311,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the error of a `Lock` call whose response consists of the leader's headers, followed by `frame`.
+    /// Returns the error of a `Lock` call whose response consists of the leader's headers, followed
+    /// by `frame`.
     async fn error_after_headers(frame: fn() -> io::Result<Frame<Bytes>>) -> Status {
         let leader = tower::service_fn(move |_: http::Request<tonic::body::Body>| async move {
             let body = StreamBody::new(futures_util::stream::iter([frame()]));

@@ -1,7 +1,7 @@
 //! The `Watch` call: streams the current state of the watched locks, and then their changes.
 //!
-//! Every server, leader or follower, serves watches from its own lock table. If a client stops reading, tonic stops polling for
-//! messages, so its watch does not read the table either.
+//! Every server, leader or follower, serves watches from its own lock table. If a client stops
+//! reading, tonic stops polling for messages, so its watch does not read the table either.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +22,15 @@ use crate::observers::{ChangesMissed, WatchedLocks, Watcher};
 use crate::raft::{Machine, RaftHandle};
 use crate::responses::convert::{self, RESPONSE_BYTES_MAX};
 
-/// The maximum number of locks per message, so that the table is locked for less than a millisecond.
+/// The maximum number of locks per message, so that the table is locked for less than a
+/// millisecond.
 const LOCKS_MAX: usize = 256;
 
 /// The maximum number of holders per lock in a message. The most recent holders are included.
 const HOLDERS_MAX: usize = 16;
 
-/// How often an empty message is sent while nothing changes, so that a client can detect a frozen server.
+/// How often an empty message is sent while nothing changes, so that a client can detect a
+/// frozen server.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// One client's watch. Unregisters itself on drop.
@@ -93,8 +95,8 @@ fn watched_locks(request: &WatchRequest) -> Result<WatchedLocks, Status> {
     }
 }
 
-/// Waits until the client loses its permission, its auth token expires, or this server is stale, loses the
-/// leader or shuts down.
+/// Waits until the client loses its permission, its auth token expires, or this server is stale,
+/// loses the leader or shuts down.
 async fn ended(
     edge: Arc<Edge>,
     stale: impl Future<Output = ()>,
@@ -118,7 +120,8 @@ impl LockWatch {
         let Self { machine, locks, watcher, listing, ended, .. } = self;
         let states = async {
             if let Listing::Complete = listing {
-                // If nothing changes in that time, the message is empty, which tells the client that its state is current.
+                // If nothing changes in that time, the message is empty, which tells the client
+                // that its state is current.
                 let _ = tokio::time::timeout(SILENCE_MAX, watcher.changed()).await;
             }
             let changed =
@@ -131,8 +134,8 @@ impl LockWatch {
             };
             tokio::time::sleep_until(machine.turn_to_watch(listed.max(changed.len()))).await;
             let response = match listing {
-                // Continue the listing, unless enough changes are waiting to fill a message. Those are sent first, so that the
-                // watcher does not fall behind during a long listing.
+                // Continue the listing, unless enough changes are waiting to fill a message. Those
+                // are sent first, so that the watcher does not fall behind during a long listing.
                 Listing::After(after) if changed.len() < LOCKS_MAX => {
                     let (response, last) = machine
                         .read_at(|table, revision| list(table, revision, locks, after))
@@ -157,8 +160,8 @@ impl LockWatch {
     }
 }
 
-/// Counts the locks in the next page of the listing. Watches are rate limited by the number of locks that they read, and a short
-/// page must not be charged as a full one.
+/// Counts the locks in the next page of the listing. Watches are rate limited by the number of
+/// locks that they read, and a short page must not be charged as a full one.
 fn to_list(table: MidBatchView<'_>, locks: &WatchedLocks, after: &Option<Name>) -> usize {
     match locks {
         WatchedLocks::Name(_) => 1,

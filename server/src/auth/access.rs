@@ -1,12 +1,14 @@
-//! Enforces permissions and the `rate` and `streams` quotas, as defined in `policy.rs`, on the server that the client is
-//! connected to.
+//! Enforces permissions and the `rate` and `streams` quotas, as defined in `policy.rs`, on the
+//! server that the client is connected to.
 //!
 //! There are two exemptions:
 //!
-//! - Quotas do not apply to retries, which only the leader can reliably recognize. So this server puts a quota error in the
-//!   request's `unless_repeated` field, and the leader returns that error unless the request is a retry.
-//! - Some operations need no permission if the caller already holds the lock. This server checks that in its own lock table. It
-//!   cannot leave the check to the leader, because a leader of release 0.1.0 ignores `unless_repeated` and would grant the lock.
+//! - Quotas do not apply to retries, which only the leader can reliably recognize. So this server
+//!   puts a quota error in the request's `unless_repeated` field, and the leader returns that error
+//!   unless the request is a retry.
+//! - Some operations need no permission if the caller already holds the lock. This server checks
+//!   that in its own lock table. It cannot leave the check to the leader, because a leader of
+//!   release 0.1.0 ignores `unless_repeated` and would grant the lock.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -37,8 +39,8 @@ struct KnownClient {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Admitted {
     Permitted,
-    /// The permission is missing, but the principal already holds the lock or session. Contains the denial that would otherwise
-    /// apply.
+    /// The permission is missing, but the principal already holds the lock or session. Contains the
+    /// denial that would otherwise apply.
     AsHolder(AccessDenied),
 }
 
@@ -49,7 +51,8 @@ impl Access {
         Access(Some(KnownClient { acl, principal, address }))
     }
 
-    /// Whether authorizing the request requires the lock table: the permission is missing, but a holder would be exempt.
+    /// Whether authorizing the request requires the lock table: the permission is missing, but a
+    /// holder would be exempt.
     pub fn needs_table(&self, request: &impl Guarded) -> bool {
         request.operation().policy().exempts_holder && self.check(request).is_err()
     }
@@ -59,8 +62,9 @@ impl Access {
         self.0.as_ref().map_or(Ok(()), |client| check_permission(&client.principal, request))
     }
 
-    /// Checks the permission and the rate limit. Also rewrites the request's owner names and session secrets, so that no other
-    /// principal can use them. Without `table`, the exemption for holders does not apply.
+    /// Checks the permission and the rate limit. Also rewrites the request's owner names and
+    /// session secrets, so that no other principal can use them. Without `table`, the exemption for
+    /// holders does not apply.
     pub fn admit(
         &self,
         request: &mut impl Guarded,
@@ -92,8 +96,9 @@ impl Access {
         Ok(Admitted::Permitted)
     }
 
-    /// Removes the operations that the requester may not perform from a session stream's message, and returns their error
-    /// responses. `slot` is the stream's slot in the `streams` quota. It is filled when the stream gets its first session.
+    /// Removes the operations that the requester may not perform from a session stream's message,
+    /// and returns their error responses. `slot` is the stream's slot in the `streams` quota. It is
+    /// filled when the stream gets its first session.
     pub fn admit_all(
         &self,
         message: &mut SessionRequest,
@@ -109,8 +114,8 @@ impl Access {
                 return true;
             };
             errors.extend(denial_event(op, &denial));
-            // The denied operation may be the retry of an acquire that is still queued. `api/stream/wait_gate.rs` cancels such an
-            // acquire.
+            // The denied operation may be the retry of an acquire that is still queued.
+            // `api/stream/wait_gate.rs` cancels such an acquire.
             false
         });
         errors
@@ -121,11 +126,13 @@ impl Access {
         self.0.as_ref().is_some_and(|client| client.principal.table().streams.is_some())
     }
 
-    /// Takes a slot in the `streams` quota for a watch or a waiting call. Calls with the same `request` hash share a slot.
-    /// Returns `None` if the operation or the requester is not counted.
+    /// Takes a slot in the `streams` quota for a watch or a waiting call. Calls with the same
+    /// `request` hash share a slot. Returns `None` if the operation or the requester is
+    /// not counted.
     ///
     /// # Errors
-    /// The principal has reached its `streams` quota. If the caller then rejects the request, it must call [`note`](Self::note).
+    /// The principal has reached its `streams` quota. If the caller then rejects the request, it
+    /// must call [`note`](Self::note).
     pub fn place(
         &self,
         operation: Operation,
@@ -135,7 +142,8 @@ impl Access {
         client.map(|client| client.acl.take_slot(&client.principal, request)).transpose()
     }
 
-    /// Whether the principal may see the holders of the named lock, or of all locks if `name` is `None`.
+    /// Whether the principal may see the holders of the named lock, or of all locks if `name`
+    /// is `None`.
     pub fn may_read(&self, name: Option<&str>) -> bool {
         self.0.as_ref().is_none_or(|KnownClient { principal, .. }| match name {
             Some(name) => principal.check_name(LockPermission::Read, "read", name).is_ok(),
@@ -149,7 +157,8 @@ impl Access {
         principal.refused.fetch_add(1, Ordering::Relaxed);
         if let Some(left_out) = principal.refusals.pass() {
             let address = address.map(tracing::field::display);
-            // Log the denial in the wording of earlier releases, because users' log pipelines match that text.
+            // Log the denial in the wording of earlier releases, because users' log pipelines match
+            // that text.
             let problem = denial.to_string().replacen(
                 " does not have permission to ",
                 " has no right to ",
@@ -159,8 +168,9 @@ impl Access {
         }
     }
 
-    /// Gives a stream its quota slot when it gets a session. A client that has lost its stream must be able to recover its locks,
-    /// so a resume may exceed the quota. Such a stream cannot open new sessions until it fits within the quota.
+    /// Gives a stream its quota slot when it gets a session. A client that has lost its stream must
+    /// be able to recover its locks, so a resume may exceed the quota. Such a stream cannot open
+    /// new sessions until it fits within the quota.
     fn count_stream(&self, client: &KnownClient, op: &mut Op, slot: &mut Option<QuotaSlot>) {
         if !op.operation().policy().counts_toward(Quota::Streams) {
             return;

@@ -1,4 +1,5 @@
-//! Parses the ACL file (`--auth`), which has one TOML table per principal, and looks up principals by their credentials.
+//! Parses the ACL file (`--auth`), which has one TOML table per principal, and looks up principals
+//! by their credentials.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -15,14 +16,17 @@ use super::table::{
 };
 use crate::config::{client_certificate_name, peer_certificate_name};
 
-/// The maximum length of a principal name, in bytes. The name is prepended to owner names, which are limited to 256 bytes.
+/// The maximum length of a principal name, in bytes. The name is prepended to owner names, which
+/// are limited to 256 bytes.
 const NAME_BYTES_MAX: usize = 64;
 
-/// How many principals get their own metrics. The rest are summed, because each time series costs memory in Prometheus.
+/// How many principals get their own metrics. The rest are summed, because each time series costs
+/// memory in Prometheus.
 const SHOWN_MAX: usize = 100;
 const OTHERS: &str = "(others)";
 
-/// The prefix of the auth tokens that [`new_token`] generates, which lets secret scanners find them in repositories.
+/// The prefix of the auth tokens that [`new_token`] generates, which lets secret scanners find them
+/// in repositories.
 pub const TOKEN_PREFIX: &str = "rlk_";
 
 pub(super) const NO_PRINCIPAL: &str = "the auth token matches no principal in the ACL file";
@@ -87,7 +91,8 @@ fn count_sections(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Returns the text up to the end of its first statement. The result is valid TOML if the whole text is.
+/// Returns the text up to the end of its first statement. The result is valid TOML if the whole
+/// text is.
 fn first_statement(text: &str) -> String {
     /// Far longer than a valid header, or a key with a single value.
     const BYTES_MAX: usize = 4096;
@@ -125,8 +130,8 @@ impl TryFrom<String> for PrincipalName {
 }
 
 impl AclFile {
-    /// The ACL that applies when there is no file: clients can use all locks and view the cluster status, but only servers can
-    /// change the cluster.
+    /// The ACL that applies when there is no file: clients can use all locks and view the cluster
+    /// status, but only servers can change the cluster.
     pub fn none(cluster_name: &str) -> AclFile {
         let names = || vec![NamePattern::all()];
         let all =
@@ -149,8 +154,8 @@ impl AclFile {
     }
 
     pub fn parse(text: &str, cluster_name: &str) -> Result<AclFile, String> {
-        // Parsing takes about 30 times the size of the text, even if the first line is wrong. So first reject a large file that
-        // was installed by mistake.
+        // Parsing takes about 30 times the size of the text, even if the first line is wrong. So
+        // first reject a large file that was installed by mistake.
         count_sections(&first_statement(text))?;
         if count_sections(text)? == 0 {
             return Err("the file defines no principals; it may be incomplete".to_owned());
@@ -210,8 +215,8 @@ impl AclFile {
         Ok(file)
     }
 
-    /// Collects the per-principal metrics. `seen` lists the names and expiry time of each client certificate. `counts_of` returns
-    /// a principal's usage of the lock table.
+    /// Collects the per-principal metrics. `seen` lists the names and expiry time of each client
+    /// certificate. `counts_of` returns a principal's usage of the lock table.
     pub fn usage(
         &self,
         seen: Vec<(Vec<String>, u64)>,
@@ -237,8 +242,8 @@ impl AclFile {
         AclUsage { hash: hex(&self.hash[..4]), principals }
     }
 
-    /// Returns the earliest certificate expiry time of each principal. `seen` lists the names and expiry time of each
-    /// certificate.
+    /// Returns the earliest certificate expiry time of each principal. `seen` lists the names and
+    /// expiry time of each certificate.
     pub fn certificate_ends(&self, seen: Vec<(Vec<String>, u64)>) -> HashMap<String, u64> {
         let mut ends = HashMap::new();
         for (names, end) in seen {
@@ -251,9 +256,9 @@ impl AclFile {
         ends
     }
 
-    /// Returns a warning for each `jwt` entry that contains `*`, which looks like a wildcard but is matched literally. Existing
-    /// files may have such entries. After an upgrade, a wildcard would widen their permissions, and an error would keep the
-    /// server from starting.
+    /// Returns a warning for each `jwt` entry that contains `*`, which looks like a wildcard but is
+    /// matched literally. Existing files may have such entries. After an upgrade, a wildcard would
+    /// widen their permissions, and an error would keep the server from starting.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.principals().flat_map(|principal| {
             let claims = principal.table().jwt.iter().flat_map(|rule| {
@@ -270,8 +275,8 @@ impl AclFile {
         self.by_name.values().chain(&self.anonymous)
     }
 
-    /// Checks whether the principal `client` has `permission`, which is spelled as in the ACL file. `lock` is the lock name, for
-    /// permissions that apply to locks.
+    /// Checks whether the principal `client` has `permission`, which is spelled as in the ACL file.
+    /// `lock` is the lock name, for permissions that apply to locks.
     ///
     /// # Errors
     /// The principal or the permission does not exist, or a required lock name is missing.
@@ -317,7 +322,8 @@ impl AclFile {
         named.or(self.anonymous.as_ref())
     }
 
-    /// Whether anonymous clients may use all locks and, if `operate` is set, also change the cluster.
+    /// Whether anonymous clients may use all locks and, if `operate` is set, also change
+    /// the cluster.
     pub fn allows_strangers_all(&self, operate: bool) -> bool {
         self.anonymous.as_ref().is_some_and(|anonymous| anonymous.may_use_all(operate))
     }
@@ -336,7 +342,8 @@ impl AclFile {
         self.by_token.get(hash).map(|principal| Identified::Principal(principal.clone()))
     }
 
-    /// Looks up the principal of a JWT. `identities` contains one [`jwt_identity`] for each of the token's audiences.
+    /// Looks up the principal of a JWT. `identities` contains one [`jwt_identity`] for each of the
+    /// token's audiences.
     ///
     /// # Errors
     /// No principal matches, or more than one does.
@@ -364,7 +371,8 @@ pub struct AclUsage {
     pub principals: Vec<PrincipalUsage>,
 }
 
-/// One principal's request counts since this server loaded the current ACL file, and its usage of the lock table.
+/// One principal's request counts since this server loaded the current ACL file, and its usage of
+/// the lock table.
 #[derive(Default)]
 pub struct PrincipalUsage {
     pub name: String,
@@ -384,7 +392,8 @@ pub enum Identified {
     Principal(Arc<Principal>),
 }
 
-/// Formats a parse error with its line and column. Omits any text quoted from the file, which might be an auth token.
+/// Formats a parse error with its line and column. Omits any text quoted from the file, which might
+/// be an auth token.
 fn in_words(text: &str, error: &toml::de::Error) -> String {
     let message: Vec<&str> = error.message().split('"').step_by(2).collect();
     let message = message.join("…").replace("a sequence", "a list, such as [\"a\"]");

@@ -13,8 +13,9 @@
 //! requester     identifies the caller of a request
 //! ```
 //!
-//! The server that a client connects to checks its permissions. The leader trusts the other servers, whose certificates give full
-//! control of the cluster anyway. The lock table therefore knows nothing about permissions.
+//! The server that a client connects to checks its permissions. The leader trusts the other
+//! servers, whose certificates give full control of the cluster anyway. The lock table therefore
+//! knows nothing about permissions.
 
 mod access;
 mod file;
@@ -61,8 +62,8 @@ use crate::system::reload_timer::{READ_INTERVAL, ReloadTimer};
 use file::AclText;
 use stream_quota::QuotaSlots;
 
-/// How long a client should wait before it retries a JWT whose key is not in the JWKS file yet. Each attempt makes the server
-/// reread the file.
+/// How long a client should wait before it retries a JWT whose key is not in the JWKS file yet.
+/// Each attempt makes the server reread the file.
 const NEW_KEY_RETRY: Duration = Duration::from_millis(500);
 
 /// How long a changed ACL file must stay unchanged before it takes effect.
@@ -74,17 +75,20 @@ pub enum AccessDenied {
     /// The requester presented no credentials, or credentials that are not in the ACL file.
     #[error("{0}")]
     Unknown(String),
-    /// The requester's JWT has just expired, or its signing key was just removed. A retry with a current token can succeed.
+    /// The requester's JWT has just expired, or its signing key was just removed. A retry with a
+    /// current token can succeed.
     #[error("{0}")]
     Expiring(String),
-    /// The requester's JWT became invalid so long ago that the requester evidently has no current token.
+    /// The requester's JWT became invalid so long ago that the requester evidently has no
+    /// current token.
     #[error("{0}")]
     Expired(String),
-    /// The requester's JWT is signed with a key that this server does not have. `may_be_new` is set if the key ID is absent from
-    /// the JWKS file and was first seen recently.
+    /// The requester's JWT is signed with a key that this server does not have. `may_be_new` is set
+    /// if the key ID is absent from the JWKS file and was first seen recently.
     #[error("{problem}")]
     UnknownKey { issuer: String, problem: String, may_be_new: bool },
-    /// The JWT's key is unknown, and the issuer's JWKS file is invalid on this server. Another server may have the key.
+    /// The JWT's key is unknown, and the issuer's JWKS file is invalid on this server. Another
+    /// server may have the key.
     #[error("{0}")]
     KeysUnavailable(String),
     /// The JWT's key is unknown, but may be added to the JWKS file soon.
@@ -133,7 +137,8 @@ impl AccessDenied {
     }
 }
 
-/// The permissions of all clients. They come from the ACL file (`--auth`), which may change while the server runs.
+/// The permissions of all clients. They come from the ACL file (`--auth`), which may change while
+/// the server runs.
 pub struct Acl {
     path: Option<PathBuf>,
     cluster_name: String,
@@ -150,12 +155,14 @@ pub struct Acl {
 }
 
 impl Acl {
-    /// Loads the ACL. Returns `None` if all clients have unrestricted access: there is no ACL file, and TLS is off or optional.
+    /// Loads the ACL. Returns `None` if all clients have unrestricted access: there is no ACL file,
+    /// and TLS is off or optional.
     pub fn open(config: &Config) -> Result<Option<Arc<Acl>>, ConfigError> {
         Acl::open_with(config, &[], SystemClock::shared())
     }
 
-    /// Like [`Acl::open`], and also accepts the JWTs of `issuers`. `clock` decides when they expire.
+    /// Like [`Acl::open`], and also accepts the JWTs of `issuers`. `clock` decides when
+    /// they expire.
     pub fn open_with(
         config: &Config,
         issuers: &[IssuerKeys],
@@ -217,14 +224,16 @@ impl Acl {
         self.reload_timer.request();
     }
 
-    /// Whether this ACL is more restrictive than having no ACL file. If so, this server accepts no forwarded requests from
-    /// followers without an ACL file, because their clients would bypass the restrictions.
+    /// Whether this ACL is more restrictive than having no ACL file. If so, this server accepts no
+    /// forwarded requests from followers without an ACL file, because their clients would bypass
+    /// the restrictions.
     pub fn is_strict(&self) -> bool {
         self.path.is_some() && !self.current().allows_strangers_all(!self.needs_certificate)
     }
 
-    /// Periodically reloads the ACL file and each JWKS file. If a file is invalid, its last valid version stays in effect. Never
-    /// returns. With `inline`, files are read on the caller's thread, as the single-threaded simulation requires.
+    /// Periodically reloads the ACL file and each JWKS file. If a file is invalid, its last valid
+    /// version stays in effect. Never returns. With `inline`, files are read on the caller's
+    /// thread, as the single-threaded simulation requires.
     pub async fn keep_current(&self, inline: bool) {
         futures_util::future::join(self.keep_acl_current(inline), self.jwts.keep_current(inline))
             .await;
@@ -236,7 +245,8 @@ impl Acl {
             let path = path.clone();
             blocking(inline, move || AclText::read(&path)).await
         };
-        // Parsing a large file is expensive, so each version is parsed only once, even if it is invalid.
+        // Parsing a large file is expensive, so each version is parsed only once, even if it
+        // is invalid.
         let (mut last_hash, mut last_error) = (Some(self.current().hash), None);
         loop {
             self.reload_timer.due().await;
@@ -249,7 +259,8 @@ impl Acl {
             let error = match blocking(inline, move || text?.parse(&file, &cluster_name)).await {
                 Ok(new) => {
                     if new.hash != self.current().hash {
-                        // A partly written file can be valid TOML, so accept the file only once it has stopped changing.
+                        // A partly written file can be valid TOML, so accept the file only once it
+                        // has stopped changing.
                         tokio::time::sleep(WRITE_TIME).await;
                         if read().await.map(|again| again.hash) != Ok(new.hash) {
                             continue;

@@ -1,15 +1,18 @@
-//! Defines the required permission and the applicable quotas of every operation, for both unary calls and session streams.
+//! Defines the required permission and the applicable quotas of every operation, for both unary
+//! calls and session streams.
 //!
-//! The server that the client is connected to enforces the permission and the `rate` and `streams` quotas (`access.rs`). The
-//! leader enforces the `locks` and `memory` quotas (`leader/ledger.rs`). Both do so before anything is proposed. A test keeps
-//! `docs/operations/authorization.md` in sync.
+//! The server that the client is connected to enforces the permission and the `rate` and `streams`
+//! quotas (`access.rs`). The leader enforces the `locks` and `memory` quotas (`leader/ledger.rs`).
+//! Both do so before anything is proposed. A test keeps `docs/operations/authorization.md` in sync.
 //!
-//! Health checks need no credentials, and gRPC reflection needs no permission. Neither reveals anything about locks.
+//! Health checks need no credentials, and gRPC reflection needs no permission. Neither reveals
+//! anything about locks.
 
 /// The permission that an operation requires for each of its lock names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// No permission. The operation requires a session secret, which gives access only to the principal's own sessions.
+    /// No permission. The operation requires a session secret, which gives access only to the
+    /// principal's own sessions.
     Nothing,
     /// The `lock` permission, or the `share` permission if the lock is requested in shared mode.
     Acquire,
@@ -35,7 +38,8 @@ pub enum Quota {
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
     pub permission: Permission,
-    /// Whether the permission is waived for locks and sessions that the principal was already granted.
+    /// Whether the permission is waived for locks and sessions that the principal was
+    /// already granted.
     pub exempts_holder: bool,
     quotas: &'static [Quota],
 }

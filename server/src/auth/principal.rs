@@ -1,5 +1,6 @@
-//! A principal of the ACL file, with its permission checks and rate limit. A principal also *binds* the owner names and session
-//! secrets in its requests: it rewrites them, so that no other principal can use its locks or sessions.
+//! A principal of the ACL file, with its permission checks and rate limit. A principal also *binds*
+//! the owner names and session secrets in its requests: it rewrites them, so that no other
+//! principal can use its locks or sessions.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,7 +24,8 @@ const BOUND_SECRET: &[u8] = b"RLK1";
 /// The length of a session secret.
 const SECRET_BYTES: usize = 16;
 
-/// How a principal may use a lock. Each permission implies those listed after it. The `force` permission also implies `Read`.
+/// How a principal may use a lock. Each permission implies those listed after it. The `force`
+/// permission also implies `Read`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LockPermission {
     Lock,
@@ -49,7 +51,8 @@ impl Principal {
         Principal::new(name, None, table)
     }
 
-    /// Creates the principal for clients that match no other principal. `others` lists the names of the other principals.
+    /// Creates the principal for clients that match no other principal. `others` lists the names of
+    /// the other principals.
     pub fn anonymous(table: PrincipalTable, others: Arc<BTreeSet<String>>) -> Principal {
         Principal::new(ANONYMOUS.to_owned(), Some(others), table)
     }
@@ -91,8 +94,8 @@ impl Principal {
             .chain(force)
     }
 
-    /// Returns a denial of `action` unless `is_permitted`. Any client-supplied text in `action` must be truncated with
-    /// [`bounded`].
+    /// Returns a denial of `action` unless `is_permitted`. Any client-supplied text in `action`
+    /// must be truncated with [`bounded`].
     fn check(&self, is_permitted: bool, action: impl fmt::Display) -> Result<(), AccessDenied> {
         match is_permitted {
             true => Ok(()),
@@ -133,7 +136,8 @@ impl Principal {
         }
     }
 
-    /// Checks the permission to open sessions. A principal that cannot acquire any lock has no use for a session.
+    /// Checks the permission to open sessions. A principal that cannot acquire any lock has no use
+    /// for a session.
     pub fn check_session(&self) -> Result<(), AccessDenied> {
         self.check(self.patterns(LockPermission::Share).next().is_some(), "use any lock")
     }
@@ -146,7 +150,8 @@ impl Principal {
         self.check(self.table.operate, "change the cluster (operate)")
     }
 
-    /// Whether the principal may use all locks without restriction and, if `operate` is set, also change the cluster.
+    /// Whether the principal may use all locks without restriction and, if `operate` is set, also
+    /// change the cluster.
     pub fn may_use_all(&self, operate: bool) -> bool {
         self.table.operate >= operate
             && self.table.rate.is_none()
@@ -166,8 +171,9 @@ impl Principal {
         })
     }
 
-    /// Prefixes `owner` with the principal's name, so that no other principal can use it. An empty owner stays empty, and the
-    /// leader rejects it. Anonymous clients get no prefix, and may not use another principal's.
+    /// Prefixes `owner` with the principal's name, so that no other principal can use it. An empty
+    /// owner stays empty, and the leader rejects it. Anonymous clients get no prefix, and may not
+    /// use another principal's.
     pub fn bind_owner(&self, owner: &mut String) -> Result<(), AccessDenied> {
         match &self.others {
             Some(others) => match owner.split_once('/') {
@@ -185,9 +191,10 @@ impl Principal {
         }
     }
 
-    /// Converts a client's session secret to the form that the lock table stores. For a named principal, that is a hash of the
-    /// name and the secret. Another principal with the same secret gets a different hash, so it cannot use the session. Nor can
-    /// someone who reads the stored hash from disk and sends it as a secret.
+    /// Converts a client's session secret to the form that the lock table stores. For a named
+    /// principal, that is a hash of the name and the secret. Another principal with the same secret
+    /// gets a different hash, so it cannot use the session. Nor can someone who reads the stored
+    /// hash from disk and sends it as a secret.
     pub fn bind_secret(&self, secret: &Bytes) -> Result<Bytes, AccessDenied> {
         match &self.others {
             None if secret.len() == SECRET_BYTES => {

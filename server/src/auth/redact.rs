@@ -1,5 +1,6 @@
-//! Removes information about other holders from responses to a principal that lacks the `read` permission. Such a principal can
-//! still get a response in two cases: it already held the lock, or it lost the permission while it was waiting.
+//! Removes information about other holders from responses to a principal that lacks the `read`
+//! permission. Such a principal can still get a response in two cases: it already held the lock, or
+//! it lost the permission while it was waiting.
 
 use raftlock_proto::v1::session_event::Event;
 use raftlock_proto::v1::ticket_outcome::Outcome;
@@ -42,7 +43,8 @@ impl Redact for v1::RenewResponse {
     }
 }
 
-/// Redacts the events of a session stream. `may_read` receives `None` if an event does not name its lock.
+/// Redacts the events of a session stream. `may_read` receives `None` if an event does not name
+/// its lock.
 pub fn events(response: &mut SessionResponse, may_read: impl Fn(Option<&str>) -> bool) {
     for event in &mut response.events {
         let Some(Event::Outcome(TicketOutcome { outcome: Some(outcome), .. })) = &mut event.event

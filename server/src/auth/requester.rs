@@ -18,13 +18,14 @@ use crate::net::RemoteEnd;
 /// The caller of a request.
 #[derive(Clone)]
 pub enum Requester {
-    /// A caller with unrestricted access: a server that forwards a request, the application that embeds this server, or any
-    /// client if authorization is disabled.
+    /// A caller with unrestricted access: a server that forwards a request, the application that
+    /// embeds this server, or any client if authorization is disabled.
     Trusted,
     Client(Arc<ClientCredentials>),
 }
 
-/// The credentials that a client presented. Their principal is looked up for each request, because the ACL file may change.
+/// The credentials that a client presented. Their principal is looked up for each request, because
+/// the ACL file may change.
 pub struct ClientCredentials {
     acl: Arc<Acl>,
     remote: RemoteEnd,
@@ -35,18 +36,19 @@ pub struct ClientCredentials {
 }
 
 impl Requester {
-    /// Authenticates the client at `remote`. `authorization` is the request's `authorization` header, if any.
+    /// Authenticates the client at `remote`. `authorization` is the request's `authorization`
+    /// header, if any.
     ///
     /// # Errors
-    /// The credentials match no principal, or have expired. After [`AccessDenied::UnknownKey`], call
-    /// [`identify_after_reload`](Self::identify_after_reload).
+    /// The credentials match no principal, or have expired. After [`AccessDenied::UnknownKey`],
+    /// call [`identify_after_reload`](Self::identify_after_reload).
     pub fn identify(
         acl: &Arc<Acl>,
         remote: RemoteEnd,
         authorization: Option<&[u8]>,
     ) -> Result<Requester, AccessDenied> {
-        // Without an ACL file, auth tokens are ignored, so that they can be rolled out to clients before the servers get the
-        // file.
+        // Without an ACL file, auth tokens are ignored, so that they can be rolled out to clients
+        // before the servers get the file.
         let authorization = authorization.filter(|_| acl.path.is_some());
         let token = authorization.map(|header| {
             // The name of the scheme is case-insensitive (RFC 9110, 11.1).
@@ -75,11 +77,12 @@ impl Requester {
         Ok(Requester::Client(Arc::new(client)))
     }
 
-    /// Rereads the JWKS file of `issuer`, which may have just published the token's key, and identifies the client again. Cancel safe.
+    /// Rereads the JWKS file of `issuer`, which may have just published the token's key, and
+    /// identifies the client again. Cancel safe.
     ///
     /// # Errors
-    /// The same errors as [`identify`](Self::identify), except that `UnknownKey` is now final and should be returned to the
-    /// client.
+    /// The same errors as [`identify`](Self::identify), except that `UnknownKey` is now final and
+    /// should be returned to the client.
     pub async fn identify_after_reload(
         acl: &Arc<Acl>,
         remote: RemoteEnd,
@@ -116,7 +119,8 @@ impl Requester {
         self.access_as_admitted()
     }
 
-    /// Like [`access`](Self::access), but ignores expiry, so that a call that was admitted in time gets its full response.
+    /// Like [`access`](Self::access), but ignores expiry, so that a call that was admitted in time
+    /// gets its full response.
     fn access_as_admitted(&self) -> Result<Access, AccessDenied> {
         let Requester::Client(client) = self else { return Ok(Access::UNRESTRICTED) };
         Ok(match client.owner()? {
@@ -127,7 +131,8 @@ impl Requester {
         })
     }
 
-    /// Calls [`Access::admit`] for a request that needs its permission even if the caller holds the lock.
+    /// Calls [`Access::admit`] for a request that needs its permission even if the caller holds
+    /// the lock.
     pub fn admit(&self, request: &mut impl Guarded) -> Result<(), AccessDenied> {
         self.access()?.admit(request, None).map(drop)
     }
@@ -148,7 +153,8 @@ impl Requester {
         self.access_as_admitted().is_ok_and(|access| access.may_read(name))
     }
 
-    /// Starts the audit log line for a change to the cluster. Returns `None` if the requester is trusted or no longer known.
+    /// Starts the audit log line for a change to the cluster. Returns `None` if the requester is
+    /// trusted or no longer known.
     pub fn audit(&self, request: String) -> Option<AuditLine> {
         let Requester::Client(client) = self else { return None };
         let principal = match client.owner().ok()? {
@@ -165,7 +171,8 @@ impl Requester {
         client.acl.path.is_some().then(|| client.acl.current.subscribe())
     }
 
-    /// Checks that a request that was admitted earlier still has its permission. Counts and logs a denial.
+    /// Checks that a request that was admitted earlier still has its permission. Counts and logs
+    /// a denial.
     pub fn recheck(&self, request: &impl Guarded) -> Result<(), AccessDenied> {
         let access = self.access_as_admitted()?;
         access.check(request).inspect_err(|denial| access.note(denial))
@@ -186,7 +193,8 @@ impl Requester {
     /// Waits until the requester's JWT expires or its signing key is removed. Cancel safe.
     pub async fn expired(&self) -> AccessDenied {
         match self.jwt() {
-            // Boxed, so that the streams of clients without a JWT do not reserve memory for the timer.
+            // Boxed, so that the streams of clients without a JWT do not reserve memory for
+            // the timer.
             Some(jwt) => Box::pin(jwt.expired()).await,
             None => pending().await,
         }
@@ -206,8 +214,9 @@ impl Requester {
     }
 }
 
-/// The audit log line for a change to the cluster. If the caller disconnects, its handler is dropped but the change continues.
-/// The line is written on drop, so that such a change is logged too.
+/// The audit log line for a change to the cluster. If the caller disconnects, its handler is
+/// dropped but the change continues. The line is written on drop, so that such a change is
+/// logged too.
 pub struct AuditLine {
     address: Option<IpAddr>,
     principal: String,
@@ -239,7 +248,8 @@ impl ClientCredentials {
         match (&self.token, self.remote.certificate.get()) {
             (Some(token), _) => file.by_token(token),
             (None, Some(Some(names))) => file.by_certificate(names).or_else(|| file.anonymous()),
-            // A TLS client with neither a certificate nor an auth token is rejected, even if there is an anonymous principal.
+            // A TLS client with neither a certificate nor an auth token is rejected, even if there
+            // is an anonymous principal.
             (None, Some(None)) => None,
             (None, None) => file.anonymous(),
         }

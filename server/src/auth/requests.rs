@@ -1,5 +1,6 @@
-//! Implements [`Guarded`] for each request type. The trait exposes what authorization needs to know about a request: its
-//! operation (see `policy.rs`), lock names, owner names and session secrets. A request type without this trait cannot be served.
+//! Implements [`Guarded`] for each request type. The trait exposes what authorization needs to know
+//! about a request: its operation (see `policy.rs`), lock names, owner names and session secrets. A
+//! request type without this trait cannot be served.
 
 use std::slice::from_ref;
 
@@ -36,20 +37,22 @@ pub trait Guarded {
 
     fn scope(&self) -> LockScope<'_>;
 
-    /// Rewrites the request's owner name and session secret so that they are scoped to the principal.
+    /// Rewrites the request's owner name and session secret so that they are scoped to
+    /// the principal.
     fn bind(&mut self, _: &Principal) -> Result<(), AccessDenied> {
         Ok(())
     }
 
-    /// Converts the request to a command, with which the lock table can tell whether the caller is already the holder. Must be
-    /// implemented if holders need no permission for the operation.
+    /// Converts the request to a command, with which the lock table can tell whether the caller is
+    /// already the holder. Must be implemented if holders need no permission for the operation.
     fn command(&self) -> Option<Command> {
         None
     }
 
-    /// The field that carries a `rate` or `streams` quota error to the leader, which returns the error unless the request is a
-    /// retry. Only the leader can reliably recognize a retry. A retry must not be rejected, because the first attempt may have
-    /// acquired the lock, and the client would never learn that.
+    /// The field that carries a `rate` or `streams` quota error to the leader, which returns the
+    /// error unless the request is a retry. Only the leader can reliably recognize a retry. A retry
+    /// must not be rejected, because the first attempt may have acquired the lock, and the client
+    /// would never learn that.
     fn unless_repeated(&mut self) -> Option<&mut Option<OpError>> {
         None
     }
@@ -146,8 +149,8 @@ without_owner! {
     SetLogLevelRequest: SetLogLevel, |_| LockScope::NONE;
 }
 
-/// An operation on a session stream. Only `Open` and `Resume` carry a session secret. The other operations work only on sessions
-/// that one of these two has attached to the stream.
+/// An operation on a session stream. Only `Open` and `Resume` carry a session secret. The other
+/// operations work only on sessions that one of these two has attached to the stream.
 impl Guarded for Op {
     fn operation(&self) -> Operation {
         match self {

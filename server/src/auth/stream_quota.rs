@@ -1,7 +1,9 @@
-//! The `streams` quota: counts the session streams, watches and waiting calls of each principal on this server.
+//! The `streams` quota: counts the session streams, watches and waiting calls of each principal on
+//! this server.
 //!
-//! Each of them occupies one slot. Slots are counted by principal name, so that reloading the ACL file does not reset the count.
-//! The retries and long polls of one waiting request share a slot, which stays reserved between polls.
+//! Each of them occupies one slot. Slots are counted by principal name, so that reloading the ACL
+//! file does not reset the count. The retries and long polls of one waiting request share a slot,
+//! which stays reserved between polls.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -13,8 +15,8 @@ use super::principal::Principal;
 use super::{AccessDenied, Acl};
 use crate::system::mutex::lock;
 
-/// The maximum number of open calls that share a slot. One request can have several calls, because a client may leave an attempt
-/// open while it retries. Any further call needs its own slot.
+/// The maximum number of open calls that share a slot. One request can have several calls, because
+/// a client may leave an attempt open while it retries. Any further call needs its own slot.
 const SHARERS_MAX: u32 = 4;
 
 /// How long a slot stays reserved for the next poll, which a client sends immediately.
@@ -64,18 +66,21 @@ pub struct QuotaSlot {
     acl: Arc<Acl>,
     name: String,
     request: Option<u64>,
-    /// Set if `force_slot` took this slot although the quota was full. Cleared once `check` finds the principal within its quota.
+    /// Set if `force_slot` took this slot although the quota was full. Cleared once `check` finds
+    /// the principal within its quota.
     is_unchecked: bool,
     is_reserved: bool,
 }
 
 impl QuotaSlot {
-    /// Ends a long poll whose request is still waiting, and keeps the slot reserved for the next poll.
+    /// Ends a long poll whose request is still waiting, and keeps the slot reserved for the
+    /// next poll.
     pub fn reserve_for_next_poll(mut self) {
         self.is_reserved = true;
     }
 
-    /// Fails while this slot exceeds the quota. After the first success, the slot is not checked again.
+    /// Fails while this slot exceeds the quota. After the first success, the slot is not
+    /// checked again.
     pub(super) fn check(&mut self, principal: &Principal) -> Result<(), AccessDenied> {
         if self.is_unchecked {
             check_room(principal, self.acl.places_of(&self.name).saturating_sub(1))?;

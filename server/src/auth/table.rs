@@ -12,7 +12,8 @@ use crate::system::size::bytes;
 /// The name of the table that applies to clients that match no other principal.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// The SHA-256 hash of an auth token or a file. Auth tokens are random, so their hashes need no salt.
+/// The SHA-256 hash of an auth token or a file. Auth tokens are random, so their hashes need
+/// no salt.
 pub type Sha256 = [u8; 32];
 
 pub fn sha256(bytes: &[u8]) -> Sha256 {
@@ -34,18 +35,22 @@ pub fn jwt_identity(issuer: &str, audience: &str, subject: &str) -> Sha256 {
     sha256_of_parts(&[issuer, audience, subject])
 }
 
-/// One principal's table in the ACL file. The configuration reference is generated from the comments of its fields.
+/// One principal's table in the ACL file. The configuration reference is generated from the
+/// comments of its fields.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PrincipalTable {
     /// Hashes of the principal's auth tokens, as `raftlock token` prints them.
     pub tokens: Vec<TokenHash>,
-    /// DNS names or URIs of the principal's client certificates. Default: `raftlock://CLUSTER/PRINCIPAL`, which `raftlock cert` uses.
+    /// DNS names or URIs of the principal's client certificates. Default:
+    /// `raftlock://CLUSTER/PRINCIPAL`, which `raftlock cert` uses.
     pub certs: Option<Vec<String>>,
-    /// The JWTs that identify the principal, as a list of `{ issuer = "…", audience = "…", subject = "…" }`. All three must match exactly,
-    /// and the server needs the issuer's keys (`--jwks`).
+    /// The JWTs that identify the principal, as a list of
+    /// `{ issuer = "…", audience = "…", subject = "…" }`. All three must match exactly, and the
+    /// server needs the issuer's keys (`--jwks`).
     pub jwt: Vec<JwtRule>,
-    /// Lock names that the principal may acquire. A trailing `*` matches a prefix. Implies `share` and `read`.
+    /// Lock names that the principal may acquire. A trailing `*` matches a prefix. Implies `share`
+    /// and `read`.
     pub lock: Vec<NamePattern>,
     /// Lock names that the principal may acquire in shared mode. Implies `read`.
     pub share: Vec<NamePattern>,
@@ -53,25 +58,31 @@ pub struct PrincipalTable {
     pub read: Vec<NamePattern>,
     /// Lock names that the principal may revoke. Implies `read`, but not `lock`.
     pub force: Vec<NamePattern>,
-    /// Whether the principal may change the membership and the limits, and transfer leadership. Implies `observe`.
+    /// Whether the principal may change the membership and the limits, and transfer leadership.
+    /// Implies `observe`.
     pub operate: bool,
     /// Whether the principal may read the cluster's status, members, limits and usage.
     pub observe: bool,
-    /// Maximum number of requests for new locks and sessions per second, on each server. Default: unlimited.
+    /// Maximum number of requests for new locks and sessions per second, on each server.
+    /// Default: unlimited.
     #[serde(deserialize_with = "positive")]
     pub rate: Option<NonZeroU32>,
-    /// Maximum number of lock names that the principal holds, waits for or has marked done, across the cluster. Default: unlimited.
+    /// Maximum number of lock names that the principal holds, waits for or has marked done, across
+    /// the cluster. Default: unlimited.
     #[serde(deserialize_with = "positive")]
     pub locks: Option<NonZeroU64>,
-    /// Maximum memory that the principal can use in the lock table, such as `"64MiB"`. Default: unlimited.
+    /// Maximum memory that the principal can use in the lock table, such as `"64MiB"`.
+    /// Default: unlimited.
     pub memory: Option<MemoryLimit>,
-    /// Maximum number of session streams, watches and waiting calls, on each server. Default: unlimited.
+    /// Maximum number of session streams, watches and waiting calls, on each server.
+    /// Default: unlimited.
     #[serde(deserialize_with = "positive")]
     pub streams: Option<NonZeroU32>,
 }
 
 impl PrincipalTable {
-    /// Whether the table sets a quota. Releases that predate quotas reject such a file, because they do not know these keys.
+    /// Whether the table sets a quota. Releases that predate quotas reject such a file, because
+    /// they do not know these keys.
     pub fn has_newer_keys(&self) -> bool {
         self.locks.is_some() || self.memory.is_some() || self.streams.is_some()
     }

@@ -1,5 +1,5 @@
-//! Clock drift detection: compares this server's clock with cluster time, the clock for leases that the leader advances through
-//! the log. Drift is only logged and shown in `status`.
+//! Clock drift detection: compares this server's clock with cluster time, the clock for leases that
+//! the leader advances through the log. Drift is only logged and shown in `status`.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -8,15 +8,17 @@ use crate::raft::RaftHandle;
 use crate::system::clock::{Clock, TICK};
 use crate::system::mutex::lock;
 
-/// A server with more unapplied entries than this is catching up. Its cluster time jumps, so it is not measured.
+/// A server with more unapplied entries than this is catching up. Its cluster time jumps, so it is
+/// not measured.
 const BEHIND_MAX: u64 = 64;
 
-/// The length of one measurement span. Cluster time advances in steps of up to 400 ms, which cause an error of less than 10% over
-/// this span.
+/// The length of one measurement span. Cluster time advances in steps of up to 400 ms, which cause
+/// an error of less than 10% over this span.
 const PACE_SPAN: Duration = Duration::from_secs(5);
 
-/// How far the rate of cluster time may differ from this server's clock, in percent. Healthy clocks differ by up to 0.5%, and a
-/// measurement is accurate to 10%. A larger difference means that a machine is faulty.
+/// How far the rate of cluster time may differ from this server's clock, in percent. Healthy clocks
+/// differ by up to 0.5%, and a measurement is accurate to 10%. A larger difference means that a
+/// machine is faulty.
 const PACE_BOUND_PERCENT: u64 = 20;
 
 /// How fast cluster time moves, compared with this server's clock.
@@ -30,8 +32,8 @@ enum Pace {
     Fast,
 }
 
-/// Compares the rate of cluster time with this server's clock. The result is only reported and never acted on, because a server
-/// cannot know which of the two clocks is wrong.
+/// Compares the rate of cluster time with this server's clock. The result is only reported and
+/// never acted on, because a server cannot know which of the two clocks is wrong.
 #[derive(Debug, Default)]
 struct PaceGauge {
     /// This server's clock and the cluster time at the start of the current span.
@@ -41,9 +43,10 @@ struct PaceGauge {
 }
 
 impl PaceGauge {
-    /// Takes a measurement, and returns the pace at the end of each span. `cluster` is `None` while the cluster is idle or no
-    /// leader is known, which ends the span without a result. `Fast` requires two fast spans in a row, because cluster time also
-    /// jumps once when a restarted server applies its backlog.
+    /// Takes a measurement, and returns the pace at the end of each span. `cluster` is `None` while
+    /// the cluster is idle or no leader is known, which ends the span without a result. `Fast`
+    /// requires two fast spans in a row, because cluster time also jumps once when a restarted
+    /// server applies its backlog.
     fn observe(&mut self, own: Duration, cluster: Option<Duration>) -> Option<Pace> {
         let Some(cluster) = cluster else {
             (self.began, self.was_fast) = (None, false);
@@ -127,7 +130,8 @@ pub async fn run(report: &PaceReport, raft: &RaftHandle, clock: &dyn Clock) {
 mod tests {
     use super::*;
 
-    /// A gauge's results over 6 s in which cluster time runs at `percent` of the speed of this server's clock.
+    /// A gauge's results over 6 s in which cluster time runs at `percent` of the speed of this
+    /// server's clock.
     fn pace(percent: u64) -> Vec<Pace> {
         let mut gauge = PaceGauge::default();
         let at = |tick: u64| Duration::from_millis(tick * 200);

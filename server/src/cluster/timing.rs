@@ -1,10 +1,13 @@
-//! Warns when the election timeouts are too short for this server's network and disk, and suggests longer ones.
+//! Warns when the election timeouts are too short for this server's network and disk, and suggests
+//! longer ones.
 //!
-//! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than `election_max` ago. A
-//! heartbeat is one round trip old when it is acknowledged. Only one is in flight per follower, so the next acknowledgement can
-//! take another heartbeat interval and another round trip. So `election_max` must exceed 2 × round trip + heartbeat interval.
+//! A leader accepts writes only while a quorum has acknowledged a heartbeat that was sent less than
+//! `election_max` ago. A heartbeat is one round trip old when it is acknowledged. Only one is in
+//! flight per follower, so the next acknowledgement can take another heartbeat interval and another
+//! round trip. So `election_max` must exceed 2 × round trip + heartbeat interval.
 //!
-//! Heartbeats do not wait for the disk, but votes and commits do. Their timeouts allow for fsyncs of up to [`fsync_max`].
+//! Heartbeats do not wait for the disk, but votes and commits do. Their timeouts allow for fsyncs
+//! of up to [`fsync_max`].
 //!
 //! Every server runs this check, because any voter may become the leader.
 
@@ -19,7 +22,8 @@ use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
 use crate::system::recent::RecentDurations;
 
-/// Warn if a heartbeat's age or the fsync time exceeds this percentage of its limit. The rest is a margin for jitter.
+/// Warn if a heartbeat's age or the fsync time exceeds this percentage of its limit. The rest is a
+/// margin for jitter.
 const WARN_AT_PERCENT: u32 = 80;
 
 /// How often the warning is logged.
@@ -72,14 +76,15 @@ pub async fn run(
     }
 }
 
-/// The round-trip time to the slowest voter in this server's fastest quorum. `None` if it needs no other voter, or too few
-/// respond.
+/// The round-trip time to the slowest voter in this server's fastest quorum. `None` if it needs no
+/// other voter, or too few respond.
 fn quorum_round_trip(mut round_trips: Vec<Duration>, voters: usize) -> Option<Duration> {
     round_trips.sort_unstable();
     round_trips.get((voters / 2).checked_sub(1)?).copied()
 }
 
-/// Slower fsyncs can keep an election from finishing, and make a checkpoint look like a stalled leader.
+/// Slower fsyncs can keep an election from finishing, and make a checkpoint look like a
+/// stalled leader.
 fn fsync_max(config: &Config) -> Duration {
     2 * config.election_max
 }

@@ -1,16 +1,18 @@
-//! Abandons a `Lock` call that ends without a response: proposes a `UnaryAbandon` command, which releases the call's lock or
-//! queue position.
+//! Abandons a `Lock` call that ends without a response: proposes a `UnaryAbandon` command, which
+//! releases the call's lock or queue position.
 //!
-//! One request can span several calls, because clients retry and use long polling (waiting through a series of short calls). The
-//! lock table honors `UnaryAbandon` only for the request's most recently applied call, so that canceling an old call is normally
-//! harmless. But a frozen follower can wake up and forward an old poll, which is then applied last. Abandoning that poll would
+//! One request can span several calls, because clients retry and use long polling (waiting through
+//! a series of short calls). The lock table honors `UnaryAbandon` only for the request's most
+//! recently applied call, so that canceling an old call is normally harmless. But a frozen follower
+//! can wake up and forward an old poll, which is then applied last. Abandoning that poll would
 //! remove a live client from the queue. Two rules prevent this:
 //!
 //! - A long poll is abandoned only if no other call for its request is open.
-//! - The command is delayed by [`ABANDON_GRACE`]. If the client polls again in that time, the lock table ignores the command.
+//! - The command is delayed by [`ABANDON_GRACE`]. If the client polls again in that time, the lock
+//!   table ignores the command.
 //!
-//! A call of the Redis gateway is never abandoned. Its client may have read the lock through another gateway, found its own value,
-//! and started to work.
+//! A call of the Redis gateway is never abandoned. Its client may have read the lock through
+//! another gateway, found its own value, and started to work.
 //!
 //! None of the state here is replicated.
 
@@ -24,9 +26,10 @@ use raftlock_proto::{REDIS_REQUEST_ID, REDIS_VALUE_KEY, v1};
 use crate::proposer::Proposer;
 use crate::system::mutex::lock;
 
-/// How long a request keeps its queue position after a long poll or a forwarded call is canceled. A follower that stops, fails or
-/// loses its connection cancels the calls that it forwarded, and their clients need time to retry through another server. The
-/// cost is that a client that really has left can delay the waiters behind it by this long.
+/// How long a request keeps its queue position after a long poll or a forwarded call is canceled. A
+/// follower that stops, fails or loses its connection cancels the calls that it forwarded, and
+/// their clients need time to retry through another server. The cost is that a client that really
+/// has left can delay the waiters behind it by this long.
 pub const ABANDON_GRACE: Duration = Duration::from_secs(2);
 
 type RequestKey = (Owner, Name, RequestId);
@@ -36,7 +39,8 @@ pub(super) fn is_from_gateway(request: &v1::LockRequest) -> bool {
         && request.metadata.keys().any(|key| key.starts_with(REDIS_VALUE_KEY))
 }
 
-/// The waiting calls that are open on this leader, by request. An entry lives as long as one of its calls.
+/// The waiting calls that are open on this leader, by request. An entry lives as long as one of
+/// its calls.
 #[derive(Debug, Default)]
 pub struct OpenWaits(Mutex<BTreeMap<RequestKey, Calls>>);
 
@@ -45,8 +49,9 @@ struct Calls {
     open: usize,
     /// Numbers the calls in the order of their arrival.
     arrivals: u64,
-    /// The arrival number and ID of the newest long poll that was canceled while another call was open. If the last open call is
-    /// canceled too, both are abandoned, because either could be the one that the lock table applied last.
+    /// The arrival number and ID of the newest long poll that was canceled while another call was
+    /// open. If the last open call is canceled too, both are abandoned, because either could be the
+    /// one that the lock table applied last.
     deferred: Option<(u64, CallId)>,
 }
 
@@ -60,10 +65,11 @@ impl OpenWaits {
         calls.arrivals
     }
 
-    /// Closes a call, and returns the calls to abandon. `interrupted` is the call's ID if it ends without a response.
+    /// Closes a call, and returns the calls to abandon. `interrupted` is the call's ID if it ends
+    /// without a response.
     ///
-    /// Only interrupted calls are returned, because abandoning a call that has reported a grant would release a lock that is in
-    /// use.
+    /// Only interrupted calls are returned, because abandoning a call that has reported a grant
+    /// would release a lock that is in use.
     fn close(
         &self,
         key: &RequestKey,
@@ -84,8 +90,9 @@ impl OpenWaits {
                 calls.deferred = calls.deferred.max(interrupted.map(|call| (arrival, call)));
                 [None, None]
             }
-            // Abandon this call even though the request has another open call. That other call may be an old attempt that stays
-            // open for ten minutes, and waiting for it would keep a disconnected client in the queue.
+            // Abandon this call even though the request has another open call. That other call may
+            // be an old attempt that stays open for ten minutes, and waiting for it would keep a
+            // disconnected client in the queue.
             WaitKind::Whole => [interrupted, None],
         }
     }
@@ -100,13 +107,15 @@ pub(super) enum WaitKind {
     Whole,
 }
 
-/// The guard of one `Lock` call. If it is dropped after [`proposed`](Self::proposed), and without [`disarm`](Self::disarm), the call is abandoned.
+/// The guard of one `Lock` call. If it is dropped after [`proposed`](Self::proposed), and without
+/// [`disarm`](Self::disarm), the call is abandoned.
 pub(super) struct Abandon<'a> {
     proposer: &'a Proposer,
     waits: &'a OpenWaits,
     /// `None` if the call does not wait.
     kind: Option<WaitKind>,
-    /// The delay before the call is abandoned. A retry within that time keeps the lock or queue position.
+    /// The delay before the call is abandoned. A retry within that time keeps the lock or
+    /// queue position.
     grace: Duration,
     call: Option<ProposedCall>,
     is_armed: bool,
@@ -152,14 +161,15 @@ impl<'a> Abandon<'a> {
         self.call = Some(ProposedCall { owner, name, request_id, id, open });
     }
 
-    /// Disarms the guard, because the call has a response, had no effect, or must never be abandoned.
+    /// Disarms the guard, because the call has a response, had no effect, or must never
+    /// be abandoned.
     pub(super) fn disarm(&mut self) {
         self.is_armed = false;
     }
 
-    /// Removes the grace period, for a call that ends without being canceled. Its client is still connected and will receive any
-    /// error, so it needs no time to switch servers. A long poll keeps its grace period, since its client is expected to poll
-    /// again.
+    /// Removes the grace period, for a call that ends without being canceled. Its client is still
+    /// connected and will receive any error, so it needs no time to switch servers. A long poll
+    /// keeps its grace period, since its client is expected to poll again.
     pub(super) fn skip_delay(&mut self) {
         self.grace = Duration::ZERO;
     }
@@ -178,7 +188,8 @@ impl Drop for Abandon<'_> {
         let grace = if self.kind == Some(WaitKind::LongPoll) { ABANDON_GRACE } else { self.grace };
         for call in calls.into_iter().flatten() {
             let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
-            // This fails if the server is no longer the leader. The lock or queue position is then freed when its lease expires.
+            // This fails if the server is no longer the leader. The lock or queue position is then
+            // freed when its lease expires.
             let _ = self
                 .proposer
                 .follow_up_after(grace, Command::UnaryAbandon { owner, name, request_id, call });

@@ -1,5 +1,5 @@
-//! Decides which commands the leader still accepts when it is overloaded, low on disk space, or out of room for done marks.
-//! Quotas are in `quota.rs`.
+//! Decides which commands the leader still accepts when it is overloaded, low on disk space, or out
+//! of room for done marks. Quotas are in `quota.rs`.
 
 use lock_table::{Command, MidBatchView, Ttl};
 use raftlock_proto::reason;
@@ -10,18 +10,19 @@ use crate::observers::Shortage;
 use crate::proposer::{CommandClass, CommandRejected};
 use crate::responses::convert;
 
-/// Under overload, the renewal of a fresh lease may be rejected. A lease is fresh for the first tenth of its TTL, but at most
-/// this long.
+/// Under overload, the renewal of a fresh lease may be rejected. A lease is fresh for the first
+/// tenth of its TTL, but at most this long.
 ///
-/// The cap matters for clients that use a lock delay (extra time before an expired lock is granted again). With a 5 s TTL and a
-/// 60 s delay, a client requests a 65 s lease, but must still renew within 5 s. Without the cap, its lease would be fresh for 6.5
-/// s, and all of its renewals could be rejected.
+/// The cap matters for clients that use a lock delay (extra time before an expired lock is granted
+/// again). With a 5 s TTL and a 60 s delay, a client requests a 65 s lease, but must still renew
+/// within 5 s. Without the cap, its lease would be fresh for 6.5 s, and all of its renewals could
+/// be rejected.
 const FRESH_MS_MAX: u64 = 500;
 
 impl LocalLeader {
-    /// Whether there is enough disk space to accept this command. Commands that do not grow the table, such as renewals and
-    /// releases, are always accepted. So are retries: the first attempt may have acquired the lock, and a rejected client would
-    /// never learn that.
+    /// Whether there is enough disk space to accept this command. Commands that do not grow the
+    /// table, such as renewals and releases, are always accepted. So are retries: the first attempt
+    /// may have acquired the lock, and a rejected client would never learn that.
     pub(super) fn has_room_for(&self, command: &Command) -> bool {
         let has_room = !grows_table(command) || !self.raft.disk_is_low() || self.is_repeat(command);
         if !has_room {
@@ -30,7 +31,8 @@ impl LocalLeader {
         has_room
     }
 
-    /// Rejects the acquire of a job that could not be marked done, because every host would then run the job. Retries are exempt.
+    /// Rejects the acquire of a job that could not be marked done, because every host would then
+    /// run the job. Retries are exempt.
     pub(super) fn admit_job(&self, command: &Command) -> Result<(), OpError> {
         let name = match command {
             Command::UnaryLock { name, .. } => Some(name),
@@ -47,8 +49,9 @@ impl LocalLeader {
         }
     }
 
-    /// Returns the command's class, or an error if the proposal queue is too full for it. The queue has a separate limit for each
-    /// class. Call this before the quota check, which records the command as in flight and would make it look like a retry.
+    /// Returns the command's class, or an error if the proposal queue is too full for it. The queue
+    /// has a separate limit for each class. Call this before the quota check, which records the
+    /// command as in flight and would make it look like a retry.
     pub(super) fn classify(&self, command: &Command) -> Result<CommandClass, CommandRejected> {
         let class = match command {
             Command::UnaryRenew { .. } => CommandClass::Renewal,
@@ -78,8 +81,9 @@ fn grows_table(command: &Command) -> bool {
     )
 }
 
-/// Whether the command renews an existing lease that is no longer fresh (see [`FRESH_MS_MAX`]). A client that floods the leader
-/// with renewals fails this check, because its leases were just renewed or do not exist.
+/// Whether the command renews an existing lease that is no longer fresh (see [`FRESH_MS_MAX`]). A
+/// client that floods the leader with renewals fails this check, because its leases were just
+/// renewed or do not exist.
 fn is_due_renewal(table: MidBatchView<'_>, command: &Command) -> bool {
     let Command::UnaryRenew { owner, name, .. } = command else { return false };
     table.unary_lease(owner, name).is_some_and(|(ttl, remaining_ms)| is_due(ttl, remaining_ms))

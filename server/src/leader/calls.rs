@@ -18,7 +18,8 @@ use crate::responses::convert;
 use crate::responses::streams::{CallResult, Caller, Origin};
 use crate::system::wakeups;
 
-/// How long a call without a deadline waits for its outcome, in addition to the time that it asked to wait for the lock.
+/// How long a call without a deadline waits for its outcome, in addition to the time that it asked
+/// to wait for the lock.
 pub const OUTCOME_WAIT: Duration = Duration::from_secs(10);
 
 /// The maximum number of holders, and of waiters, in one GetLock response.
@@ -33,10 +34,12 @@ const PAGE_DEFAULT: u32 = 100;
 /// Largest page size of ListLocks.
 const PAGE_MAX: u32 = 1_000;
 
-/// The maximum number of locks scanned per page when listing by holder, so that the table is locked for less than 2 ms.
+/// The maximum number of locks scanned per page when listing by holder, so that the table is locked
+/// for less than 2 ms.
 const SCANNED_MAX: usize = 4_000;
 
-/// The maximum number of holders, and of waiters, per lock in a ListLocks response with `waited_for`.
+/// The maximum number of holders, and of waiters, per lock in a ListLocks response with
+/// `waited_for`.
 const LISTED_PER_LOCK_MAX: usize = 16;
 
 impl LocalLeader {
@@ -105,8 +108,8 @@ impl LocalLeader {
         limit: Option<Duration>,
     ) -> Result<v1::AnnotateResponse, Status> {
         let command = convert::unary_annotate_command(request).map_err(status::rejected)?;
-        // Check the state machine version before proposing, because a follower that runs an older release could not decode the
-        // command.
+        // Check the state machine version before proposing, because a follower that runs an older
+        // release could not decode the command.
         self.raft
             .machine()
             .read_unsynchronized(|table| table.check_unary_annotations())
@@ -268,7 +271,8 @@ impl LocalLeader {
         })
     }
 
-    /// Returns the log index that a server must apply so that a read sees every write acknowledged before this call.
+    /// Returns the log index that a server must apply so that a read sees every write acknowledged
+    /// before this call.
     pub async fn read_index(&self) -> Result<u64, Status> {
         self.read_point().await?;
         Ok(self.raft.machine().read_at(|_, index| index).await)
@@ -309,12 +313,13 @@ impl LocalLeader {
         settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
     }
 
-    /// Queues a command for the proposer. Some commands *linger*: they wait briefly in the queue, to share a commit with later
-    /// ones.
+    /// Queues a command for the proposer. Some commands *linger*: they wait briefly in the queue,
+    /// to share a commit with later ones.
     ///
-    /// Besides the commands in `linger.rs`, a release lingers if a `Lock` call is next in line for the lock. That call must
-    /// confirm its grant by proposing its command again, which would normally take a second commit. `UpNext` tells the call to
-    /// propose now, so that the release and the confirmation share one commit. If the call is not granted the lock after all, its
+    /// Besides the commands in `linger.rs`, a release lingers if a `Lock` call is next in line for
+    /// the lock. That call must confirm its grant by proposing its command again, which would
+    /// normally take a second commit. `UpNext` tells the call to propose now, so that the release
+    /// and the confirmation share one commit. If the call is not granted the lock after all, its
     /// command is an ordinary retry.
     pub(super) fn submit_call(
         &self,
@@ -361,7 +366,8 @@ impl LocalLeader {
 }
 
 pub(super) fn revoked(hold: &RevokedHold) -> String {
-    // Do not reword this or any other `message` of a unary response. Released Go, JavaScript and Java clients parse this one.
+    // Do not reword this or any other `message` of a unary response. Released Go, JavaScript and
+    // Java clients parse this one.
     format!(
         "revoked by {}; your hold ends in {} ms",
         convert::by_whom(&hold.revocation),

@@ -1,6 +1,8 @@
-//! Admission control for reads that lock the table for up to a few milliseconds, such as a page of `ListLocks`.
+//! Admission control for reads that lock the table for up to a few milliseconds, such as a page of
+//! `ListLocks`.
 //!
-//! Every renewal and every commit needs the table too, so these reads take turns, and leave the table free most of the time.
+//! Every renewal and every commit needs the table too, so these reads take turns, and leave the
+//! table free most of the time.
 
 use std::time::Duration;
 
@@ -35,7 +37,8 @@ impl Default for LargeReads {
 }
 
 impl LargeReads {
-    /// Waits for a turn, and runs `read`, which returns its result and how long it locked the table.
+    /// Waits for a turn, and runs `read`, which returns its result and how long it locked
+    /// the table.
     pub(super) async fn run<T>(
         &self,
         read: impl Future<Output = (T, Duration)>,

@@ -1,15 +1,19 @@
 //! Enforces the `locks` and `memory` quotas of `auth/policy.rs`.
 //!
-//! Each principal with a quota has a *ledger* on the leader. A principal's usage is what the lock table counts for it, plus two
-//! things that the ledger tracks: commands in flight (proposed but not yet applied), and receipts.
+//! Each principal with a quota has a *ledger* on the leader. A principal's usage is what the lock
+//! table counts for it, plus two things that the ledger tracks: commands in flight (proposed but
+//! not yet applied), and receipts.
 //!
-//! A *receipt* is a record that the table keeps of a finished request, in order to recognize retries. A session's requests are
-//! numbered by *tickets*, and each leaves a receipt until the client acknowledges its outcome. An `Unlock` whose request ID the
-//! table does not know leaves a receipt too. Such an ID is called *stray*.
+//! A *receipt* is a record that the table keeps of a finished request, in order to recognize
+//! retries. A session's requests are numbered by *tickets*, and each leaves a receipt until the
+//! client acknowledges its outcome. An `Unlock` whose request ID the table does not know leaves a
+//! receipt too. Such an ID is called *stray*.
 //!
-//! - A command in flight reserves quota for the whole table record (a session, holder or waiter) that it could create. This
-//!   includes retries, and acquires that look certain to fail, because the table may change before the command is applied.
-//! - If a command's record is already stored or reserved, and the command does not enlarge it, the command is never rejected.
+//! - A command in flight reserves quota for the whole table record (a session, holder or waiter)
+//!   that it could create. This includes retries, and acquires that look certain to fail, because
+//!   the table may change before the command is applied.
+//! - If a command's record is already stored or reserved, and the command does not enlarge it, the
+//!   command is never rejected.
 //! - Nothing here is replicated. A new leader counts receipts from zero.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -35,12 +39,14 @@ const RECEIPT_BYTES: u64 = 64;
 /// How long the lock table keeps a finished request ID.
 const ID_KEPT: Duration = Duration::from_secs(60);
 
-/// The maximum number of stray request IDs per principal within [`ID_KEPT`]: 1% of the IDs that the lock table can keep.
+/// The maximum number of stray request IDs per principal within [`ID_KEPT`]: 1% of the IDs that the
+/// lock table can keep.
 const STRAY_IDS_MAX: usize = 10_000;
 
-/// The limit for exact recounts. The fast quota check can overestimate, for example by counting a retry in flight twice, so usage
-/// is recounted before a command is rejected. A recount scans the principal's sessions and its requests in flight while the table
-/// is locked. Each scan is skipped if it would cover more than this many entries.
+/// The limit for exact recounts. The fast quota check can overestimate, for example by counting a
+/// retry in flight twice, so usage is recounted before a command is rejected. A recount scans the
+/// principal's sessions and its requests in flight while the table is locked. Each scan is skipped
+/// if it would cover more than this many entries.
 const RECOUNTED_MAX: usize = 256;
 
 /// How often the tickets of sessions that have ended are forgotten.
@@ -60,17 +66,18 @@ pub struct OverQuota {
     pub problem: String,
 }
 
-/// The ledgers, keyed by principal name so that they survive a reload of the ACL file. Lock order: the lock table, then this
-/// mutex.
+/// The ledgers, keyed by principal name so that they survive a reload of the ACL file. Lock order:
+/// the lock table, then this mutex.
 #[derive(Default)]
 pub struct Ledgers(Mutex<BTreeMap<String, Ledger>>);
 
 impl Ledgers {
-    /// Rejects a command that would take its principal past a quota. Otherwise reserves quota for it, and attaches the
-    /// reservation to `origin`, the recipient of the command's outcome. The reservation ends when the returned `Origin` is
-    /// dropped.
+    /// Rejects a command that would take its principal past a quota. Otherwise reserves quota for
+    /// it, and attaches the reservation to `origin`, the recipient of the command's outcome. The
+    /// reservation ends when the returned `Origin` is dropped.
     ///
-    /// A retry of a `Lock` is not rejected if its new metadata exceeds the quota. It is changed to keep the old metadata.
+    /// A retry of a `Lock` is not rejected if its new metadata exceeds the quota. It is changed to
+    /// keep the old metadata.
     pub fn admit(
         &self,
         table: MidBatchView<'_>,
@@ -116,7 +123,8 @@ impl Ledgers {
     }
 }
 
-/// The operation whose policy applies to a command, or `None` if the command does not affect any ledger.
+/// The operation whose policy applies to a command, or `None` if the command does not affect
+/// any ledger.
 pub fn operation(command: &Command) -> Option<Operation> {
     match command {
         Command::Open { .. } => Some(Operation::OpenSession),
@@ -140,7 +148,8 @@ fn limited_principal<'a>(
         .filter(|principal| principal.table().has_limits())
 }
 
-/// A command's session, ticket and `acked` field. With `acked`, the client acknowledges the outcomes of all lower tickets.
+/// A command's session, ticket and `acked` field. With `acked`, the client acknowledges the
+/// outcomes of all lower tickets.
 fn tickets_of(command: &Command) -> Option<(SessionId, Ticket, Ticket)> {
     match command {
         Command::Acquire { session, ticket, acked, .. }
@@ -151,7 +160,8 @@ fn tickets_of(command: &Command) -> Option<(SessionId, Ticket, Ticket)> {
     }
 }
 
-/// Identifies the table record that a command affects. A retry has the same key as the first attempt.
+/// Identifies the table record that a command affects. A retry has the same key as the
+/// first attempt.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum RecordKey {
     Session(Secret),
@@ -211,9 +221,11 @@ struct Ledger {
     /// The total size of all attempts in flight.
     reserved: Arc<InFlightGrowth>,
     requests: BTreeMap<RecordKey, Attempts>,
-    /// The number of commands until the next sweep of `requests`, chosen so that sweeping takes amortized constant time.
+    /// The number of commands until the next sweep of `requests`, chosen so that sweeping takes
+    /// amortized constant time.
     sweep_in: usize,
-    /// Tickets that their clients have not acknowledged. The table keeps a receipt for each one after it finishes.
+    /// Tickets that their clients have not acknowledged. The table keeps a receipt for each one
+    /// after it finishes.
     tickets: BTreeMap<SessionId, BTreeSet<Ticket>>,
     ticket_count: usize,
     tickets_swept: Option<Instant>,
@@ -276,8 +288,8 @@ impl Ledger {
         }
     }
 
-    /// How much this command and those in flight can grow the table. A command that replaces a record counts only with the extra
-    /// size.
+    /// How much this command and those in flight can grow the table. A command that replaces a
+    /// record counts only with the extra size.
     fn recount(&self, account: &Account<'_>, command: &Command) -> Growth {
         let Account { table, file, principal } = *account;
         let own = RecordKey::of(command);
@@ -289,8 +301,8 @@ impl Ledger {
         let mut replaced = BTreeSet::new();
         let mut sum = Growth::default();
         for (command, size) in others.map(|(_, it)| (&it.command, it.size)).chain([this]) {
-            // The next run of a periodic job replaces the record that marks the previous run as done, so only the difference
-            // counts.
+            // The next run of a periodic job replaces the record that marks the previous run as
+            // done, so only the difference counts.
             let mark = table.mark_to_succeed(command).filter(|(name, owner, _)| {
                 file.principal_of(owner.as_str()).is_some_and(|of| of.name() == principal.name())
                     && replaced.insert(*name)
@@ -300,8 +312,9 @@ impl Ledger {
         sum
     }
 
-    /// The memory used by receipts, without those of the tickets that this command acknowledges. Acknowledgements travel on
-    /// commands, so if those receipts counted, a principal at its quota could never get the command admitted that frees them.
+    /// The memory used by receipts, without those of the tickets that this command acknowledges.
+    /// Acknowledgements travel on commands, so if those receipts counted, a principal at its quota
+    /// could never get the command admitted that frees them.
     fn receipt_bytes(&self, command: &Command) -> u64 {
         let acknowledged = tickets_of(command).and_then(|(session, _, acked)| {
             Some(self.tickets.get(&session)?.range(..acked).count())
@@ -368,8 +381,8 @@ fn stored(table: MidBatchView<'_>, command: &Command) -> Growth {
     table.stored(command).map(|(size, _)| size).unwrap_or_default()
 }
 
-/// Returns the error message if `used` plus `pending` exceeds a quota. `pending` is what all of the principal's commands in
-/// flight may add, including the `growth` of the current command.
+/// Returns the error message if `used` plus `pending` exceeds a quota. `pending` is what all of the
+/// principal's commands in flight may add, including the `growth` of the current command.
 fn over(principal: &Principal, used: Growth, pending: Growth, growth: Growth) -> Option<String> {
     let table = principal.table();
     if let Some(max) = table.locks.map(NonZeroU64::get)

@@ -1,4 +1,5 @@
-//! The unary `Lock` call on the leader: proposes its command, waits for the lock, and builds the response.
+//! The unary `Lock` call on the leader: proposes its command, waits for the lock, and builds
+//! the response.
 
 use std::time::Duration;
 
@@ -29,8 +30,9 @@ enum LockStep {
 }
 
 impl LocalLeader {
-    /// Executes a `Lock` call. If the future is dropped, the lock or queue position is released, unless the caller retries within
-    /// `grace`. For long polls and the Redis gateway, see `abandon.rs`.
+    /// Executes a `Lock` call. If the future is dropped, the lock or queue position is released,
+    /// unless the caller retries within `grace`. For long polls and the Redis gateway, see
+    /// `abandon.rs`.
     pub async fn lock(
         &self,
         request: &v1::LockRequest,
@@ -55,11 +57,11 @@ impl LocalLeader {
 
     /// Proposes the command, and proposes it again with the remaining wait time in two cases:
     ///
-    /// - The lock was granted after a wait. Such a grant has a short lease, because its caller may be gone. The second command
-    ///   confirms that the caller is still there, and sets the full TTL. [`submit_call`](Self::submit_call) lets that command
-    ///   share the commit of the grant.
-    /// - The lock table dropped the waiter although the caller is still connected, for example because the lease of its queue
-    ///   position expired. The second command rejoins the queue.
+    /// - The lock was granted after a wait. Such a grant has a short lease, because its caller may
+    ///   be gone. The second command confirms that the caller is still there, and sets the full
+    ///   TTL. [`submit_call`](Self::submit_call) lets that command share the commit of the grant.
+    /// - The lock table dropped the waiter although the caller is still connected, for example
+    ///   because the lease of its queue position expired. The second command rejoins the queue.
     async fn lock_or_wait(
         &self,
         request: &v1::LockRequest,
@@ -109,7 +111,8 @@ impl LocalLeader {
         }
     }
 
-    /// Checks the first command of a call against the rate limit, free disk space, the limits on done marks and the leader's load.
+    /// Checks the first command of a call against the rate limit, free disk space, the limits on
+    /// done marks and the leader's load.
     fn admit_lock(
         &self,
         request: &v1::LockRequest,
@@ -129,10 +132,12 @@ impl LocalLeader {
         self.classify(command).map_err(|why| self.not_proposed(why))
     }
 
-    /// Checks quotas, and queues the command for the proposer. `class` selects the overload limit that applies to a call's first
-    /// command. It is `None` when the call proposes its command again.
+    /// Checks quotas, and queues the command for the proposer. `class` selects the overload limit
+    /// that applies to a call's first command. It is `None` when the call proposes its
+    /// command again.
     ///
-    /// Returns a "not acquired" response instead of an error if the command exceeds a quota but could not have been granted anyway.
+    /// Returns a "not acquired" response instead of an error if the command exceeds a quota but
+    /// could not have been granted anyway.
     async fn submit_lock(
         &self,
         mut command: Command,
@@ -145,7 +150,8 @@ impl LocalLeader {
             unreachable!("a Lock call proposes only UnaryLock commands")
         };
         let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
-        // Check quotas even when proposing again: if the table has dropped the waiter, the command is a new request.
+        // Check quotas even when proposing again: if the table has dropped the waiter, the command
+        // is a new request.
         let origin = match self.within_quota(&mut command, Origin::Call(caller)) {
             Ok(origin) => origin,
             Err(over) => {
@@ -169,8 +175,9 @@ impl LocalLeader {
         Ok(None)
     }
 
-    /// Ends one long poll: responds that the request is still queued. The lock table keeps each waiter in a session with a lease.
-    /// This renews that lease, so that the caller has time to poll again.
+    /// Ends one long poll: responds that the request is still queued. The lock table keeps each
+    /// waiter in a session with a lease. This renews that lease, so that the caller has time to
+    /// poll again.
     fn keep_queue_position(&self, session: SessionId) -> v1::LockResponse {
         // The renewal number is arbitrary, because only session streams use it.
         self.proposer.renew(vec![session], RenewalNumber::new(1), None);
@@ -193,8 +200,9 @@ fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status>
         {
             convert::not_acquired("Lock not acquired: the wait was given up", None)
         }
-        // This call is next in line, and the holder's release is about to be committed. Keep `wait_ms` positive, so that the call
-        // keeps waiting if it is not granted the lock after all.
+        // This call is next in line, and the holder's release is about to be committed. Keep
+        // `wait_ms` positive, so that the call keeps waiting if it is not granted the lock
+        // after all.
         CallResult::UpNext => return Ok(LockStep::ProposeAgain { wait_ms_min: 1 }),
         CallResult::Parked(TableEvent::Granted { .. } | TableEvent::SessionEnded { .. }) => {
             return Ok(LockStep::ProposeAgain { wait_ms_min: 0 });
@@ -218,8 +226,8 @@ fn next_step(result: CallResult, is_long_poll: bool) -> Result<LockStep, Status>
     }))
 }
 
-/// Waits until the request is queued and `end` has passed, and returns the request's session. Returns `None` if the request is
-/// never queued or `end` is `None`.
+/// Waits until the request is queued and `end` has passed, and returns the request's session.
+/// Returns `None` if the request is never queued or `end` is `None`.
 async fn queued_at(
     end: Option<Instant>,
     queued: Option<oneshot::Receiver<SessionId>>,

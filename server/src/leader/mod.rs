@@ -1,5 +1,5 @@
-//! Executes client requests on the leader, whether they arrived directly or through a follower. This file handles session
-//! streams.
+//! Executes client requests on the leader, whether they arrived directly or through a follower.
+//! This file handles session streams.
 //!
 //! ```text
 //! calls       unary calls, except for `Lock`
@@ -14,13 +14,15 @@
 //! properties  property tests of permissions and quotas
 //! ```
 //!
-//! A session stream is a bidirectional gRPC stream. A client uses it to open sessions (leases), and to acquire locks under them.
-//! Each session is *attached* to one stream, which receives its events. The operations of a stream are handled in order: each one
-//! is validated and submitted to the proposer.
+//! A session stream is a bidirectional gRPC stream. A client uses it to open sessions (leases), and
+//! to acquire locks under them. Each session is *attached* to one stream, which receives its
+//! events. The operations of a stream are handled in order: each one is validated and submitted to
+//! the proposer.
 //!
-//! The exception is a *resume*, with which a reconnecting client attaches a session to its new stream. A resume is a read, so it
-//! waits for a ReadIndex. It then reads the session's state and attaches the session, with the table locked throughout. No log
-//! entry can be applied between these two steps, so the client misses no event.
+//! The exception is a *resume*, with which a reconnecting client attaches a session to its new
+//! stream. A resume is a read, so it waits for a ReadIndex. It then reads the session's state and
+//! attaches the session, with the table locked throughout. No log entry can be applied between
+//! these two steps, so the client misses no event.
 
 mod abandon;
 mod admission;
@@ -88,10 +90,12 @@ impl LocalLeader {
         Ok(v1::ChangeMembersResponse { message })
     }
 
-    /// Handles one message of a session stream. Not cancel safe: the message's remaining operations would be lost.
+    /// Handles one message of a session stream. Not cancel safe: the message's remaining operations
+    /// would be lost.
     pub async fn take(&self, stream: StreamId, message: v1::SessionRequest) {
-        // If the message resumes a session several times, only the last resume gets a response, which would supersede the others
-        // anyway. Each response lists all of the session's requests, and can take tens of milliseconds to build.
+        // If the message resumes a session several times, only the last resume gets a response,
+        // which would supersede the others anyway. Each response lists all of the session's
+        // requests, and can take tens of milliseconds to build.
         let mut last_resumes = FxHashMap::default();
         for (at, op) in message.ops.iter().enumerate() {
             if let Some(Op::Resume(resume)) = &op.op
@@ -116,8 +120,8 @@ impl LocalLeader {
         }
     }
 
-    /// Waits for a ReadIndex, and returns whether a quorum has confirmed this leader. With many clients, it first waits briefly,
-    /// so that concurrent resumes share one ReadIndex.
+    /// Waits for a ReadIndex, and returns whether a quorum has confirmed this leader. With many
+    /// clients, it first waits briefly, so that concurrent resumes share one ReadIndex.
     async fn may_resume(&self) -> bool {
         if let Some(at) = self.streams.join_resume_group(Instant::now()) {
             sleep_until(at).await;
@@ -131,7 +135,8 @@ impl LocalLeader {
         for ((command, over), contention) in acquires.into_iter().zip(blocked) {
             let Command::Acquire { session, ticket, .. } = command else { continue };
             let event = match contention {
-                // A retry of this acquire was admitted in the meantime, so the client will get that retry's response.
+                // A retry of this acquire was admitted in the meantime, so the client will get that
+                // retry's response.
                 _ if self.is_repeat(&command) => continue,
                 Some(contention) => convert::ticket_outcome(
                     session,
@@ -168,8 +173,8 @@ impl LocalLeader {
     }
 }
 
-/// Executes the operations of session streams. A real leader proposes them to the Raft log; the SDK's tests apply them directly
-/// to a lock table.
+/// Executes the operations of session streams. A real leader proposes them to the Raft log; the
+/// SDK's tests apply them directly to a lock table.
 pub trait Leader {
     /// The open streams, and the sessions that are attached to them.
     fn streams(&self) -> &Streams;
@@ -193,8 +198,9 @@ pub trait Leader {
 struct Intake<'a> {
     leader: &'a LocalLeader,
     stream: StreamId,
-    /// Acquires that exceed a quota. If such an acquire would fail anyway because its lock is held, the client is told that
-    /// instead. Finding out can require a ReadIndex, so these responses are sent after the rest of the message is handled.
+    /// Acquires that exceed a quota. If such an acquire would fail anyway because its lock is held,
+    /// the client is told that instead. Finding out can require a ReadIndex, so these responses are
+    /// sent after the rest of the message is handled.
     over_quota: Vec<(Command, OverQuota)>,
 }
 
@@ -244,8 +250,9 @@ impl Leader for Intake<'_> {
     }
 }
 
-/// Handles one operation of a stream, except for a resume. A resume is returned, with the secret that proves ownership of the
-/// session. The caller must then wait for a ReadIndex and call [`respond_to_resume`].
+/// Handles one operation of a stream, except for a resume. A resume is returned, with the secret
+/// that proves ownership of the session. The caller must then wait for a ReadIndex and call
+/// [`respond_to_resume`].
 pub fn take_op(
     leader: &mut impl Leader,
     stream: StreamId,
@@ -297,8 +304,9 @@ pub fn take_op(
 
 /// Returns the command, or the error for the client.
 ///
-/// `deferred` is a rate limit or quota error from the server that the client is connected to. Retries are exempt from such
-/// errors, and only the leader can reliably recognize a retry, so the decision is made here.
+/// `deferred` is a rate limit or quota error from the server that the client is connected to.
+/// Retries are exempt from such errors, and only the leader can reliably recognize a retry, so the
+/// decision is made here.
 fn unless_rejected(
     leader: &impl Leader,
     command: Checked<Command>,
@@ -341,7 +349,8 @@ fn take_renewal(leader: &mut impl Leader, stream: StreamId, renew: &v1::RenewSes
     }
 }
 
-/// Submits a session's command, or sends the client an error. Returns whether the command was accepted.
+/// Submits a session's command, or sends the client an error. Returns whether the command
+/// was accepted.
 fn submit(
     leader: &mut impl Leader,
     stream: StreamId,
@@ -361,8 +370,8 @@ fn submit(
         .is_ok()
 }
 
-/// Responds to a resume with the session's state. The caller must keep the table locked, so that the state cannot change before
-/// the response is queued.
+/// Responds to a resume with the session's state. The caller must keep the table locked, so that
+/// the state cannot change before the response is queued.
 pub fn respond_to_resume(
     table: &LockTable,
     streams: &Streams,
@@ -378,14 +387,16 @@ pub fn respond_to_resume(
     if !table.is_session(session, secret) && !is_older() {
         return streams.push(stream, convert::lost(resume.key, session, Reason::Expired));
     }
-    // The response lists all of the session's requests and can be large. To save memory, `streams.resume` reuses an earlier
-    // response that is still queued for the client. It returns false in that case, and also if it cannot attach the session.
+    // The response lists all of the session's requests and can be large. To save memory,
+    // `streams.resume` reuses an earlier response that is still queued for the client. It returns
+    // false in that case, and also if it cannot attach the session.
     if streams.resume(stream, session, resume.attachment, resume.key)
         && let Some(view) = table.resume(session)
     {
-        // The client must learn that a lock was revoked before it sees a later renewal succeed, or it would assume that the lock
-        // was extended. It ignores a resume response if it has already moved to another stream, but it still handles revocation
-        // events. So send each revocation as an event, before the response.
+        // The client must learn that a lock was revoked before it sees a later renewal succeed, or
+        // it would assume that the lock was extended. It ignores a resume response if it has
+        // already moved to another stream, but it still handles revocation events. So send each
+        // revocation as an event, before the response.
         view.revoked.iter().for_each(|hold| streams.push(stream, convert::ticket_revoked(hold)));
         streams.push_resumed(stream, ResumedSession::new(resume.key, session, view));
     }

@@ -1,5 +1,6 @@
-//! Property tests of permissions and quotas (`auth/policy.rs`). Random unary calls and session operations pass through the real
-//! checks into a real lock table. Commands are applied after a random delay, and the ACL file changes during the test.
+//! Property tests of permissions and quotas (`auth/policy.rs`). Random unary calls and session
+//! operations pass through the real checks into a real lock table. Commands are applied after a
+//! random delay, and the ACL file changes during the test.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,11 +25,13 @@ const LOCKS: u64 = 4;
 const MEMORY: u64 = 8_000;
 const TTL_MS: u64 = 600_000;
 
-/// The extra memory for a done mark, the record that a release can leave to say that the lock's work is finished. A release is
-/// never rejected, so each mark may exceed the `memory` quota by this much.
+/// The extra memory for a done mark, the record that a release can leave to say that the lock's
+/// work is finished. A release is never rejected, so each mark may exceed the `memory` quota by
+/// this much.
 const DONE_MARK_BYTES: u64 = 250;
 
-/// A single leader with two clients: the principal `a`, which has quotas, and an anonymous `rival`, which has none.
+/// A single leader with two clients: the principal `a`, which has quotas, and an anonymous `rival`,
+/// which has none.
 struct PolicyWorld {
     table: LockTable,
     ledgers: Ledgers,
@@ -113,8 +116,8 @@ impl PolicyWorld {
         Ok(())
     }
 
-    /// Runs the checks of the server that the client is connected to. `Ok(Some(error))` defers the decision to the leader, which
-    /// returns the error unless the request is a retry.
+    /// Runs the checks of the server that the client is connected to. `Ok(Some(error))` defers the
+    /// decision to the leader, which returns the error unless the request is a retry.
     fn admit(&self, request: &mut impl Guarded) -> Result<Option<OpError>, String> {
         let access = self.a.access().expect("it can authenticate");
         let table = access.needs_table(request).then_some(&self.table);
@@ -189,8 +192,8 @@ fn metadata(random: &mut StdRng) -> BTreeMap<String, String> {
     (bytes > 0).then(|| ("k".to_owned(), "x".repeat(bytes))).into_iter().collect()
 }
 
-/// Performs 400 random actions. Returns how many calls were rejected, and how many were admitted without the `lock` permission
-/// because the caller already had the lock or session.
+/// Performs 400 random actions. Returns how many calls were rejected, and how many were admitted
+/// without the `lock` permission because the caller already had the lock or session.
 async fn run(seed: u64) -> (usize, usize) {
     let (mut random, mut world) = (StdRng::seed_from_u64(seed), PolicyWorld::new(&quotas()));
     let (mut acquires, mut acked, mut counts) = (Vec::<v1::Acquire>::new(), 0, (0, 0));
@@ -203,7 +206,8 @@ async fn run(seed: u64) -> (usize, usize) {
             .get(random.random_range(0..held.len().max(1)))
             .map(|(it, token)| (it.get(), token.get()));
         let keep_ms = if random.random_ratio(1, 8) { TTL_MS } else { 0 };
-        // `is_granted` says whether the call concerns a lock or session that the principal already has.
+        // `is_granted` says whether the call concerns a lock or session that the principal
+        // already has.
         let (response, is_granted) = match (random.random_range(0..16), held) {
             (0..=2, _) => {
                 let (wait_ms, metadata) =

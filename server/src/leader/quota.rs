@@ -1,7 +1,8 @@
-//! Applies the `locks` and `memory` quotas to the commands of clients. `ledger.rs` does the counting.
+//! Applies the `locks` and `memory` quotas to the commands of clients. `ledger.rs` does
+//! the counting.
 //!
-//! The leader checks each request against its own ACL file before proposing it. The lock table therefore knows nothing about
-//! quotas, and servers may temporarily have different ones.
+//! The leader checks each request against its own ACL file before proposing it. The lock table
+//! therefore knows nothing about quotas, and servers may temporarily have different ones.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,8 +32,8 @@ impl LocalLeader {
             .read_unsynchronized(|table| self.ledgers.is_repeat(table, file.as_deref(), command))
     }
 
-    /// Rejects a command that would exceed its principal's quota. Otherwise reserves quota for the command until its outcome is
-    /// delivered to `origin`, the waiting call or stream.
+    /// Rejects a command that would exceed its principal's quota. Otherwise reserves quota for the
+    /// command until its outcome is delivered to `origin`, the waiting call or stream.
     pub(super) fn within_quota(
         &self,
         command: &mut Command,
@@ -49,11 +50,12 @@ impl LocalLeader {
         }
     }
 
-    /// Takes acquires that exceed a quota. For each one that would fail anyway because its lock is unavailable, returns what
-    /// blocks it. The client then receives that result instead of a quota error.
+    /// Takes acquires that exceed a quota. For each one that would fail anyway because its lock is
+    /// unavailable, returns what blocks it. The client then receives that result instead of a
+    /// quota error.
     ///
-    /// This uses a linearizable read. Proposing the command to find out would be unsafe: the lock might be free by then, and
-    /// acquiring it would exceed the quota.
+    /// This uses a linearizable read. Proposing the command to find out would be unsafe: the lock
+    /// might be free by then, and acquiring it would exceed the quota.
     pub(super) async fn blocked_anyway(&self, commands: &[&Command]) -> Vec<Option<Contention>> {
         let read = |table: &LockTable| {
             commands.iter().map(|command| table.refusal(command)).collect::<Vec<_>>()

@@ -1,7 +1,8 @@
 //! Converts errors to gRPC statuses, each with a machine-readable reason.
 //!
 //! - UNAVAILABLE: nothing was proposed. Retry on this server or another.
-//! - DEADLINE_EXCEEDED with `OUTCOME_UNKNOWN`: the request may have been executed. Retry with the same request ID.
+//! - DEADLINE_EXCEEDED with `OUTCOME_UNKNOWN`: the request may have been executed. Retry with the
+//!   same request ID.
 //! - INVALID_ARGUMENT: the message names the field and its valid range.
 
 use std::collections::HashMap;
@@ -21,11 +22,13 @@ use crate::responses::convert;
 /// The `domain` of our `google.rpc.ErrorInfo`.
 const DOMAIN: &str = "raftlock";
 
-/// Retry delay while there is no leader: about as long as a failover takes after the leader's process has died. If the leader's
-/// whole host has failed, failover takes longer, and the caller retries a few times.
+/// Retry delay while there is no leader: about as long as a failover takes after the leader's
+/// process has died. If the leader's whole host has failed, failover takes longer, and the caller
+/// retries a few times.
 const ELECTION_WAIT: Duration = Duration::from_millis(50);
 
-/// Retry delay when the proposal queue is full. It is short, because each batch takes thousands of commands off the queue.
+/// Retry delay when the proposal queue is full. It is short, because each batch takes thousands of
+/// commands off the queue.
 const BUSY_WAIT: Duration = Duration::from_millis(100);
 
 /// Builds a status with a reason and an optional retry delay.
@@ -47,7 +50,8 @@ pub fn no_leader() -> Status {
     with_reason(Code::Unavailable, reason::NO_LEADER, message, Some(ELECTION_WAIT))
 }
 
-/// Another server is the leader, and either the caller disabled forwarding or the leader has just changed.
+/// Another server is the leader, and either the caller disabled forwarding or the leader has
+/// just changed.
 pub fn not_leader(leader: Option<&(u64, Member)>) -> Status {
     let Some((id, node)) = leader else { return no_leader() };
     let hint = HashMap::from([
@@ -97,7 +101,8 @@ pub fn outcome_unknown() -> Status {
     with_reason(Code::DeadlineExceeded, reason::OUTCOME_UNKNOWN, message, Some(ELECTION_WAIT))
 }
 
-/// Converts an error from reading a request stream. tonic reports a malformed message as INTERNAL, but it is the sender's fault.
+/// Converts an error from reading a request stream. tonic reports a malformed message as INTERNAL,
+/// but it is the sender's fault.
 pub fn unread(status: Status) -> Status {
     if status.code() == Code::Internal { invalid(status.message()) } else { status }
 }
@@ -118,8 +123,9 @@ pub fn access_denied(error: &AccessDenied) -> Status {
     with_reason(code, error.reason(), error.to_string(), error.retry_after())
 }
 
-/// Closes a watch whose credentials were removed from the ACL file. `UNAVAILABLE` makes clients of all versions reconnect, so a
-/// watch survives a credential rotation. A client that has no new credentials is rejected when it reconnects.
+/// Closes a watch whose credentials were removed from the ACL file. `UNAVAILABLE` makes clients of
+/// all versions reconnect, so a watch survives a credential rotation. A client that has no new
+/// credentials is rejected when it reconnects.
 pub fn credentials_removed() -> Status {
     not_serving(
         "the credentials of this watch were removed from the ACL file; reconnect with current ones",
@@ -165,7 +171,8 @@ pub fn too_many_streams(max: usize) -> Status {
     with_reason(Code::ResourceExhausted, reason::TOO_MANY_STREAMS, message, Some(BUSY_WAIT))
 }
 
-/// A watch exceeds its principal's `streams` quota. UNAVAILABLE makes the client try another server, which may have a free slot.
+/// A watch exceeds its principal's `streams` quota. UNAVAILABLE makes the client try another
+/// server, which may have a free slot.
 pub fn too_many_watches_of(error: &AccessDenied) -> Status {
     with_reason(Code::Unavailable, error.reason(), error.to_string(), Some(BUSY_WAIT))
 }

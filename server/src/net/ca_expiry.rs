@@ -1,5 +1,6 @@
-//! Finds out when the CA of this server's certificate expires. rustls ignores the validity of a trusted CA, so the servers would keep
-//! working afterward. But OpenSSL and Go check it, and so most clients and Prometheus would be locked out.
+//! Finds out when the CA of this server's certificate expires. rustls ignores the validity of a
+//! trusted CA, so the servers would keep working afterward. But OpenSSL and Go check it, and so
+//! most clients and Prometheus would be locked out.
 
 use std::path::Path;
 
@@ -11,8 +12,9 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use super::client_certificates::expiry;
 
-/// The expiry, in Unix time, of the CA in `directory` that has signed `chain`. During a rotation, `ca.crt` has other CAs too, which do
-/// not count. If a CA was renewed with the same key, its last certificate counts.
+/// The expiry, in Unix time, of the CA in `directory` that has signed `chain`. During a rotation,
+/// `ca.crt` has other CAs too, which do not count. If a CA was renewed with the same key, its last
+/// certificate counts.
 pub fn ca_expiry(
     directory: &Path,
     chain: &[CertificateDer<'_>],
@@ -41,7 +43,8 @@ pub fn ca_expiry(
     let cas =
         CertificateDer::pem_slice_iter(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem))
             .flatten();
-    // The verifier checks the validity period before it notices that this is not a server's certificate.
+    // The verifier checks the validity period before it notices that this is not a server's
+    // certificate.
     cas.filter(has_signed)
         .filter_map(|ca| expiry(|at| verifier.verify_server_cert(&ca, &[], name, &[], at)))
         .max()

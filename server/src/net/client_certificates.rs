@@ -1,4 +1,5 @@
-//! Inspects client certificates: captures the names in rejected certificates for the log, and tracks when accepted ones expire.
+//! Inspects client certificates: captures the names in rejected certificates for the log, and
+//! tracks when accepted ones expire.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -28,8 +29,8 @@ tokio::task_local! {
     static PRESENTED: OnceLock<Vec<String>>;
 }
 
-/// Runs a handshake, and also returns the names in the remote certificate, if one was presented. rustls itself does not expose a
-/// certificate that it rejects.
+/// Runs a handshake, and also returns the names in the remote certificate, if one was presented.
+/// rustls itself does not expose a certificate that it rejects.
 pub async fn with_presented_names<T>(
     handshake: impl Future<Output = T>,
 ) -> (T, Option<Vec<String>>) {
@@ -46,10 +47,12 @@ pub fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
     certificate.valid_dns_names().chain(certificate.valid_uri_names()).map(str::to_owned).collect()
 }
 
-/// Returns when a certificate chain expires, in Unix time. `verify` validates the chain as of a given time.
+/// Returns when a certificate chain expires, in Unix time. `verify` validates the chain as of a
+/// given time.
 pub fn expiry<T>(verify: impl Fn(UnixTime) -> Result<T, Error>) -> Option<u64> {
-    // rustls reveals an expiry time only in the error for an expired certificate. So verify far in the future, and then again at
-    // each reported time, because an intermediate certificate may expire even earlier.
+    // rustls reveals an expiry time only in the error for an expired certificate. So verify far in
+    // the future, and then again at each reported time, because an intermediate certificate may
+    // expire even earlier.
     let (mut expiry, mut at) = (None, FAR_FUTURE);
     while let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
         verify(UnixTime::since_unix_epoch(at))
@@ -119,8 +122,9 @@ impl ClientCertVerifier for NameRecorder {
     }
 }
 
-/// The expiry times of the certificates that clients have presented, for the metrics. During a rotation, an old and a new
-/// certificate have the same names. Only the one that expires first is tracked, until clients stop using it.
+/// The expiry times of the certificates that clients have presented, for the metrics. During a
+/// rotation, an old and a new certificate have the same names. Only the one that expires first is
+/// tracked, until clients stop using it.
 #[derive(Debug, Default)]
 pub struct SeenCertificates(Mutex<HashMap<Vec<String>, SeenCertificate>>);
 
@@ -138,7 +142,8 @@ impl SeenCertificate {
 }
 
 impl SeenCertificates {
-    /// Records that a client presented this certificate. `expiry` is called only if the certificate is not already tracked.
+    /// Records that a client presented this certificate. `expiry` is called only if the certificate
+    /// is not already tracked.
     pub fn note(&self, certificate: &CertificateDer<'_>, expiry: impl FnOnce() -> Option<u64>) {
         if self.refresh(certificate) {
             return;

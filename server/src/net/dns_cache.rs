@@ -1,8 +1,9 @@
 //! A [`Net`] that caches the addresses of each host name, so that slow DNS cannot delay a failover.
 //!
-//! With one of two DNS servers down, every lookup takes 5 s, which exceeds the timeout of most calls between servers. So lookups
-//! run in tasks of their own, where no caller's timeout cancels them, and callers fall back on the last known addresses. A stale
-//! address is harmless, because `peers/identity.rs` rejects a response from the wrong server.
+//! With one of two DNS servers down, every lookup takes 5 s, which exceeds the timeout of most
+//! calls between servers. So lookups run in tasks of their own, where no caller's timeout cancels
+//! them, and callers fall back on the last known addresses. A stale address is harmless, because
+//! `peers/identity.rs` rejects a response from the wrong server.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,10 +21,12 @@ use super::{BoxFuture, Connection, Listen, Net};
 use crate::system::log_throttle::LogThrottle;
 use crate::system::mutex::lock;
 
-/// How long callers wait for a new lookup before they fall back on the previous result. A healthy resolver responds sooner.
+/// How long callers wait for a new lookup before they fall back on the previous result. A healthy
+/// resolver responds sooner.
 const FRESH_WAIT: Duration = Duration::from_millis(100);
 
-/// Timeout of a lookup. The system's resolver spends 5 s on each dead DNS server, for each search domain.
+/// Timeout of a lookup. The system's resolver spends 5 s on each dead DNS server, for each
+/// search domain.
 const LOOKUP_LIMIT: Duration = Duration::from_secs(60);
 
 /// A lookup that takes this long is logged: a DNS server is probably down.
@@ -32,11 +35,13 @@ const SLOW_LOOKUP: Duration = Duration::from_secs(2);
 /// How often slow lookups are logged.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// While a dial gets no response, the name is resolved and dialed again at this interval. The server may have moved. Also, after
-/// a partition heals, a new attempt connects immediately, whereas an old one waits for TCP to retransmit its SYN.
+/// While a dial gets no response, the name is resolved and dialed again at this interval. The
+/// server may have moved. Also, after a partition heals, a new attempt connects immediately,
+/// whereas an old one waits for TCP to retransmit its SYN.
 const REDIAL_EVERY: Duration = Duration::from_millis(500);
 
-/// The maximum number of cached names, far more than the seeds and members of a cluster. The least recently used name is evicted.
+/// The maximum number of cached names, far more than the seeds and members of a cluster. The least
+/// recently used name is evicted.
 const NAMES_MAX: usize = 1_024;
 
 /// The maximum number of addresses used per name, which equals the maximum cluster size.
@@ -84,7 +89,8 @@ impl DnsCache {
                 tracing::warn!(
                     name,
                     ?took,
-                    // Do not reword: the documentation tells operators to search for "slow DNS lookup".
+                    // Do not reword: the documentation tells operators to search for "slow
+                    // DNS lookup".
                     "slow DNS lookup: check that each DNS server of this host responds"
                 );
             }
@@ -94,7 +100,8 @@ impl DnsCache {
 }
 
 impl Net for DnsCache {
-    /// Dials all addresses concurrently, and the first connection wins. The caller's timeout bounds the number of attempts.
+    /// Dials all addresses concurrently, and the first connection wins. The caller's timeout bounds
+    /// the number of attempts.
     fn dial<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Connection>> {
         Box::pin(async move {
             let mut attempts = FuturesUnordered::new();
@@ -127,12 +134,13 @@ impl Net for DnsCache {
     }
 }
 
-/// Puts the cache in front of a client's resolver, so that a CLI command waits for a slow resolver only once.
+/// Puts the cache in front of a client's resolver, so that a CLI command waits for a slow resolver
+/// only once.
 pub fn cached_resolver(resolve: Resolve) -> Resolve {
     let names = CachedNames::default();
     Arc::new(move |name: String| {
-        // An IP address bypasses the cache, whose background tasks can finish in any order. IP addresses are thus tried in the
-        // order in which the user gave them.
+        // An IP address bypasses the cache, whose background tasks can finish in any order. IP
+        // addresses are thus tried in the order in which the user gave them.
         if name.parse::<SocketAddr>().is_ok() {
             return resolve(name);
         }
@@ -144,7 +152,8 @@ pub fn cached_resolver(resolve: Resolve) -> Resolve {
                 })
                 .boxed()
         });
-        // If the previous lookup failed, wait for the new one, however slow. A CLI command can do nothing without an address.
+        // If the previous lookup failed, wait for the new one, however slow. A CLI command can do
+        // nothing without an address.
         entry.previous = entry.previous.filter(Result::is_ok);
         entry
             .addresses()
@@ -215,7 +224,8 @@ mod tests {
     const SLOW: Duration = Duration::from_millis(5_010);
     const BLACK_HOLE: &str = "10.0.0.9:7";
 
-    /// A resolver whose delay and records a test sets. Every address but [`BLACK_HOLE`] accepts connections.
+    /// A resolver whose delay and records a test sets. Every address but [`BLACK_HOLE`] accepts
+    /// connections.
     #[derive(Debug, Default)]
     struct FakeNet {
         response: Mutex<(Duration, Option<&'static str>)>,

@@ -1,8 +1,9 @@
 //! Sheds TLS handshakes that have waited too long for a thread.
 //!
-//! Dedicated threads run the handshakes in FIFO order. Under sustained overload, each handshake would reach a thread just before
-//! its timeout, and none would complete. Closing such a connection before any cryptography costs almost nothing, so the queue
-//! moves fast enough for newer handshakes to complete.
+//! Dedicated threads run the handshakes in FIFO order. Under sustained overload, each handshake
+//! would reach a thread just before its timeout, and none would complete. Closing such a connection
+//! before any cryptography costs almost nothing, so the queue moves fast enough for newer
+//! handshakes to complete.
 
 use std::io;
 use std::sync::Arc;
@@ -10,11 +11,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The maximum time that a handshake may wait to start. A handshake must complete within 5 s, and waits for a thread twice: once
-/// for each flight of messages from the client.
+/// The maximum time that a handshake may wait to start. A handshake must complete within 5 s, and
+/// waits for a thread twice: once for each flight of messages from the client.
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
 
-/// Shorter queues are never shed. If they are slow, the machine is busy with other work, and shedding would not help.
+/// Shorter queues are never shed. If they are slow, the machine is busy with other work, and
+/// shedding would not help.
 const LENGTH_MIN: usize = 128;
 
 /// Counts the handshakes that have not started: each holds a clone of this `Arc`.

@@ -1,7 +1,7 @@
 //! The network abstraction through which a server opens and accepts all connections.
 //!
-//! A server uses a [`Net`] instead of opening sockets directly, so that a simulation can replace the network. [`TcpNet`] is
-//! the production implementation.
+//! A server uses a [`Net`] instead of opening sockets directly, so that a simulation can replace
+//! the network. [`TcpNet`] is the production implementation.
 
 mod ca_expiry;
 mod client_certificates;
@@ -22,16 +22,16 @@ use raftlock::environment::look_up;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 
-/// The maximum number of concurrent streams per client connection. A single session stream carries any number of sessions,
-/// so in practice this limits unary calls.
+/// The maximum number of concurrent streams per client connection. A single session stream carries
+/// any number of sessions, so in practice this limits unary calls.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 4_096;
 
 /// Opens and accepts connections.
 pub trait Net: Send + Sync + fmt::Debug + 'static {
     /// Connects to `address` (`host:port`).
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>>;
-    /// Returns whether `address` refuses connections, meaning that the host is up but no process is listening. Sends no
-    /// data. Takes as long as a dial and has no timeout. Cancel safe.
+    /// Returns whether `address` refuses connections, meaning that the host is up but no process is
+    /// listening. Sends no data. Takes as long as a dial and has no timeout. Cancel safe.
     fn is_refused<'a>(&'a self, address: &'a str) -> BoxFuture<'a, bool> {
         let refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
         Box::pin(async move { self.dial(address).await.is_err_and(refused) })
@@ -57,8 +57,8 @@ pub trait Listen: Send + Sync {
 pub struct RemoteEnd {
     /// The remote IP address, if there is one.
     pub address: Option<IpAddr>,
-    /// Set after the TLS handshake: the DNS names and URIs in the remote certificate, or `None` if no certificate was
-    /// presented.
+    /// Set after the TLS handshake: the DNS names and URIs in the remote certificate, or `None` if
+    /// no certificate was presented.
     pub certificate: Arc<OnceLock<Option<Vec<String>>>>,
 }
 
@@ -69,7 +69,8 @@ pub struct TcpNet;
 impl Net for TcpNet {
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Connection>> {
         Box::pin(async move {
-            // Dial all addresses concurrently, so that an unresponsive address does not delay the others.
+            // Dial all addresses concurrently, so that an unresponsive address does not delay
+            // the others.
             let found = look_up(address).await?;
             if found.is_empty() {
                 return Err(io::Error::new(
@@ -139,9 +140,9 @@ impl Listen for TcpPort {
     }
 }
 
-/// Enables TCP keepalive, so that the OS closes a connection whose remote end is unresponsive for 20 s. HTTP/2 has pings for
-/// this, but HTTP/1 does not. Without keepalive, a client whose host died while it was waiting for a lock would be granted the
-/// lock.
+/// Enables TCP keepalive, so that the OS closes a connection whose remote end is unresponsive for
+/// 20 s. HTTP/2 has pings for this, but HTTP/1 does not. Without keepalive, a client whose host
+/// died while it was waiting for a lock would be granted the lock.
 fn close_when_dead(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;

@@ -1,8 +1,9 @@
 //! TLS for a server's ports, and for its connections to other servers.
 //!
-//! Every server has a certificate with the name `peer.CLUSTER.raftlock`. The peer port gives full control of the cluster, so it
-//! accepts only certificates with this name. A valid signature is not enough, because the same CA may sign client certificates. A
-//! server that dials a peer expects the same name, regardless of the address.
+//! Every server has a certificate with the name `peer.CLUSTER.raftlock`. The peer port gives full
+//! control of the cluster, so it accepts only certificates with this name. A valid signature is not
+//! enough, because the same CA may sign client certificates. A server that dials a peer expects the
+//! same name, regardless of the address.
 
 use std::fmt;
 use std::io;
@@ -37,7 +38,8 @@ use crate::system::threads::DedicatedRuntime;
 /// The name of HTTP/1.1 in ALPN (RFC 7301, section 6).
 const HTTP1: &[u8] = b"http/1.1";
 
-/// The first byte of a TLS connection: the content type of a handshake record (RFC 8446, 5.1). HTTP/2 begins with `P`.
+/// The first byte of a TLS connection: the content type of a handshake record (RFC 8446, 5.1).
+/// HTTP/2 begins with `P`.
 const TLS_HANDSHAKE: u8 = 22;
 
 /// The TLS state of one server.
@@ -48,11 +50,11 @@ pub struct NodeTls {
     peer_name: ServerName<'static>,
     /// Whether plaintext connections are also allowed.
     is_optional: bool,
-    /// Runs client handshakes. Peer handshakes run on the server's own runtime, because they are rare and must not wait for
-    /// clients.
+    /// Runs client handshakes. Peer handshakes run on the server's own runtime, because they are
+    /// rare and must not wait for clients.
     for_clients: DedicatedRuntime,
-    /// Runs handshakes on the HTTP port. If health probes queued behind thousands of clients, a healthy server would get
-    /// restarted.
+    /// Runs handshakes on the HTTP port. If health probes queued behind thousands of clients, a
+    /// healthy server would get restarted.
     for_probes: DedicatedRuntime,
     /// The certificates that clients have presented.
     pub seen: Arc<SeenCertificates>,
@@ -82,7 +84,8 @@ struct NodeTlsConfigs {
 /// The callers that a port accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Callers {
-    /// Clients with a certificate from a trusted CA. With an ACL file, also clients without one, which may have an auth token.
+    /// Clients with a certificate from a trusted CA. With an ACL file, also clients without one,
+    /// which may have an auth token.
     Clients,
     /// Only servers of this cluster.
     Peers,
@@ -91,7 +94,8 @@ pub enum Callers {
 }
 
 impl NodeTls {
-    /// Loads the certificates, or returns `None` if TLS is not configured. Client handshakes run on `client_threads` threads.
+    /// Loads the certificates, or returns `None` if TLS is not configured. Client handshakes run on
+    /// `client_threads` threads.
     pub fn open(
         config: &Config,
         client_threads: usize,
@@ -147,7 +151,8 @@ impl NodeTls {
         Arc::new(TlsNet { net, tls: self.clone() })
     }
 
-    /// Logs a warning if this server's certificate is not valid for its advertised address, because clients would reject it.
+    /// Logs a warning if this server's certificate is not valid for its advertised address, because
+    /// clients would reject it.
     pub async fn check_address(&self, address: &str) {
         let host =
             address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
@@ -199,8 +204,9 @@ impl NodeTls {
         let greeted = async {
             let mut connection =
                 BufReader::new(tls::connect(connection, config, self.peer_name.clone()).await?);
-            // In TLS 1.3, the peer verifies this server's certificate only after the handshake has completed on this side. So
-            // wait for the peer's HTTP/2 settings, which it sends as soon as it accepts the certificate.
+            // In TLS 1.3, the peer verifies this server's certificate only after the handshake has
+            // completed on this side. So wait for the peer's HTTP/2 settings, which it sends as
+            // soon as it accepts the certificate.
             match connection.fill_buf().await {
                 Ok([]) => Err(io::Error::new(
                     io::ErrorKind::UnexpectedEof,
@@ -243,8 +249,9 @@ impl NodeTls {
         let stream = match TlsAcceptor::from(config).accept(stream).into_fallible().await {
             Ok(stream) => stream,
             Err((error, mut stream)) => {
-                // Drain the connection, so that the remote end receives the TLS alert with the cause. Closing a connection with
-                // unread data makes TCP reset it, which could discard the alert.
+                // Drain the connection, so that the remote end receives the TLS alert with the
+                // cause. Closing a connection with unread data makes TCP reset it, which could
+                // discard the alert.
                 let _ = stream.shutdown().await;
                 let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
                 return Err(error);
@@ -257,8 +264,8 @@ impl NodeTls {
             self.seen.note(own, || client_certificates::expiry(verify));
         }
         let names = presented.map(|(own, _)| names(own));
-        // DNS names are case-insensitive. Wildcards are deliberately not expanded, so that a client with a wildcard certificate
-        // cannot pass as a peer.
+        // DNS names are case-insensitive. Wildcards are deliberately not expanded, so that a client
+        // with a wildcard certificate cannot pass as a peer.
         let is_peers = |name: &String| name.eq_ignore_ascii_case(&self.peer_name.to_str());
         if callers == Callers::Peers && !names.iter().flatten().any(is_peers) {
             let error =
@@ -308,8 +315,8 @@ impl fmt::Debug for NodeTls {
 }
 
 impl NodeTlsConfigs {
-    /// Fails if other servers would reject this server's certificate. If `has_tokens` is set, clients may present an auth token
-    /// instead of a certificate.
+    /// Fails if other servers would reject this server's certificate. If `has_tokens` is set,
+    /// clients may present an auth token instead of a certificate.
     fn new(
         directory: &Path,
         files: &TlsFiles,
@@ -354,8 +361,8 @@ impl NodeTlsConfigs {
         Ok(Arc::new(NodeTlsConfigs {
             accept: accept(clients.clone(), &[HTTP2])?,
             accept_clients: accept(files.client_verifier(!has_tokens)?, &[HTTP2, HTTP1])?,
-            // Prefer HTTP/1. The HTTP port closes connections after a while, and with HTTP/2, a Prometheus scrape that starts at
-            // that moment fails.
+            // Prefer HTTP/1. The HTTP port closes connections after a while, and with HTTP/2, a
+            // Prometheus scrape that starts at that moment fails.
             accept_anybody: accept(WebPkiClientVerifier::no_client_auth(), &[HTTP1, HTTP2])?,
             dial: files.client_config()?,
             clients,
@@ -426,7 +433,8 @@ impl Listen for TlsPort {
                 accepted.map_err(|error| {
                     let error = tls::in_words(error);
                     let address = from.address.map(tracing::field::display);
-                    // Warn only about certificate problems. The other failures are TCP health checks and broken connections.
+                    // Warn only about certificate problems. The other failures are TCP health
+                    // checks and broken connections.
                     if ["certificate", "refused"].contains(&counted.result)
                         && let Some(left_out) = tls.rejection_log.pass()
                     {
@@ -444,8 +452,8 @@ impl Listen for TlsPort {
     }
 }
 
-/// A connection that performs the TLS handshake on its first read or write. The connection's own task therefore drives the
-/// handshake, and a slow client does not block the accept loop.
+/// A connection that performs the TLS handshake on its first read or write. The connection's own
+/// task therefore drives the handshake, and a slow client does not block the accept loop.
 enum HandshakingConnection {
     Handshake(BoxFuture<'static, io::Result<Connection>>),
     Open(Connection),
@@ -511,7 +519,8 @@ impl AsyncWrite for HandshakingConnection {
         ready!(self.poll_open(cx))?.poll_write_vectored(cx, bufs)
     }
 
-    /// The HTTP server calls this before the TLS stream exists. That stream always supports vectored writes.
+    /// The HTTP server calls this before the TLS stream exists. That stream always supports
+    /// vectored writes.
     fn is_write_vectored(&self) -> bool {
         true
     }

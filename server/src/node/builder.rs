@@ -1,7 +1,7 @@
 //! The builder for a server that is embedded in an application.
 //!
-//! The builder fills in a [`Config`], whose checks and defaults apply. Errors name the builder method instead of the config
-//! field.
+//! The builder fills in a [`Config`], whose checks and defaults apply. Errors name the builder
+//! method instead of the config field.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -38,12 +38,13 @@ use crate::system::host::host_name;
 ///
 /// # Choosing seeds
 ///
-/// Give the first server only itself as a seed, and it bootstraps a single-server cluster. Give every other server one or
-/// more members as seeds. It joins their cluster, waiting for the cluster if necessary, so you can start the servers in any
-/// order. A server that is already a member finds its cluster again regardless of its seeds.
+/// Give the first server only itself as a seed, and it bootstraps a single-server cluster. Give
+/// every other server one or more members as seeds. It joins their cluster, waiting for the cluster
+/// if necessary, so you can start the servers in any order. A server that is already a member finds
+/// its cluster again regardless of its seeds.
 ///
-/// After the first server has started once, add other members to its seeds. Otherwise, if it lost its disk, it would
-/// bootstrap a second cluster (split brain), and a lock could have two holders.
+/// After the first server has started once, add other members to its seeds. Otherwise, if it lost
+/// its disk, it would bootstrap a second cluster (split brain), and a lock could have two holders.
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until you call `start`"]
 pub struct NodeBuilder {
@@ -69,40 +70,45 @@ impl Node {
 }
 
 impl NodeBuilder {
-    /// Sets the `host:port` to listen on for other servers. Required. Port 0 picks a free port. An address that other hosts
-    /// can reach requires [`tls`](NodeBuilder::tls) or [`insecure`](NodeBuilder::insecure).
+    /// Sets the `host:port` to listen on for other servers. Required. Port 0 picks a free port. An
+    /// address that other hosts can reach requires [`tls`](NodeBuilder::tls) or
+    /// [`insecure`](NodeBuilder::insecure).
     pub fn bind(mut self, address: impl Into<String>) -> NodeBuilder {
         self.config.peer_listen = address.into();
         self
     }
 
-    /// Sets the address that other servers use to reach this server. Default: the `bind` address, with the host name
-    /// instead of 0.0.0.0.
+    /// Sets the address that other servers use to reach this server. Default: the `bind` address,
+    /// with the host name instead of 0.0.0.0.
     pub fn bind_advertise(mut self, address: impl Into<String>) -> NodeBuilder {
         self.config.peer_advertise = Some(address.into());
         self
     }
 
-    /// Sets the peer addresses of existing members, or this server's own address if it is the first. See [`NodeBuilder`].
+    /// Sets the peer addresses of existing members, or this server's own address if it is the
+    /// first. See [`NodeBuilder`].
     pub fn seeds<S: Into<String>>(mut self, seeds: impl IntoIterator<Item = S>) -> NodeBuilder {
         self.config.seeds = seeds.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Sets the directory for the Raft log and votes. Required. It must be on a local disk and used by this server only. It
-    /// contains the server's identity: never copy it or restore it from a backup.
+    /// Sets the directory for the Raft log and votes. Required. It must be on a local disk and used
+    /// by this server only. It contains the server's identity: never copy it or restore it from
+    /// a backup.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> NodeBuilder {
         self.config.data_dir = dir.into();
         self
     }
 
-    /// Sets the server's name, which is also the owner of its client's locks. Default: the host name and port.
+    /// Sets the server's name, which is also the owner of its client's locks. Default: the host
+    /// name and port.
     pub fn name(mut self, name: impl Into<String>) -> NodeBuilder {
         self.name = Some(name.into());
         self
     }
 
-    /// Sets the cluster name. Servers with different cluster names never communicate. Default: `raftlock`.
+    /// Sets the cluster name. Servers with different cluster names never communicate.
+    /// Default: `raftlock`.
     pub fn cluster_name(mut self, name: impl Into<String>) -> NodeBuilder {
         self.config.cluster_name = name.into();
         self
@@ -115,71 +121,77 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the address that clients in other processes use to reach this server. Default: the `listen` address.
+    /// Sets the address that clients in other processes use to reach this server. Default: the
+    /// `listen` address.
     pub fn listen_advertise(mut self, address: impl Into<String>) -> NodeBuilder {
         self.config.advertise = Some(address.into());
         self
     }
 
-    /// Enables TLS for connections with other servers and with clients in other processes. The directory must contain
-    /// `ca.crt`, `tls.crt`, `tls.key` and optionally `crl.pem`, as created by `raftlock cert`. You can replace the files
-    /// without a restart.
+    /// Enables TLS for connections with other servers and with clients in other processes. The
+    /// directory must contain `ca.crt`, `tls.crt`, `tls.key` and optionally `crl.pem`, as created
+    /// by `raftlock cert`. You can replace the files without a restart.
     ///
-    /// A server certificate grants full access to the cluster, so the embedding application has full access too.
+    /// A server certificate grants full access to the cluster, so the embedding application has
+    /// full access too.
     pub fn tls(mut self, dir: impl Into<PathBuf>) -> NodeBuilder {
         self.config.tls = Some(dir.into());
         self
     }
 
-    /// Also accepts plaintext connections, and falls back to plaintext for servers that do not use TLS. Use this to migrate
-    /// a running cluster to TLS one server at a time.
+    /// Also accepts plaintext connections, and falls back to plaintext for servers that do not use
+    /// TLS. Use this to migrate a running cluster to TLS one server at a time.
     pub fn tls_optional(mut self) -> NodeBuilder {
         self.config.tls_optional = true;
         self
     }
 
-    /// Sets the ACL file for clients in other processes, if this server [listens](NodeBuilder::listen) for them. The
-    /// embedding application always has full access, including through its own clients that use this server's certificate.
+    /// Sets the ACL file for clients in other processes, if this server
+    /// [listens](NodeBuilder::listen) for them. The embedding application always has full access,
+    /// including through its own clients that use this server's certificate.
     pub fn auth(mut self, file: impl Into<PathBuf>) -> NodeBuilder {
         self.config.auth = Some(file.into());
         self
     }
 
-    /// Accepts JWTs from this issuer, verified with the keys in its JWKS file. Call it once per issuer. Requires an
-    /// [ACL file](NodeBuilder::auth), which maps each JWT to a principal.
+    /// Accepts JWTs from this issuer, verified with the keys in its JWKS file. Call it once per
+    /// issuer. Requires an [ACL file](NodeBuilder::auth), which maps each JWT to a principal.
     pub fn jwks(mut self, issuer: impl Into<String>, file: impl Into<PathBuf>) -> NodeBuilder {
         self.extra.jwks.push(IssuerKeys { issuer: issuer.into(), file: file.into() });
         self
     }
 
-    /// Makes this server lead only when no other server can. Use this for a tiebreaker in a distant region.
+    /// Makes this server lead only when no other server can. Use this for a tiebreaker in a
+    /// distant region.
     pub fn last_resort_leader(mut self) -> NodeBuilder {
         self.extra.last_resort_leader = true;
         self
     }
 
-    /// Allows listening without TLS on addresses that other hosts can reach. Anyone who can connect to the
-    /// [`bind`](NodeBuilder::bind) address then controls the cluster, so use this only on a trusted network.
+    /// Allows listening without TLS on addresses that other hosts can reach. Anyone who can connect
+    /// to the [`bind`](NodeBuilder::bind) address then controls the cluster, so use this only on a
+    /// trusted network.
     pub fn insecure(mut self) -> NodeBuilder {
         self.config.insecure = true;
         self
     }
 
-    /// Opens a port for health probes and metrics: `/livez`, `/readyz` and `/metrics`. Default: none.
+    /// Opens a port for health probes and metrics: `/livez`, `/readyz` and `/metrics`.
+    /// Default: none.
     pub fn http_listen(mut self, address: impl Into<String>) -> NodeBuilder {
         self.config.http_listen = HttpListen::At(address.into());
         self
     }
 
-    /// Bootstraps the cluster together with the seeds once this many new servers are running. By default, the first server
-    /// bootstraps the cluster alone.
+    /// Bootstraps the cluster together with the seeds once this many new servers are running. By
+    /// default, the first server bootstraps the cluster alone.
     pub fn bootstrap_expect(mut self, servers: usize) -> NodeBuilder {
         self.config.bootstrap_expect = Some(servers);
         self
     }
 
-    /// Sets the number of voters in a cluster that this server bootstraps. Must be odd: 3 voters tolerate one failure, 5
-    /// tolerate two. Default: 3.
+    /// Sets the number of voters in a cluster that this server bootstraps. Must be odd: 3 voters
+    /// tolerate one failure, 5 tolerate two. Default: 3.
     pub fn voters(mut self, voters: u32) -> NodeBuilder {
         self.config.voters = voters;
         self
@@ -197,14 +209,16 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets how long to wait before bootstrapping a cluster, or before taking over after a split brain, so that the previous
-    /// cluster's leases expire first. At most 24 h. Ignored on ordinary restarts. Default: no wait.
+    /// Sets how long to wait before bootstrapping a cluster, or before taking over after a split
+    /// brain, so that the previous cluster's leases expire first. At most 24 h. Ignored on ordinary
+    /// restarts. Default: no wait.
     pub fn grant_after(mut self, time: Duration) -> NodeBuilder {
         self.config.grant_after = time;
         self
     }
 
-    /// Records the lock history in a file of about this size in the data directory. Default: disabled.
+    /// Records the lock history in a file of about this size in the data directory.
+    /// Default: disabled.
     pub fn history_bytes(mut self, bytes: u64) -> NodeBuilder {
         self.config.history_bytes = Some(bytes);
         self
@@ -216,7 +230,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the range of the randomized election timeout. `min` must be at least five heartbeats. Default: 300 ms to 600 ms.
+    /// Sets the range of the randomized election timeout. `min` must be at least five heartbeats.
+    /// Default: 300 ms to 600 ms.
     pub fn election_timeout(mut self, min: Duration, max: Duration) -> NodeBuilder {
         (self.config.election_min, self.config.election_max) = (min, max);
         self
@@ -228,14 +243,15 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the size of the ballast file, which reserves space that can be freed when the disk is full. 0 disables it.
-    /// Default: 64 MiB.
+    /// Sets the size of the ballast file, which reserves space that can be freed when the disk is
+    /// full. 0 disables it. Default: 64 MiB.
     pub fn ballast_bytes(mut self, bytes: u64) -> NodeBuilder {
         self.config.ballast_bytes = bytes;
         self
     }
 
-    /// Allows a data directory on a file system that loses its data on reboot, such as tmpfs. For tests and demos.
+    /// Allows a data directory on a file system that loses its data on reboot, such as tmpfs. For
+    /// tests and demos.
     pub fn allow_volatile_data(mut self, allow: bool) -> NodeBuilder {
         self.config.allow_volatile_data = allow;
         self
@@ -248,12 +264,12 @@ impl NodeBuilder {
         self
     }
 
-    /// Starts the server on its own threads. Use [`Node::ready`] to wait until the server has found its cluster and a
-    /// leader; the client waits for that automatically.
+    /// Starts the server on its own threads. Use [`Node::ready`] to wait until the server has found
+    /// its cluster and a leader; the client waits for that automatically.
     ///
     /// # Errors
-    /// Returns [`NodeError::Config`] with the name of the builder method if a value is invalid, or another error if the disk
-    /// or a port is unusable.
+    /// Returns [`NodeError::Config`] with the name of the builder method if a value is invalid, or
+    /// another error if the disk or a port is unusable.
     ///
     /// # Cancel safety
     /// Dropping the future stops whatever has been started.

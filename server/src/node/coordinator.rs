@@ -1,8 +1,8 @@
-//! [`Coordinator`]: an embedded server whose API manages locks by name instead of through guards. The API is modeled on Cachalot,
-//! another distributed lock library.
+//! [`Coordinator`]: an embedded server whose API manages locks by name instead of through guards.
+//! The API is modeled on Cachalot, another distributed lock library.
 //!
-//! The coordinator keeps one SDK guard per lock name, and does not renew leases in the background. The SDK and the cluster handle
-//! leases, fencing tokens and the queue; nothing here measures time.
+//! The coordinator keeps one SDK guard per lock name, and does not renew leases in the background.
+//! The SDK and the cluster handle leases, fencing tokens and the queue; nothing here measures time.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -22,7 +22,8 @@ use crate::system::mutex::lock;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CoordinatorError {
-    /// [`Coordinator::connect`] has not been called, or the coordinator was stopped with [`Coordinator::shutdown`].
+    /// [`Coordinator::connect`] has not been called, or the coordinator was stopped with
+    /// [`Coordinator::shutdown`].
     #[error("the coordinator is not connected")]
     NotConnected,
     /// This coordinator already holds the lock or is waiting for it.
@@ -58,7 +59,8 @@ pub struct CoordinatorLock {
     pub remaining: Duration,
 }
 
-/// An embedded server that manages locks by name, with an API like that of the Cachalot lock library.
+/// An embedded server that manages locks by name, with an API like that of the Cachalot
+/// lock library.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -78,20 +80,23 @@ pub struct CoordinatorLock {
 ///
 /// # Differences from Cachalot
 ///
-/// - `lock` returns a fencing token for every grant. A process that is paused past its lease does not know that it has lost
-///   the lock, and the fencing token protects your data in that case.
-/// - [`lost`](Coordinator::lost) notifies you that a lock is lost before the cluster can grant it to another client.
+/// - `lock` returns a fencing token for every grant. A process that is paused past its lease does
+///   not know that it has lost the lock, and the fencing token protects your data in that case.
+/// - [`lost`](Coordinator::lost) notifies you that a lock is lost before the cluster can grant it
+///   to another client.
 /// - Waiters are served in FIFO order and keep their position when the leader changes.
 /// - The server is persistent: it needs a data directory and keeps its identity after a crash.
-/// - Calling `renew` or `release` on a lock that is no longer held returns an error and changes nothing.
+/// - Calling `renew` or `release` on a lock that is no longer held returns an error and
+///   changes nothing.
 ///
 /// # Differences from `Node::client`
 ///
 /// Locks are *not* renewed in the background. A lock expires one TTL after the grant or the last
-/// [`renew`](Coordinator::renew), even if its holder is still running. Only one task at a time can use a lock name: a second
-/// `lock` call through the same coordinator fails with [`CoordinatorError::InUse`]. Once a lock has expired or been
-/// released, another task may acquire the same name, and `renew` and `release` then apply to that task's lock. If tasks
-/// compete for a lock, use guards from [`client`](Coordinator::client) instead: each guard belongs to one grant.
+/// [`renew`](Coordinator::renew), even if its holder is still running. Only one task at a time can
+/// use a lock name: a second `lock` call through the same coordinator fails with
+/// [`CoordinatorError::InUse`]. Once a lock has expired or been released, another task may acquire
+/// the same name, and `renew` and `release` then apply to that task's lock. If tasks compete for a
+/// lock, use guards from [`client`](Coordinator::client) instead: each guard belongs to one grant.
 ///
 /// You can call all methods from any task and any runtime.
 pub struct Coordinator {
@@ -120,8 +125,8 @@ enum NameState {
 
 struct HeldName {
     guard: Arc<LockGuard>,
-    /// A renewal holds this mutex while it uses a clone of `guard`. A release consumes the guard, so it takes the mutex to wait
-    /// until no clone exists.
+    /// A renewal holds this mutex while it uses a clone of `guard`. A release consumes the guard,
+    /// so it takes the mutex to wait until no clone exists.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -132,9 +137,9 @@ impl HeldName {
 }
 
 impl Coordinator {
-    /// Creates a coordinator whose server listens on `bind` and uses `seeds`. The first server's only seed is itself.
-    /// `config` supplies all other settings and must include a data directory. Nothing starts until you call
-    /// [`connect`](Coordinator::connect).
+    /// Creates a coordinator whose server listens on `bind` and uses `seeds`. The first server's
+    /// only seed is itself. `config` supplies all other settings and must include a data directory.
+    /// Nothing starts until you call [`connect`](Coordinator::connect).
     pub fn new<S: Into<String>>(
         bind: impl Into<String>,
         seeds: impl IntoIterator<Item = S>,
@@ -148,15 +153,16 @@ impl Coordinator {
         }
     }
 
-    /// Starts the server and waits until it has found its cluster and a leader. There is no timeout, so the other servers
-    /// can start later. Returns immediately if already connected.
+    /// Starts the server and waits until it has found its cluster and a leader. There is no
+    /// timeout, so the other servers can start later. Returns immediately if already connected.
     ///
     /// # Errors
     /// Returns [`CoordinatorError::Node`] if the server fails to start or stops serving, and
     /// [`CoordinatorError::NotConnected`] if the coordinator is shut down in the meantime.
     ///
     /// # Cancel safety
-    /// Dropping the future only stops the wait. A server that has started keeps running, and the next call waits for it.
+    /// Dropping the future only stops the wait. A server that has started keeps running, and the
+    /// next call waits for it.
     pub async fn connect(&self) -> Result<(), CoordinatorError> {
         let (ready, mut failed) = {
             let mut slot = self.node.lock().await;
@@ -166,7 +172,8 @@ impl Coordinator {
             let node = slot.as_ref().expect("it was started");
             (node.until_ready(), node.failed.clone())
         };
-        // Wait without holding the mutex, because this can take a long time and must not block a shutdown.
+        // Wait without holding the mutex, because this can take a long time and must not block
+        // a shutdown.
         tokio::select! {
             biased;
             failed = failed.wait_for(Option::is_some) => match failed {
@@ -188,27 +195,29 @@ impl Coordinator {
         Ok(node)
     }
 
-    /// Acquires the lock and returns its fencing token, waiting as long as necessary, even through outages. The lock expires
-    /// after `ttl` unless it is renewed or released.
+    /// Acquires the lock and returns its fencing token, waiting as long as necessary, even through
+    /// outages. The lock expires after `ttl` unless it is renewed or released.
     ///
     /// # Errors
-    /// Returns [`CoordinatorError::InUse`] if the name is in use, [`CoordinatorError::Node`] if the server fails in the
-    /// meantime, [`CoordinatorError::NotConnected`] if the coordinator is shut down, and a client error for an invalid name
-    /// or TTL.
+    /// Returns [`CoordinatorError::InUse`] if the name is in use, [`CoordinatorError::Node`] if the
+    /// server fails in the meantime, [`CoordinatorError::NotConnected`] if the coordinator is shut
+    /// down, and a client error for an invalid name or TTL.
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the request: it leaves the queue, and any grant in flight is released.
+    /// Dropping the future cancels the request: it leaves the queue, and any grant in flight
+    /// is released.
     pub async fn lock(&self, name: &str, ttl: Duration) -> Result<FencingToken, CoordinatorError> {
         let (reach, asked) = (self.reach()?, self.ask(name)?);
         let granted = reach.client.lock(name).ttl(ttl).auto_renew(false).await;
         granted.map(|guard| asked.granted(guard)).map_err(|error| self.explain(name, error))
     }
 
-    /// Acquires the lock if it is free and has no waiters, and returns `None` otherwise. Never joins the queue.
+    /// Acquires the lock if it is free and has no waiters, and returns `None` otherwise. Never
+    /// joins the queue.
     ///
     /// # Errors
-    /// Same as [`lock`](Coordinator::lock). If there is no response within 5 s, cancels the request and returns a client
-    /// error.
+    /// Same as [`lock`](Coordinator::lock). If there is no response within 5 s, cancels the request
+    /// and returns a client error.
     ///
     /// # Cancel safety
     /// Same as [`lock`](Coordinator::lock).
@@ -227,8 +236,9 @@ impl Coordinator {
     /// Sets the lock to expire `ttl` from now, which can extend or shorten the lease.
     ///
     /// # Errors
-    /// Returns [`CoordinatorError::NotHeld`] if the lock is not held. Returns a client error if the TTL is invalid or there
-    /// is no response within 5 s; after a timeout, the renewal may still take effect.
+    /// Returns [`CoordinatorError::NotHeld`] if the lock is not held. Returns a client error if the
+    /// TTL is invalid or there is no response within 5 s; after a timeout, the renewal may still
+    /// take effect.
     ///
     /// # Cancel safety
     /// Dropping the future does not undo the renewal.
@@ -246,12 +256,13 @@ impl Coordinator {
     /// Releases the lock and waits for the cluster to confirm.
     ///
     /// # Errors
-    /// Returns [`CoordinatorError::NotHeld`] if the lock is not held. Returns a client error if there is no response within
-    /// 5 s; the release is then retried in the background until it gets a response or the lease expires.
+    /// Returns [`CoordinatorError::NotHeld`] if the lock is not held. Returns a client error if
+    /// there is no response within 5 s; the release is then retried in the background until it gets
+    /// a response or the lease expires.
     ///
     /// # Cancel safety
-    /// If the future is dropped while it waits for another task's renewal, the lock is not released. After that point, the
-    /// release completes in the background.
+    /// If the future is dropped while it waits for another task's renewal, the lock is not
+    /// released. After that point, the release completes in the background.
     pub async fn release(&self, name: &str) -> Result<(), CoordinatorError> {
         self.reach()?;
         let (token, turn) = self.look(name, HeldName::token_and_turn)?;
@@ -266,8 +277,8 @@ impl Coordinator {
         self.look(name, |held| held.guard.is_held().then(|| held.guard.token())).ok()?
     }
 
-    /// Returns the locks that this coordinator holds, ordered by name. To see other holders' locks, use
-    /// [`client`](Coordinator::client).
+    /// Returns the locks that this coordinator holds, ordered by name. To see other holders' locks,
+    /// use [`client`](Coordinator::client).
     pub fn locks(&self) -> Vec<CoordinatorLock> {
         let locks = lock(&self.locks);
         let held = locks.iter().filter_map(|(name, slot)| match slot {
@@ -284,9 +295,9 @@ impl Coordinator {
         held.map(view).collect()
     }
 
-    /// Returns a future that resolves when the current grant is lost, for example because its lease expired. It resolves
-    /// before the cluster can grant the lock to another client. If the lock is released first, it resolves to
-    /// [`LostReason::Released`].
+    /// Returns a future that resolves when the current grant is lost, for example because its lease
+    /// expired. It resolves before the cluster can grant the lock to another client. If the lock is
+    /// released first, it resolves to [`LostReason::Released`].
     ///
     /// # Errors
     /// Returns [`CoordinatorError::NotHeld`] if this coordinator has no such lock.
@@ -297,8 +308,8 @@ impl Coordinator {
         self.look(name, |held| held.guard.lost())
     }
 
-    /// Returns the server's client. Use it for locks that are renewed in the background, and to inspect other holders'
-    /// locks.
+    /// Returns the server's client. Use it for locks that are renewed in the background, and to
+    /// inspect other holders' locks.
     ///
     /// # Errors
     /// Returns [`CoordinatorError::NotConnected`] if the coordinator is not connected.
@@ -306,13 +317,15 @@ impl Coordinator {
         Ok(self.reach()?.client)
     }
 
-    /// Returns the cluster's members as seen by the server. Empty until the coordinator is connected.
+    /// Returns the cluster's members as seen by the server. Empty until the coordinator
+    /// is connected.
     pub fn members(&self) -> Vec<MemberView> {
         self.reach().map(|reach| reach.members.borrow().clone()).unwrap_or_default()
     }
 
-    /// Waits for a fatal server error and returns it. All of the coordinator's locks are lost at that point. Stays pending
-    /// before [`connect`](Coordinator::connect) and after [`shutdown`](Coordinator::shutdown). Cancel safe.
+    /// Waits for a fatal server error and returns it. All of the coordinator's locks are lost at
+    /// that point. Stays pending before [`connect`](Coordinator::connect) and after
+    /// [`shutdown`](Coordinator::shutdown). Cancel safe.
     pub async fn failed(&self) -> NodeError {
         match self.reach() {
             Ok(mut reach) => crate::node::first_some(&mut reach.failed).await,
@@ -320,8 +333,9 @@ impl Coordinator {
         }
     }
 
-    /// Releases all locks and shuts the server down gracefully; see [`Node::shutdown`] for how long that can take. Calls
-    /// that are still waiting for a lock fail with [`CoordinatorError::NotConnected`]. You can connect again afterward.
+    /// Releases all locks and shuts the server down gracefully; see [`Node::shutdown`] for how long
+    /// that can take. Calls that are still waiting for a lock fail with
+    /// [`CoordinatorError::NotConnected`]. You can connect again afterward.
     ///
     /// # Cancel safety
     /// Dropping the future stops the server as if it had crashed.
@@ -331,14 +345,14 @@ impl Coordinator {
         if let Some(node) = slot.take() {
             node.shutdown().await;
         }
-        // Dropping a guard normally sends a release. The shutdown has already released all locks, so dropping them now sends
-        // nothing.
+        // Dropping a guard normally sends a release. The shutdown has already released all locks,
+        // so dropping them now sends nothing.
         lock(&self.locks).clear();
     }
 
-    /// Releases all locks, permanently removes the server from its cluster, and stops it; see [`Node::leave`]. Use this if
-    /// the data directory will be deleted, so that the other servers do not count this one as a failed member. The data
-    /// directory cannot be reused.
+    /// Releases all locks, permanently removes the server from its cluster, and stops it; see
+    /// [`Node::leave`]. Use this if the data directory will be deleted, so that the other servers
+    /// do not count this one as a failed member. The data directory cannot be reused.
     ///
     /// # Errors
     /// Fails if the cluster does not remove the server in time. The server stops regardless.
@@ -360,8 +374,8 @@ impl Coordinator {
         lock(&self.reach).clone().ok_or(CoordinatorError::NotConnected)
     }
 
-    /// Reserves the name for one request, unless it is in use. Also removes locks that have ended, so the map does
-    /// not grow with names that are used once.
+    /// Reserves the name for one request, unless it is in use. Also removes locks that have ended,
+    /// so the map does not grow with names that are used once.
     fn ask(&self, name: &str) -> Result<PendingName, CoordinatorError> {
         let mut locks = lock(&self.locks);
         locks.retain(|_, slot| match slot {
@@ -385,8 +399,8 @@ impl Coordinator {
         }
     }
 
-    /// Removes and returns the guard, if its fencing token is still `token`. The caller holds `HeldName::turn`, so no other task
-    /// has a clone of the guard.
+    /// Removes and returns the guard, if its fencing token is still `token`. The caller holds
+    /// `HeldName::turn`, so no other task has a clone of the guard.
     fn take(&self, name: &str, token: FencingToken) -> Option<LockGuard> {
         let mut locks = lock(&self.locks);
         match locks.remove(name)? {
@@ -429,8 +443,8 @@ impl PendingName {
         let token = guard.token();
         let held = HeldName { guard: Arc::new(guard), turn: Arc::default() };
         let mut locks = lock(&self.locks);
-        // The reservation is gone if the coordinator was shut down in the meantime. The lock is then already lost, so do not
-        // record it.
+        // The reservation is gone if the coordinator was shut down in the meantime. The lock is
+        // then already lost, so do not record it.
         if locks.get(&self.name).is_some_and(|slot| self.is_ours(slot)) {
             locks.insert(self.name.clone(), NameState::Granted(held));
         }

@@ -50,8 +50,9 @@ pub fn check_may_restart(store: &Store) -> Result<(), NodeError> {
     Err(NodeError::StaleStorage(advice::for_stale_storage(cause)))
 }
 
-/// Stores the cluster name, and rejects a change once the server belongs to a cluster. A renamed server would stay in its old
-/// cluster, while new servers would look for a cluster with the new name.
+/// Stores the cluster name, and rejects a change once the server belongs to a cluster. A renamed
+/// server would stay in its old cluster, while new servers would look for a cluster with the
+/// new name.
 pub async fn check_cluster_name(
     store: &Store,
     name: &str,
@@ -71,7 +72,8 @@ pub async fn check_cluster_name(
     Ok(store.put_value(CLUSTER_NAME, name.as_bytes().to_vec().into()).await?)
 }
 
-/// Increments the stored boot counter, and returns it with the server's ID, which is generated at the first start.
+/// Increments the stored boot counter, and returns it with the server's ID, which is generated at
+/// the first start.
 pub async fn next_boot(store: &Store) -> Result<(u64, Boot), NodeError> {
     let id = match storage_id(store)? {
         Some(id) => id,

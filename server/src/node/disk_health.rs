@@ -1,5 +1,6 @@
-//! Looks for disk failures that cause no error: writes that never finish, and data that rots unread. The findings lower this server's
-//! leader rank, and reach `raftlock health` and the other servers.
+//! Looks for disk failures that cause no error: writes that never finish, and data that rots
+//! unread. The findings lower this server's leader rank, and reach `raftlock health` and the
+//! other servers.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -11,12 +12,13 @@ use crate::raft::leadership::rank::Ranks;
 use crate::store::Store;
 use crate::system::clock::Clock;
 
-/// The pause between two probes. Without them, an idle cluster would write nothing. They also move the newest log entries out of
-/// the WAL's last three commits, in which corruption cannot be detected.
+/// The pause between two probes. Without them, an idle cluster would write nothing. They also move
+/// the newest log entries out of the WAL's last three commits, in which corruption cannot
+/// be detected.
 const PROBE_EVERY: Duration = Duration::from_secs(3);
 
-/// The disk is stalled if a probe takes this long, or two election timeouts if that is longer. A probe may wait for a checkpoint,
-/// and so for six fsyncs.
+/// The disk is stalled if a probe takes this long, or two election timeouts if that is longer. A
+/// probe may wait for a checkpoint, and so for six fsyncs.
 const STALL_LIMIT_MIN: Duration = Duration::from_secs(5);
 
 /// The pause between two checks of all data.

@@ -1,15 +1,18 @@
 //! Monitors free disk space, and reacts long before a write would fail.
 //!
-//! A write to a full disk stops the server (see `store`). To avoid that, this task compares the free space with three watermarks:
+//! A write to a full disk stops the server (see `store`). To avoid that, this task compares the
+//! free space with three watermarks:
 //!
-//! - Below the low watermark, the server rejects new locks and sessions, which saves the remaining space for renewals and
-//!   releases. It also becomes the least preferred leader, so that `placement.rs` moves leadership to a server with more space.
-//! - Below the critical watermark, it deletes its ballast file (space reserved for this case), so that SQLite has room to
-//!   checkpoint the log and snapshot databases.
+//! - Below the low watermark, the server rejects new locks and sessions, which saves the remaining
+//!   space for renewals and releases. It also becomes the least preferred leader, so that
+//!   `placement.rs` moves leadership to a server with more space.
+//! - Below the critical watermark, it deletes its ballast file (space reserved for this case), so
+//!   that SQLite has room to checkpoint the log and snapshot databases.
 //! - Above the high watermark, it returns to normal.
 //!
-//! If the data directory is emptied while the server runs, the open files keep working, but a restart would lose its votes and
-//! acknowledged entries. Such a server should not lead or accept new locks either, so it also counts as low on space.
+//! If the data directory is emptied while the server runs, the open files keep working, but a
+//! restart would lose its votes and acknowledged entries. Such a server should not lead or accept
+//! new locks either, so it also counts as low on space.
 
 use std::time::Duration;
 
@@ -22,8 +25,9 @@ use crate::system::log_throttle::LogThrottle;
 /// The minimum interval between errors about an emptied data directory.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// Alternates between checking the free space and running one round of leader placement, about once per second. That is often
-/// enough: at full load a server writes about ten megabytes per second, far less than the low watermark. Never returns.
+/// Alternates between checking the free space and running one round of leader placement, about once
+/// per second. That is often enough: at full load a server writes about ten megabytes per second,
+/// far less than the low watermark. Never returns.
 pub async fn run(
     raft: &RaftHandle,
     mut placement: Placement<'_>,
@@ -53,7 +57,8 @@ pub async fn run(
                 let was = raft.disk_is_low();
                 let low = gauge.observe(space, marks) || is_emptied;
                 raft.ranks().note_own_disk(space, low);
-                // Stop writing the optional lock history (`--history`) well before new locks have to be rejected.
+                // Stop writing the optional lock history (`--history`) well before new locks have
+                // to be rejected.
                 raft.machine()
                     .past()
                     .pause(space.free_bytes < marks.high_bytes.saturating_mul(2) || low);

@@ -1,26 +1,31 @@
-//! The settings that are not fields of [`Config`]. Applications may write that struct as a literal, so a new field
-//! would break them.
+//! The settings that are not fields of [`Config`]. Applications may write that struct as a literal,
+//! so a new field would break them.
 
 use std::sync::Arc;
 
 use crate::api::log_level::LogControl;
 use crate::config::{Config, ConfigError, IssuerKeys};
 
-/// The upper bound of `threads`. Raft's single thread is the bottleneck long before this, so a larger number is probably a typo.
+/// The upper bound of `threads`. Raft's single thread is the bottleneck long before this, so a
+/// larger number is probably a typo.
 const THREADS_MAX: usize = 256;
 
-/// Additional settings for [`Node::start_with`](crate::Node::start_with). Start with the default and override the fields you need.
+/// Additional settings for [`Node::start_with`](crate::Node::start_with). Start with the default
+/// and override the fields you need.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ExtraConfig {
-    /// The issuers whose JWTs the server verifies. Requires an ACL file, which maps each JWT to a principal.
+    /// The issuers whose JWTs the server verifies. Requires an ACL file, which maps each JWT to
+    /// a principal.
     pub jwks: Vec<IssuerKeys>,
     /// Lead only when no other server can. Use this for a tiebreaker in a distant region.
     pub last_resort_leader: bool,
-    /// Lets `raftlock log-level` change this process's log level. With `None`, the server rejects such requests.
+    /// Lets `raftlock log-level` change this process's log level. With `None`, the server rejects
+    /// such requests.
     pub log_control: Option<Arc<dyn LogControl>>,
-    /// The number of threads for Raft and client connections, from 1 to 256. The runtime that starts the server counts as the
-    /// first one, and runs Raft. The others serve client connections. With `None` or 1, that runtime also serves the clients.
+    /// The number of threads for Raft and client connections, from 1 to 256. The runtime that
+    /// starts the server counts as the first one, and runs Raft. The others serve client
+    /// connections. With `None` or 1, that runtime also serves the clients.
     pub threads: Option<usize>,
 }
 

@@ -1,8 +1,9 @@
 //! The SDK's client for a server in the same process, over an in-memory connection.
 //!
-//! The connection reaches the server's client-facing service, as a TCP connection would, so the server forwards the client's
-//! sessions to whichever server is the leader. The client has no other endpoint, though. If the server loses contact with its
-//! cluster, the client's guards are lost when their leases expire. If the server fails or stops, it closes the client.
+//! The connection reaches the server's client-facing service, as a TCP connection would, so the
+//! server forwards the client's sessions to whichever server is the leader. The client has no other
+//! endpoint, though. If the server loses contact with its cluster, the client's guards are lost
+//! when their leases expire. If the server fails or stops, it closes the client.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -55,7 +56,8 @@ pub struct InProcessClient {
 }
 
 impl InProcessClient {
-    /// The client, and the port on which the server must serve it. `endpoint` names the server in the client's errors.
+    /// The client, and the port on which the server must serve it. `endpoint` names the server in
+    /// the client's errors.
     pub fn new(
         owner: &str,
         endpoint: &str,
@@ -63,7 +65,8 @@ impl InProcessClient {
     ) -> (Arc<InProcessClient>, Box<dyn Listen>) {
         let (dialer, port) = mpsc::channel(DIALS_WAITING_MAX);
         let mut environment = ClientEnvironment::production();
-        // Every dial reaches this server, even if the cluster tells the client about other addresses.
+        // Every dial reaches this server, even if the cluster tells the client about
+        // other addresses.
         environment.resolve = None;
         environment.dial = Arc::new(move |_| Box::pin(dial(dialer.clone())));
         let builder = Client::builder().endpoints(endpoint).owner(owner).default_ttl(default_ttl);
@@ -84,8 +87,8 @@ impl InProcessClient {
         Ok(self.client.get_or_init(|| client).clone())
     }
 
-    /// Closes the client, if there is one: its guards are lost immediately, its locks are released if the cluster can be
-    /// reached. Takes no longer than [`Client::close`].
+    /// Closes the client, if there is one: its guards are lost immediately, its locks are released
+    /// if the cluster can be reached. Takes no longer than [`Client::close`].
     pub async fn close(&self) {
         if let Some(client) = self.client.get() {
             client.close().await;

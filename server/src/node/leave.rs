@@ -1,4 +1,5 @@
-//! How a server leaves its cluster permanently: the leader removes it from the membership, then the server stops.
+//! How a server leaves its cluster permanently: the leader removes it from the membership, then the
+//! server stops.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use super::disk::REMOVED;
 use super::{Node, NodeError};
 use crate::auth::Requester;
 
-/// How long a leaving server waits for its removal, which may take a leadership transfer and a membership change.
+/// How long a leaving server waits for its removal, which may take a leadership transfer and a
+/// membership change.
 pub const LEAVE_LIMIT: Duration = Duration::from_secs(15);
 
 /// Timeout of one request for removal, and the pause before the next one.
@@ -18,11 +20,13 @@ const ASK_LIMIT: Duration = Duration::from_secs(5);
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
 impl Node {
-    /// Permanently leaves the cluster, then stops. The other members no longer count this server, and its data directory
-    /// cannot be reused. If this server is the only member, it stops without being removed.
+    /// Permanently leaves the cluster, then stops. The other members no longer count this server,
+    /// and its data directory cannot be reused. If this server is the only member, it stops without
+    /// being removed.
     ///
     /// # Errors
-    /// Fails if the cluster does not remove the server within 15 s. The server has then stopped, but may still be a member.
+    /// Fails if the cluster does not remove the server within 15 s. The server has then stopped,
+    /// but may still be a member.
     pub async fn leave(self) -> Result<(), NodeError> {
         self.admin.ranks.note_stopping();
         // Release the locks of this server's client while the server can still reach the leader.
@@ -50,7 +54,8 @@ impl Node {
                     self.store.put_value(REMOVED, vec![1].into()).await?;
                     return Ok(());
                 }
-                // Retry: this server is transferring leadership, there is currently no leader, or the request timed out.
+                // Retry: this server is transferring leadership, there is currently no leader, or
+                // the request timed out.
                 _ => tokio::time::sleep(ASK_AGAIN).await,
             }
         }

@@ -1,4 +1,5 @@
-//! The server's main task: finds or bootstraps its cluster, runs Raft, and serves until the server stops or fails.
+//! The server's main task: finds or bootstraps its cluster, runs Raft, and serves until the server
+//! stops or fails.
 
 use std::sync::Arc;
 
@@ -57,8 +58,8 @@ impl NodeTask {
             ended = self.live() => ended,
         };
         self.admin.edge.stop();
-        // A disk failure also stops Raft, whose error may arrive first. Report the disk failure as the cause.
-        // The same goes for corrupt data that Raft needed.
+        // A disk failure also stops Raft, whose error may arrive first. Report the disk failure as
+        // the cause. The same goes for corrupt data that Raft needed.
         let damage = self.store.damage().filter(|_| matches!(ended, Err(NodeError::Raft(_))));
         let Some(cause) = disk_failed.borrow().clone().or(damage) else { return ended };
         tracing::error!(%cause, "disk failure: this server has stopped serving");
@@ -222,14 +223,16 @@ impl NodeTask {
         let was_member = || join::was_member(store);
         let mut stale = links.guard.stale();
         tokio::select! {
-            // The first two branches store why this server must not restart. They take priority, so that the reason is stored
-            // even if Raft stops at the same time.
+            // The first two branches store why this server must not restart. They take priority, so
+            // that the reason is stored even if Raft stops at the same time.
             biased;
             why = first_some(&mut stale) => {
                 tracing::error!("this server has stopped serving: {why}");
-                // A peer has found that this data directory was rolled back or cloned. Stop voting and acknowledging first. Then
-                // store the reason, which blocks restarts. Peers recognize a stale directory by its outdated boot counter, and
-                // each restart increments that counter, so enough restarts would make the directory look current.
+                // A peer has found that this data directory was rolled back or cloned. Stop voting
+                // and acknowledging first. Then store the reason, which blocks restarts. Peers
+                // recognize a stale directory by its outdated boot counter, and each restart
+                // increments that counter, so enough restarts would make the directory
+                // look current.
                 raft.shutdown().await;
                 store.put_value(STALE, why.clone().into()).await?;
                 Err(NodeError::StaleStorage(why))
@@ -247,7 +250,8 @@ impl NodeTask {
         }
     }
 
-    /// Runs the proposer in its own task, so that a commit does not poll the rest of the server's work.
+    /// Runs the proposer in its own task, so that a commit does not poll the rest of the
+    /// server's work.
     async fn propose(&self, local: Arc<LocalLeader>) {
         let (clock, config) = (self.environment.clock.clone(), self.config.clone());
         let run =
@@ -279,7 +283,8 @@ fn diverged_from(divergence: &Divergence, raft: &RaftHandle) -> NodeError {
     NodeError::Diverged { index, leader: known.unwrap_or_else(|| leader.to_string()), ours, theirs }
 }
 
-/// Logs a warning if this server has less memory than its lock table may need, once the cluster's limits are known.
+/// Logs a warning if this server has less memory than its lock table may need, once the cluster's
+/// limits are known.
 async fn report_little_memory(raft: &RaftHandle) {
     let mut applied = raft.machine().applied();
     let max = loop {
@@ -290,7 +295,8 @@ async fn report_little_memory(raft: &RaftHandle) {
             None => {}
         }
     };
-    // Installing a snapshot needs room for two tables, because the old one stays in memory until the new one is loaded.
+    // Installing a snapshot needs room for two tables, because the old one stays in memory until
+    // the new one is loaded.
     let needed = max.saturating_mul(2);
     if let Some(memory) = host::memory_bytes().filter(|memory| *memory < needed) {
         tracing::warn!(

@@ -1,6 +1,7 @@
 //! The metrics of a server, in the text format of Prometheus.
 //!
-//! No label contains a lock name or a client ID, so the number of series does not grow with the workload.
+//! No label contains a lock name or a client ID, so the number of series does not grow with
+//! the workload.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -33,11 +34,13 @@ pub struct Observed {
     pub history_failures: u64,
     /// The number of open session streams.
     pub streams: usize,
-    /// For each port: its name, the number of open connections, and the number of rejected connections.
+    /// For each port: its name, the number of open connections, and the number of rejected
+    /// connections.
     pub connections: [(&'static str, usize, u64); 3],
     /// When this server's certificate expires, in Unix time.
     pub certificate_end: Option<u64>,
-    /// For each kind of file that is reloaded at runtime: the name of its flag, and whether the version on disk is invalid.
+    /// For each kind of file that is reloaded at runtime: the name of its flag, and whether the
+    /// version on disk is invalid.
     pub files: Vec<(&'static str, bool)>,
     /// Usage by principal under the current ACL file, if there is one.
     pub acl: Option<AclUsage>,
@@ -106,8 +109,8 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
         "Current Raft term, which increases with every election. Absent until known.",
         status.term as f64,
     );
-    // Omit the sample while the server is still looking for its cluster, so that no alert mistakes an empty id for a second
-    // cluster.
+    // Omit the sample while the server is still looking for its cluster, so that no alert mistakes
+    // an empty id for a second cluster.
     let cluster = (!status.cluster_id.is_empty()).then(|| (vec![("id", &*status.cluster_id)], 1.0));
     page.family(
         "gauge",
@@ -145,7 +148,8 @@ fn members(page: &mut MetricsPage, status: &StatusResponse) {
          counts as failed. Negative if the other voters are not a quorum.",
         tolerated,
     );
-    // The labels include the id, because a member and its replacement can have the same name until the old one is removed.
+    // The labels include the id, because a member and its replacement can have the same name until
+    // the old one is removed.
     let ids: Vec<String> = status.members.iter().map(|member| member.id.to_string()).collect();
     let of_members = |value: fn(&MemberStatus) -> Option<f64>| {
         let members = status.members.iter().zip(&ids);
@@ -525,8 +529,8 @@ impl MetricsPage {
         self.family("gauge", name, help, [(Vec::new(), value)]);
     }
 
-    /// A gauge that is omitted while its value is 0, which means unknown. Reporting the 0 would make the first real value look
-    /// like a jump.
+    /// A gauge that is omitted while its value is 0, which means unknown. Reporting the 0 would
+    /// make the first real value look like a jump.
     fn known(&mut self, name: &str, help: &str, value: f64) {
         self.family("gauge", name, help, (value > 0.0).then(|| (Vec::new(), value)));
     }

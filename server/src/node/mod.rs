@@ -1,11 +1,13 @@
 //! A server's lifecycle, from opening its data directory to graceful shutdown.
 //!
-//! [`Node::start`] opens the store and binds the ports before it returns, so it reports those errors directly. A background
-//! task then finds the cluster and its leader. Until there is a leader, requests fail with `UNAVAILABLE`.
+//! [`Node::start`] opens the store and binds the ports before it returns, so it reports those
+//! errors directly. A background task then finds the cluster and its leader. Until there is a
+//! leader, requests fail with `UNAVAILABLE`.
 //!
-//! A graceful shutdown closes the in-process client, which releases its locks, and transfers leadership. It then asks other
-//! clients to switch servers and briefly waits for them, closes the ports, stops Raft, and checkpoints and closes the store.
-//! A server never exits the process: [`Node::failed`] reports fatal errors.
+//! A graceful shutdown closes the in-process client, which releases its locks, and transfers
+//! leadership. It then asks other clients to switch servers and briefly waits for them, closes the
+//! ports, stops Raft, and checkpoints and closes the store. A server never exits the process:
+//! [`Node::failed`] reports fatal errors.
 
 pub(crate) mod builder;
 pub(crate) mod coordinator;
@@ -76,8 +78,8 @@ use ports::{advertised, listen, serve_peers, serve_public};
 /// How long clients get to move their streams to other servers when the server stops.
 const DRAIN_LIMIT: Duration = Duration::from_secs(3);
 
-/// A server's external dependencies. Pass `Environment::default()`, which uses the operating system. Only simulations
-/// change it.
+/// A server's external dependencies. Pass `Environment::default()`, which uses the operating
+/// system. Only simulations change it.
 #[derive(Clone, Debug)]
 pub struct Environment {
     /// The network.
@@ -182,17 +184,19 @@ pub enum NodeError {
          start it with --seeds set to a current member"
     )]
     Removed,
-    /// The operating system could not provide a thread or another resource that an embedded server needs.
+    /// The operating system could not provide a thread or another resource that an embedded
+    /// server needs.
     #[error("failed to allocate an operating system resource: {0}")]
     System(#[source] Arc<std::io::Error>),
-    /// A server task panicked, which is a bug. Reported only if panics unwind; otherwise the process aborts.
+    /// A server task panicked, which is a bug. Reported only if panics unwind; otherwise the
+    /// process aborts.
     #[error("a server task panicked: {0}")]
     Panicked(String),
 }
 
 impl NodeError {
-    /// Whether the server may still write in order to close its store cleanly. True if the disk and its data are intact, and the
-    /// server merely no longer belongs to its cluster.
+    /// Whether the server may still write in order to close its store cleanly. True if the disk and
+    /// its data are intact, and the server merely no longer belongs to its cluster.
     fn leaves_the_disk_sound(&self) -> bool {
         matches!(self, NodeError::Removed | NodeError::StaleStorage(_))
     }
@@ -200,9 +204,10 @@ impl NodeError {
 
 /// A running server.
 ///
-/// Use [`Node::builder`] to embed one in your application. It runs on its own threads and never exits the process: after a
-/// fatal error, [`Node::failed`] returns the cause, and all guards of its [client](Node::client) are lost. Stop it with
-/// [`Node::shutdown`]. Dropping a `Node` is equivalent to a crash: its locks are freed when their leases expire.
+/// Use [`Node::builder`] to embed one in your application. It runs on its own threads and never
+/// exits the process: after a fatal error, [`Node::failed`] returns the cause, and all guards of
+/// its [client](Node::client) are lost. Stop it with [`Node::shutdown`]. Dropping a `Node` is
+/// equivalent to a crash: its locks are freed when their leases expire.
 pub struct Node {
     admin: AdminService,
     store: Store,
@@ -210,7 +215,8 @@ pub struct Node {
     stop: CancellationToken,
     ports: CancellationToken,
     tasks: JoinSet<()>,
-    /// The address of the HTTP port, and the task that serves it until the server is dropped, even after a failure.
+    /// The address of the HTTP port, and the task that serves it until the server is dropped, even
+    /// after a failure.
     http: Option<(String, AbortOnDropHandle<()>)>,
     in_process: Arc<InProcessClient>,
     _connection_threads: ConnectionThreads,
@@ -241,8 +247,8 @@ impl Node {
         extra: ExtraConfig,
         environment: Environment,
     ) -> BoxFuture<'static, Result<Node, NodeError>> {
-        // The future is boxed so that the Raft code is compiled once, in this crate. With an `async fn`, each crate that starts a
-        // server would compile it again.
+        // The future is boxed so that the Raft code is compiled once, in this crate. With an
+        // `async fn`, each crate that starts a server would compile it again.
         Box::pin(Self::open(config, extra, environment))
     }
 
@@ -369,7 +375,8 @@ impl Node {
             if let Err(error) = lived {
                 let (edge, in_process) = at_the_end;
                 edge.stop();
-                // Publish the reason first, so that a caller that finds the client closed can read it.
+                // Publish the reason first, so that a caller that finds the client closed can
+                // read it.
                 fail.send_replace(Some(error));
                 in_process.close().await;
             }
@@ -388,27 +395,29 @@ impl Node {
         }
     }
 
-    /// Returns an SDK client connected to this server in-process. The server forwards the client's requests to the leader
-    /// over the peer port. The owner of the client's locks is the server's name. Every call returns the same client, so
-    /// closing it affects all of its users. [`Node::shutdown`] also closes it.
+    /// Returns an SDK client connected to this server in-process. The server forwards the client's
+    /// requests to the leader over the peer port. The owner of the client's locks is the server's
+    /// name. Every call returns the same client, so closing it affects all of its users.
+    /// [`Node::shutdown`] also closes it.
     ///
-    /// As with any client, a guard is lost if its lease cannot be renewed in time. It is also lost immediately if the server
-    /// fails.
+    /// As with any client, a guard is lost if its lease cannot be renewed in time. It is also lost
+    /// immediately if the server fails.
     ///
     /// # Panics
-    /// Panics if the server was started with [`Node::start`] and the operating system cannot start a thread. A server from
-    /// [`Node::builder`] creates its client at startup.
+    /// Panics if the server was started with [`Node::start`] and the operating system cannot start
+    /// a thread. A server from [`Node::builder`] creates its client at startup.
     pub fn client(&self) -> Client {
         self.in_process.client().expect("failed to start the client's thread")
     }
 
-    /// Returns the cluster's members as seen by this server, ordered by ID. Empty until the server belongs to a cluster.
+    /// Returns the cluster's members as seen by this server, ordered by ID. Empty until the server
+    /// belongs to a cluster.
     pub fn members(&self) -> Vec<MemberView> {
         self.admin.roster.views().borrow().clone()
     }
 
-    /// Returns a stream of membership changes, starting with one `Joined` for each current member. The stream closes when
-    /// the server stops.
+    /// Returns a stream of membership changes, starting with one `Joined` for each current member.
+    /// The stream closes when the server stops.
     pub fn member_events(&self) -> MemberEvents {
         MemberEvents::new(self.admin.roster.views())
     }
@@ -433,7 +442,8 @@ impl Node {
         self.admin.status_now()
     }
 
-    /// Waits until this server can serve requests, which requires a known and reachable leader. Cancel safe.
+    /// Waits until this server can serve requests, which requires a known and reachable leader.
+    /// Cancel safe.
     pub async fn ready(&self) {
         self.until_ready().await;
     }
@@ -455,12 +465,13 @@ impl Node {
         first_some(&mut self.failed.clone()).await
     }
 
-    /// Shuts down gracefully. Closes the [client](Node::client), which marks its guards as lost and then immediately
-    /// releases its locks. Then transfers leadership and lets other clients switch servers. After a disk or Raft failure,
-    /// nothing more is written.
+    /// Shuts down gracefully. Closes the [client](Node::client), which marks its guards as lost and
+    /// then immediately releases its locks. Then transfers leadership and lets other clients switch
+    /// servers. After a disk or Raft failure, nothing more is written.
     ///
-    /// If the disk is responsive, this takes at most 5 s for [`Client::close`], plus three times the maximum election
-    /// timeout, 3 s for other clients to disconnect, and 1 s for the remaining steps.
+    /// If the disk is responsive, this takes at most 5 s for [`Client::close`], plus three times
+    /// the maximum election timeout, 3 s for other clients to disconnect, and 1 s for the
+    /// remaining steps.
     ///
     /// # Cancel safety
     /// Dropping the future stops the server as if it had crashed.
@@ -468,8 +479,8 @@ impl Node {
         self.stop_serving().await;
     }
 
-    /// Like [`Node::shutdown`], but keeps the HTTP port open until the `Node` is dropped, so that a failed server can still
-    /// report why it is not ready.
+    /// Like [`Node::shutdown`], but keeps the HTTP port open until the `Node` is dropped, so that a
+    /// failed server can still report why it is not ready.
     pub async fn stop_serving(&mut self) {
         let disk_is_sound =
             self.failed.borrow().as_ref().is_none_or(NodeError::leaves_the_disk_sound);
@@ -498,10 +509,12 @@ impl Node {
         tracing::info!("server stopped");
     }
 
-    /// Simulates a crash: stops without writing anything or notifying clients and other servers. For tests.
+    /// Simulates a crash: stops without writing anything or notifying clients and other servers.
+    /// For tests.
     pub async fn abandon(mut self) {
         self.store.abandon();
-        // A real crash would close all connections. To simulate that, stop the tasks that serve them.
+        // A real crash would close all connections. To simulate that, stop the tasks that
+        // serve them.
         self.admin.edge.stop();
         self.stop.cancel();
         self.ports.cancel();

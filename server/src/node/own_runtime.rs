@@ -1,7 +1,7 @@
 //! Runs an embedded server on its own tokio runtime.
 //!
-//! A server must respond to its peers within an election timeout. On the application's runtime, one blocking call could cost the
-//! cluster its leader, and the application its locks.
+//! A server must respond to its peers within an election timeout. On the application's runtime, one
+//! blocking call could cost the cluster its leader, and the application its locks.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use crate::config::Config;
 use crate::system::threads::DedicatedRuntime;
 
 impl Node {
-    /// Like [`Node::start`], but runs the server on a dedicated runtime and creates its client. For embedded servers.
+    /// Like [`Node::start`], but runs the server on a dedicated runtime and creates its client. For
+    /// embedded servers.
     ///
     /// # Errors
     /// Same as [`Node::start`], plus [`NodeError::System`].

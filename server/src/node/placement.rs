@@ -1,18 +1,23 @@
-//! Leader placement: keeps leadership on a server of the best available [`LeaderRank`]. From best to worst, the ranks are normal,
-//! last resort (`--last-resort-leader`), corrupt, low on disk space, and stalled.
+//! Leader placement: keeps leadership on a server of the best available [`LeaderRank`]. From best
+//! to worst, the ranks are normal, last resort (`--last-resort-leader`), corrupt, low on disk
+//! space, and stalled.
 //!
-//! A server of a worse rank delays standing for election, so that a better one can win first. If it becomes the leader anyway, it
-//! transfers leadership. It always votes, and stands eventually, because it may be the only live server with the newest log.
+//! A server of a worse rank delays standing for election, so that a better one can win first. If it
+//! becomes the leader anyway, it transfers leadership. It always votes, and stands eventually,
+//! because it may be the only live server with the newest log.
 //!
-//! A leader that is low on disk space grants no locks, so it transfers leadership immediately. A last-resort leader (such as a
-//! distant tiebreaker) is merely slow, whereas a failed transfer is an outage. Such a leader therefore waits for a consistently
-//! healthy successor, and backs off if leadership keeps coming back.
+//! A leader that is low on disk space grants no locks, so it transfers leadership immediately. A
+//! last-resort leader (such as a distant tiebreaker) is merely slow, whereas a failed transfer is
+//! an outage. Such a leader therefore waits for a consistently healthy successor, and backs off if
+//! leadership keeps coming back.
 //!
-//! The same applies to a leader with corrupt data, and to an *unreachable* leader, to which the followers cannot connect, for
-//! example because of a firewall. Raft would never replace that leader, whose outbound connections still work.
+//! The same applies to a leader with corrupt data, and to an *unreachable* leader, to which the
+//! followers cannot connect, for example because of a firewall. Raft would never replace that
+//! leader, whose outbound connections still work.
 //!
-//! A leader whose disk hangs keeps leading, and commits through its followers. It could not store its successor's vote, so it would
-//! never learn where to forward requests. `raft/leadership/quorum.rs` replaces such a leader if its commits stop.
+//! A leader whose disk hangs keeps leading, and commits through its followers. It could not store
+//! its successor's vote, so it would never learn where to forward requests.
+//! `raft/leadership/quorum.rs` replaces such a leader if its commits stop.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,45 +32,50 @@ use crate::raft::handle::transfer::TransferTarget;
 use crate::raft::leadership::rank::{LeaderRank, RankReport};
 use crate::raft::{RaftHandle, ServingTerm};
 
-/// How often a server considers a leadership transfer. Each such pass is a round, see [`Placement::round`].
+/// How often a server considers a leadership transfer. Each such pass is a round, see
+/// [`Placement::round`].
 const ROUND: Duration = Duration::from_secs(1);
 
-/// How often per round a server of a worse rank checks whether to stand for election. It checks often, because any delay can prolong
-/// a failover.
+/// How often per round a server of a worse rank checks whether to stand for election. It checks
+/// often, because any delay can prolong a failover.
 const ELECTION_CHECKS: u32 = 10;
 
-/// A last-resort or corrupt server stands for election after this many maximum election timeouts without a leader. The other servers stand
-/// within two timeouts, and their vote requests may need time to reach a distant server.
+/// A last-resort or corrupt server stands for election after this many maximum election timeouts
+/// without a leader. The other servers stand within two timeouts, and their vote requests may need
+/// time to reach a distant server.
 const LAST_RESORT_ELECTIONS: u32 = 3;
 
-/// The corresponding delay for a server that is stalled or low on disk space. It must stand eventually, because the cluster has to serve
-/// renewals and releases even if all its disks are nearly full.
+/// The corresponding delay for a server that is stalled or low on disk space. It must stand
+/// eventually, because the cluster has to serve renewals and releases even if all its disks are
+/// nearly full.
 const LOW_DISK_ELECTIONS: u32 = 4;
 
-/// The timeout of each step of a transfer caused by low disk space, such as waiting for pending entries to commit. It is short,
-/// because the server does not measure its free space during a transfer.
+/// The timeout of each step of a transfer caused by low disk space, such as waiting for pending
+/// entries to commit. It is short, because the server does not measure its free space during
+/// a transfer.
 const LOW_DISK_STEP_LIMIT: Duration = Duration::from_secs(1);
 
-/// The pause after a successful transfer for low disk space. It is long, because if this server is elected again that soon, the
-/// others probably cannot lead.
+/// The pause after a successful transfer for low disk space. It is long, because if this server is
+/// elected again that soon, the others probably cannot lead.
 const LOW_DISK_AGAIN: Duration = Duration::from_secs(30);
 
-/// The pause after a failed transfer for low disk space, for example because no follower had caught up. No new locks are granted
-/// until a transfer succeeds, but each attempt also delays renewals.
+/// The pause after a failed transfer for low disk space, for example because no follower had caught
+/// up. No new locks are granted until a transfer succeeds, but each attempt also delays renewals.
 const LOW_DISK_RETRY: Duration = Duration::from_secs(3);
 
-/// The successor of a last-resort or unreachable leader must be healthy for this many consecutive rounds, which excludes a server
-/// in a crash loop.
+/// The successor of a last-resort or unreachable leader must be healthy for this many consecutive
+/// rounds, which excludes a server in a crash loop.
 const HEALTHY_ROUNDS: u32 = 3;
 
 /// The pause before the next transfer to the same server. It doubles with each transfer.
 const BACKOFF_MIN: Duration = Duration::from_secs(5);
 
-/// The longest pause after a successful transfer. If this server is elected again, it should give up leadership within 30 s,
-/// which must cover this pause, one round and the transfer itself.
+/// The longest pause after a successful transfer. If this server is elected again, it should give
+/// up leadership within 30 s, which must cover this pause, one round and the transfer itself.
 const BACKOFF_MAX: Duration = Duration::from_secs(20);
 
-/// The longest pause for a server that looks healthy but fails to take over, since each attempt interrupts the service.
+/// The longest pause for a server that looks healthy but fails to take over, since each attempt
+/// interrupts the service.
 const BACKOFF_FAILED_MAX: Duration = Duration::from_secs(300);
 
 /// A server's backoff is reset this long after its last pause has ended.
@@ -105,12 +115,13 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Runs one round: allows or delays elections according to this server's rank, and transfers leadership if that is due. Takes
-    /// a second, plus the time of a transfer.
+    /// Runs one round: allows or delays elections according to this server's rank, and transfers
+    /// leadership if that is due. Takes a second, plus the time of a transfer.
     pub async fn round(&mut self) {
         let ranks = self.raft.ranks();
-        // Pings use established connections, which a firewall may spare. To succeed an unreachable leader, this server also needs
-        // replication connections to a quorum that excludes that leader.
+        // Pings use established connections, which a firewall may spare. To succeed an unreachable
+        // leader, this server also needs replication connections to a quorum that excludes
+        // that leader.
         let counts = |member: &MemberView| {
             !ranks.cannot_forward()
                 || (!member.leader && self.raft.prepare_replication(&member.peer_address))
@@ -183,7 +194,8 @@ impl<'a> Placement<'a> {
             Instant::now() + if has_failed { LOW_DISK_RETRY } else { LOW_DISK_AGAIN };
     }
 
-    /// Whether at least one voter reports `cannot_forward`, and too few others are connected to form a quorum with this server.
+    /// Whether at least one voter reports `cannot_forward`, and too few others are connected to
+    /// form a quorum with this server.
     fn is_unreachable(&self) -> bool {
         let voters = self.raft.membership().voters;
         let reports = || voters.iter().filter_map(|id| self.raft.ranks().peer(*id));
@@ -192,7 +204,8 @@ impl<'a> Placement<'a> {
     }
 
     async fn leave_unreachable(&mut self, previous: Option<(ServingTerm, u64)>) {
-        // Only a voter that cannot forward has checked that it reaches a quorum without this server.
+        // Only a voter that cannot forward has checked that it reaches a quorum without
+        // this server.
         let is_eligible =
             |report: RankReport| report.cannot_forward && report.rank < LeaderRank::LowDisk;
         let Some(target) = self.successor(previous, is_eligible) else { return };
@@ -204,7 +217,8 @@ impl<'a> Placement<'a> {
         self.successors.back_off(target, true);
     }
 
-    /// Records which eligible voters are healthy in this round, and returns one that has been healthy for long enough.
+    /// Records which eligible voters are healthy in this round, and returns one that has been
+    /// healthy for long enough.
     fn successor(
         &mut self,
         previous: Option<(ServingTerm, u64)>,
@@ -256,8 +270,9 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// The eligible voters that could lead and have the log up to `last_log`. That index is from the previous round,
-    /// because a distant follower never has the newest entry while writes keep arriving.
+    /// The eligible voters that could lead and have the log up to `last_log`. That index is from
+    /// the previous round, because a distant follower never has the newest entry while writes
+    /// keep arriving.
     fn healthy(&self, last_log: u64, is_eligible: impl Fn(RankReport) -> bool) -> Vec<u64> {
         let could_lead = |id| {
             self.raft
@@ -273,7 +288,8 @@ impl<'a> Placement<'a> {
     }
 }
 
-/// Whether a majority of the voters, counting this server, responds to its pings. `counts` can exclude other voters.
+/// Whether a majority of the voters, counting this server, responds to its pings. `counts` can
+/// exclude other voters.
 fn reaches_quorum(me: u64, members: &[MemberView], counts: impl Fn(&MemberView) -> bool) -> bool {
     let voters = || members.iter().filter(|member| member.voter);
     let responds = |member: &&MemberView| {
@@ -283,7 +299,8 @@ fn reaches_quorum(me: u64, members: &[MemberView], counts: impl Fn(&MemberView) 
     2 * voters().filter(responds).count() > voters().count()
 }
 
-/// Chooses the successor of a last-resort or unreachable leader. Its maps stay small, because their entries expire within minutes.
+/// Chooses the successor of a last-resort or unreachable leader. Its maps stay small, because their
+/// entries expire within minutes.
 #[derive(Default)]
 struct Successors {
     /// In how many consecutive rounds each server was healthy.
@@ -293,7 +310,8 @@ struct Successors {
 }
 
 impl Successors {
-    /// Records which servers are healthy in this round. Returns the successor, preferring one that was tried least.
+    /// Records which servers are healthy in this round. Returns the successor, preferring one that
+    /// was tried least.
     fn choose(&mut self, healthy: &[u64]) -> Option<u64> {
         let now = Instant::now();
         let streak =
@@ -320,7 +338,8 @@ impl Successors {
 mod tests {
     use super::*;
 
-    /// Runs rounds until one of `healthy` is chosen. Returns that server, and the seconds that have passed.
+    /// Runs rounds until one of `healthy` is chosen. Returns that server, and the seconds that
+    /// have passed.
     async fn next(successors: &mut Successors, healthy: &[u64]) -> (u64, u64) {
         let began = Instant::now();
         loop {

@@ -34,9 +34,9 @@ use crate::auth::Acl;
 use crate::net::{Listen, Net, STREAMS_PER_CONNECTION_MAX};
 use crate::peers::links::PEER_MESSAGE_BYTES_MAX;
 
-/// The maximum number of calls that a client may cancel before the server has accepted them. Any more count as a rapid reset
-/// attack, and close the connection. The default of 20 is too low: when a busy server falls behind, all callers on a shared
-/// connection time out together.
+/// The maximum number of calls that a client may cancel before the server has accepted them. Any
+/// more count as a rapid reset attack, and close the connection. The default of 20 is too low: when
+/// a busy server falls behind, all callers on a shared connection time out together.
 const EARLY_CANCELLATIONS_MAX: usize = 256;
 
 /// Listens on `address`, which is the value of `field` in the configuration.
@@ -51,7 +51,8 @@ pub async fn listen(
     listening.map_err(failed)
 }
 
-/// The address to advertise: `given`, or else the listen address with a wildcard host replaced by the server's name.
+/// The address to advertise: `given`, or else the listen address with a wildcard host replaced by
+/// the server's name.
 pub fn advertised(given: Option<&str>, listening: &str, node_name: &str) -> String {
     if let Some(given) = given {
         return given.to_owned();
@@ -63,11 +64,12 @@ pub fn advertised(given: Option<&str>, listening: &str, node_name: &str) -> Stri
     }
 }
 
-/// How much of a client's stream an overloaded server buffers: four of the largest requests. That allows 40,000 acquires per
-/// second at a round trip of 100 ms.
+/// How much of a client's stream an overloaded server buffers: four of the largest requests. That
+/// allows 40,000 acquires per second at a round trip of 100 ms.
 const STREAM_WINDOW_BYTES: u32 = 4 * SESSION_REQUEST_BYTES_MAX as u32;
 
-/// Serves clients until `stop`. Without an ACL, everything is allowed. The health service reports whether this server is ready.
+/// Serves clients until `stop`. Without an ACL, everything is allowed. The health service reports
+/// whether this server is ready.
 pub async fn serve_public(
     admin: AdminService,
     acl: Option<Arc<Acl>>,
@@ -78,7 +80,8 @@ pub async fn serve_public(
     stop: CancellationToken,
 ) {
     let reporter = HealthReporter::new();
-    // Register the services before the first call, because a watch of an unknown service gets no updates.
+    // Register the services before the first call, because a watch of an unknown service gets
+    // no updates.
     let services = ["", "raftlock.v1.RaftLock", "raftlock.v1.Admin"];
     for name in services {
         reporter.set_service_status(name, ServingStatus::NotServing).await;
@@ -144,11 +147,12 @@ pub async fn serve_public(
     }
 }
 
-/// The maximum number of streams on one peer connection: all of a follower's session streams, plus as many that are still
-/// closing.
+/// The maximum number of streams on one peer connection: all of a follower's session streams, plus
+/// as many that are still closing.
 const STREAMS_PER_PEER_MAX: u32 = 2 * STREAMS_MAX as u32;
 
-/// Serves the other servers until `stop`, including the client calls and session streams that they forward.
+/// Serves the other servers until `stop`, including the client calls and session streams that
+/// they forward.
 pub async fn serve_peers(
     peers: PeerService,
     admin: AdminService,

@@ -1,5 +1,5 @@
-//! Keeps client requests routed to the current leader. Tells the [`Edge`], where requests enter this server, whether to handle
-//! them locally, forward them, or report that there is no leader.
+//! Keeps client requests routed to the current leader. Tells the [`Edge`], where requests enter
+//! this server, whether to handle them locally, forward them, or report that there is no leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::raft::{Leadership, RaftHandle};
 /// How long to wait before the leader is dialed again.
 const REDIAL: Duration = Duration::from_millis(50);
 
-/// Sets the edge's route to the current leader, until Raft stops. A leader that is silent for `silence_max` counts as unreachable.
+/// Sets the edge's route to the current leader, until Raft stops. A leader that is silent for
+/// `silence_max` counts as unreachable.
 pub async fn run(
     edge: &Edge,
     local: &Arc<LocalLeader>,
@@ -41,7 +42,8 @@ async fn follow(
         let route_ended = async {
             match &now {
                 Leadership { serving: Some(_), .. } => {
-                    // Wait until the proposer accepts commands, or the first calls would be rejected with NOT_LEADER.
+                    // Wait until the proposer accepts commands, or the first calls would be
+                    // rejected with NOT_LEADER.
                     local.proposer.opened().await;
                     edge.set_route(Route::Here(local.clone()));
                     std::future::pending().await
@@ -74,8 +76,8 @@ async fn follow(
             moved = leadership.wait_for(has_moved) => if moved.is_err() { return },
             () = route_ended => {}
         }
-        // Clear the old route now, because connecting to the next leader can take seconds. With the old route in place, this
-        // server would report ready although its requests are rejected.
+        // Clear the old route now, because connecting to the next leader can take seconds. With the
+        // old route in place, this server would report ready although its requests are rejected.
         if destination(&leadership.borrow()) != destination(&now) {
             raft.ranks().note_cannot_forward(false);
             edge.set_route(Route::Nowhere(NoRouteReason::NoLeader));
@@ -88,9 +90,10 @@ fn destination(leadership: &Leadership) -> (Option<u64>, bool) {
     (leadership.leader.as_ref().map(|(id, _)| *id), leadership.serving.is_some())
 }
 
-/// Waits until `leader` has neither sent a heartbeat nor responded to this server's pings for `silence_max`. Pings alone are too
-/// infrequent to judge by. Missing heartbeats alone may only mean that the leader cannot dial this server, in which case
-/// forwarding to the leader still works.
+/// Waits until `leader` has neither sent a heartbeat nor responded to this server's pings for
+/// `silence_max`. Pings alone are too infrequent to judge by. Missing heartbeats alone may only
+/// mean that the leader cannot dial this server, in which case forwarding to the leader
+/// still works.
 async fn silent(leader: u64, raft: &RaftHandle, roster: &Roster, silence_max: Duration) {
     let mut ping_rounds = roster.views();
     // The sender lives as long as `roster`.

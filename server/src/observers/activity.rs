@@ -1,7 +1,8 @@
 //! Counts grants, rejections, waits, ended sessions and elections, for metrics.
 //!
-//! Every server applies every batch of commands, but only the leader that proposed a batch counts it, so the sum over all servers
-//! is the cluster's total. That total may miss the last few batches of a leader that died or lost its quorum.
+//! Every server applies every batch of commands, but only the leader that proposed a batch counts
+//! it, so the sum over all servers is the cluster's total. That total may miss the last few batches
+//! of a leader that died or lost its quorum.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -50,19 +51,22 @@ impl Shortage {
     }
 }
 
-/// What the lock table did in the batches that this server proposed, and the elections that this server started.
+/// What the lock table did in the batches that this server proposed, and the elections that this
+/// server started.
 #[derive(Debug)]
 pub struct LockActivity {
     pub grants: AtomicU64,
     /// The number of rejected requests for new locks and sessions, indexed by [`Shortage`].
     rejected: [AtomicU64; Shortage::ALL.len()],
     full: LogThrottle,
-    /// The wait times of requests that were queued and then granted, as measured by the lock table's clock.
+    /// The wait times of requests that were queued and then granted, as measured by the lock
+    /// table's clock.
     pub granted_waits: Histogram,
     pub timed_out: AtomicU64,
     pub sessions_expired: AtomicU64,
     pub sessions_closed: AtomicU64,
-    /// Excludes elections caused by a leadership transfer, because those do not indicate a lost leader.
+    /// Excludes elections caused by a leadership transfer, because those do not indicate a
+    /// lost leader.
     pub elections: AtomicU64,
     /// The term of the last election that was counted.
     election_term: AtomicU64,
@@ -86,7 +90,8 @@ impl Default for LockActivity {
 }
 
 impl LockActivity {
-    /// Counts an election for `term`. May be called for every vote request, because each term is counted only once.
+    /// Counts an election for `term`. May be called for every vote request, because each term is
+    /// counted only once.
     pub fn add_election(&self, term: u64) {
         if self.election_term.fetch_max(term, Ordering::Relaxed) < term {
             self.elections.fetch_add(1, Ordering::Relaxed);
@@ -115,8 +120,8 @@ impl LockActivity {
         })
     }
 
-    /// Counts the outputs of a batch. `grants` is how far the batch advanced the fencing token counter, as each grant takes one
-    /// token.
+    /// Counts the outputs of a batch. `grants` is how far the batch advanced the fencing token
+    /// counter, as each grant takes one token.
     pub fn add(&self, mut grants: u64, outputs: &[Output]) {
         for output in outputs {
             let count = match output {

@@ -1,9 +1,10 @@
-//! Determines how long ago a fencing token or a lease version was requested. The Redis gateway needs this proof of age to tell
-//! whether a hold is older than a delayed release.
+//! Determines how long ago a fencing token or a lease version was requested. The Redis gateway
+//! needs this proof of age to tell whether a hold is older than a delayed release.
 //!
-//! Cluster time is no use for that, because it stops during an election. Neither is the time of the apply: the leader can freeze
-//! before its followers learn of a commit. So each server notes when it *appended* each entry. No lease depends on these times,
-//! and they are neither replicated nor stored.
+//! Cluster time is no use for that, because it stops during an election. Neither is the time of the
+//! apply: the leader can freeze before its followers learn of a commit. So each server notes when
+//! it *appended* each entry. No lease depends on these times, and they are neither replicated
+//! nor stored.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -14,7 +15,8 @@ use tokio::time::Instant;
 
 use crate::system::mutex::lock;
 
-/// The capacity of each list. With [`RESOLUTION`], it covers at least 20 s, four times the timeout of a Redis command.
+/// The capacity of each list. With [`RESOLUTION`], it covers at least 20 s, four times the timeout
+/// of a Redis command.
 const RECORDS_MAX: usize = 4_096;
 
 /// Entries that were appended within this time share a record. An age can be this much too low.
@@ -23,17 +25,21 @@ const RESOLUTION: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 pub struct Ages(Mutex<AgeRecords>);
 
-/// Both lists are in log order. Dropping a record is safe, because the next record has a later time.
+/// Both lists are in log order. Dropping a record is safe, because the next record has a
+/// later time.
 #[derive(Debug, Default)]
 struct AgeRecords {
-    /// The log up to this index had been appended by this time. Covers only entries that have not been applied.
+    /// The log up to this index had been appended by this time. Covers only entries that have not
+    /// been applied.
     appended: VecDeque<(u64, Instant)>,
-    /// The entries that issued this fencing token and this lease version, and all lower ones, had been appended by this time.
+    /// The entries that issued this fencing token and this lease version, and all lower ones, had
+    /// been appended by this time.
     issued: VecDeque<(Token, LeaseVersion, Instant)>,
 }
 
 impl Ages {
-    /// Notes that the entries from `first` to `last` are being appended. They replace any truncated entries with these indexes.
+    /// Notes that the entries from `first` to `last` are being appended. They replace any truncated
+    /// entries with these indexes.
     pub fn note_append(&self, first: u64, last: u64) {
         let appended = &mut lock(&self.0).appended;
         for (index, _) in appended.iter_mut().rev().take_while(|(index, _)| *index >= first) {

@@ -1,5 +1,5 @@
-//! Converts the cluster time of a grant to wall-clock time, for the lock history. Cluster time falls further behind the wall clock
-//! with each outage, stall and idle period.
+//! Converts the cluster time of a grant to wall-clock time, for the lock history. Cluster time
+//! falls further behind the wall clock with each outage, stall and idle period.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,8 @@ const PRECISE_MS: u64 = 1;
 /// Above the jitter of a busy leader, so that the coarse list fills slowly.
 const COARSE_MS: u64 = 250;
 
-/// How far the wall clock was ahead of cluster time, for grants with a fencing token of `first_token` or higher.
+/// How far the wall clock was ahead of cluster time, for grants with a fencing token of
+/// `first_token` or higher.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockOffset {
     pub first_token: u64,
@@ -22,8 +23,8 @@ pub struct ClockOffset {
     pub is_estimated: bool,
 }
 
-/// The recent offsets, ordered by fencing token. Cluster time would be an ambiguous key: grants just before and after an outage can
-/// have the same cluster time, but need different offsets.
+/// The recent offsets, ordered by fencing token. Cluster time would be an ambiguous key: grants
+/// just before and after an outage can have the same cluster time, but need different offsets.
 #[derive(Debug, Default)]
 pub struct ClockOffsets {
     precise: VecDeque<ClockOffset>,
@@ -49,7 +50,8 @@ impl ClockOffsets {
         }
     }
 
-    /// Converts the cluster time `at` of a grant to Unix time. Also returns whether the result is only an estimate.
+    /// Converts the cluster time `at` of a grant to Unix time. Also returns whether the result is
+    /// only an estimate.
     pub fn granted_ms(&self, token: Token, at: u64) -> (i64, bool) {
         let covers = |offset: &ClockOffset| offset.first_token <= token.get();
         let offsets =

@@ -1,14 +1,16 @@
-//! Lock history: records each hold (the period from a grant to its end) as this server applies the log.
+//! Lock history: records each hold (the period from a grant to its end) as this server applies
+//! the log.
 //!
-//! The most recent lost or revoked holds are kept in memory. With `--history`, all holds are also written to a file. No locking
-//! decision depends on either.
+//! The most recent lost or revoked holds are kept in memory. With `--history`, all holds are also
+//! written to a file. No locking decision depends on either.
 //!
-//! Timestamps come from the leader's wall clock, which each batch (log entry) carries, so they do not depend on when this server
-//! applies the batch. The lock table measures holds in cluster time, the lease clock, which stops during an outage. A
-//! [`ClockOffset`] converts the start of a hold to wall-clock time.
+//! Timestamps come from the leader's wall clock, which each batch (log entry) carries, so they do
+//! not depend on when this server applies the batch. The lock table measures holds in cluster time,
+//! the lease clock, which stops during an outage. A [`ClockOffset`] converts the start of a hold to
+//! wall-clock time.
 //!
-//! A *gap* is a period for which holds may be missing or misdated. It results from a batch that is not recorded or has no
-//! timestamp, and begins at the last fully recorded batch.
+//! A *gap* is a period for which holds may be missing or misdated. It results from a batch that is
+//! not recorded or has no timestamp, and begins at the last fully recorded batch.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -29,13 +31,16 @@ const LOST_MAX: usize = 1_000;
 /// How many gaps are kept in memory.
 const GAPS_MAX: usize = 100;
 
-/// The maximum number of concurrent searches of the file, each of which occupies a CPU core. Further searches wait.
+/// The maximum number of concurrent searches of the file, each of which occupies a CPU core.
+/// Further searches wait.
 const READERS_MAX: usize = 1;
 
-/// The time limit for a search, including the wait for other searches. The CLI waits twice as long for a response.
+/// The time limit for a search, including the wait for other searches. The CLI waits twice as long
+/// for a response.
 const SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
-/// If a lagging server's last batch is older than this, the server reports the time since that batch as a gap.
+/// If a lagging server's last batch is older than this, the server reports the time since that
+/// batch as a gap.
 const LAG_MS: i64 = 2_000;
 
 /// What the history needs to know about an applied batch.
@@ -49,7 +54,8 @@ pub struct AppliedBatch {
     pub ended: Vec<EndedHold>,
     /// See [`revoked_marks`].
     pub revoked_marks: Vec<Token>,
-    /// Whether to record the batch's holds. False if they may have been recorded before a restart, or ended at an unknown time.
+    /// Whether to record the batch's holds. False if they may have been recorded before a restart,
+    /// or ended at an unknown time.
     pub is_recorded: bool,
 }
 
@@ -97,8 +103,9 @@ impl PastState {
     fn note_offset(&mut self, batch: &AppliedBatch, at_ms: i64) {
         let ahead_ms = at_ms.saturating_sub(batch.now.get().cast_signed());
         let (before, after) = batch.tokens;
-        // This server did not see the grants up to `before`, because they came in a snapshot. The current offset is only an
-        // estimate for them: there may have been an outage since they were made.
+        // This server did not see the grants up to `before`, because they came in a snapshot. The
+        // current offset is only an estimate for them: there may have been an outage since they
+        // were made.
         if before > self.last_token {
             self.offsets.push(ClockOffset {
                 first_token: self.last_token + 1,
@@ -175,12 +182,14 @@ impl Past {
         }
     }
 
-    /// Records a gap after a snapshot of unknown age replaced the table: the holds that ended since the last batch are unknown.
+    /// Records a gap after a snapshot of unknown age replaced the table: the holds that ended since
+    /// the last batch are unknown.
     pub fn skipped(&self) {
         self.add_gap(&mut lock(&self.state), self.clock.unix_ms());
     }
 
-    /// Records that the table was restored from a snapshot at startup. The next batch determines where the resulting gap ends.
+    /// Records that the table was restored from a snapshot at startup. The next batch determines
+    /// where the resulting gap ends.
     pub fn restored(&self) {
         lock(&self.state).is_after_snapshot = true;
     }
@@ -198,10 +207,12 @@ impl Past {
         state.committed = state.committed.max(index);
     }
 
-    /// The period that this server still has to catch up on, given the index of the last entry that it applied.
+    /// The period that this server still has to catch up on, given the index of the last entry that
+    /// it applied.
     pub fn lag(&self, applied: u64) -> Option<(i64, i64)> {
         let (now_ms, state) = (self.clock.unix_ms(), lock(&self.state));
-        // If nothing was recorded since startup, the lag begins at the last replayed batch, so that it includes the downtime.
+        // If nothing was recorded since startup, the lag begins at the last replayed batch, so that
+        // it includes the downtime.
         let seen_ms = state.seen_ms.unwrap_or(state.replayed_ms);
         (applied < state.committed && now_ms.saturating_sub(seen_ms) > LAG_MS)
             .then_some((seen_ms, now_ms))
@@ -232,7 +243,8 @@ impl Past {
         self.file.as_ref().map_or(0, HistoryFile::failures)
     }
 
-    /// Reads holds from the file if it is readable, and otherwise from memory. Cancel safe: dropping the future stops the search.
+    /// Reads holds from the file if it is readable, and otherwise from memory. Cancel safe:
+    /// dropping the future stops the search.
     pub async fn read(self: &Arc<Self>, filter: HoldFilter) -> (PastHolds, HistorySource) {
         if self.file.is_none() {
             return (self.lost(&filter), HistorySource::Memory);
@@ -249,7 +261,8 @@ impl Past {
         };
         match tokio::task::spawn_blocking(read).await {
             Ok(Some(Ok(mut found))) => {
-                // Older clients do not know `is_cut_short`, so report the incomplete search as a gap too.
+                // Older clients do not know `is_cut_short`, so report the incomplete search as a
+                // gap too.
                 if found.is_cut_short {
                     found.gaps = vec![(found.reaches_back_ms, self.clock.unix_ms())];
                 }
@@ -275,8 +288,8 @@ impl Past {
     }
 }
 
-/// The fencing tokens of the done marks that a batch revoked. A done mark blocks a lock after its holder has finished a job, and
-/// keeps that holder's fencing token.
+/// The fencing tokens of the done marks that a batch revoked. A done mark blocks a lock after its
+/// holder has finished a job, and keeps that holder's fencing token.
 pub fn revoked_marks(outputs: &[Output]) -> Vec<Token> {
     let mut last_revoked = None;
     let marks = outputs.iter().filter_map(|output| match output {
@@ -303,8 +316,8 @@ fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i
     };
     let done_mark = revocation.is_some() && batch.revoked_marks.contains(token);
     let end_estimated = batch.wall_ms == 0;
-    // A revoked done mark gets its own row, with the fencing token of the hold that set the mark. If both ended in the same
-    // millisecond, their rows would have the same key, so add 1 ms.
+    // A revoked done mark gets its own row, with the fencing token of the hold that set the mark.
+    // If both ended in the same millisecond, their rows would have the same key, so add 1 ms.
     let to_ms = at_ms.saturating_add((done_mark && *held_ms == 0).into());
     let (from_ms, start_estimated) = match done_mark {
         // The lock was not held while it was marked done, so this row has no duration.
@@ -380,7 +393,8 @@ mod tests {
         AppliedBatch { wall_ms, now, tokens, ended, revoked_marks: Vec::new(), is_recorded: true }
     }
 
-    /// The history of a server that started at Unix time 1,000,000 ms, and applies every batch much later, at 9,000,000 ms.
+    /// The history of a server that started at Unix time 1,000,000 ms, and applies every batch much
+    /// later, at 9,000,000 ms.
     fn late_server() -> Past {
         let clock = Arc::new(ManualClock(AtomicI64::new(1_000_000)));
         let past = Past::new(clock.clone(), None);

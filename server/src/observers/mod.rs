@@ -1,5 +1,6 @@
-//! What this server derives from the entries that it applies: metrics, history, watches and consistency checks. `raft/machine` feeds
-//! these observers. None of them affects the lock table, or knows about consensus.
+//! What this server derives from the entries that it applies: metrics, history, watches and
+//! consistency checks. `raft/machine` feeds these observers. None of them affects the lock table,
+//! or knows about consensus.
 
 mod activity;
 pub mod ages;

@@ -1,9 +1,10 @@
 //! State hash checks: detects when the lock tables of two servers have diverged.
 //!
-//! A table keeps a running hash of everything that it has done (`fingerprint.rs` in the `lock-table` crate). Each server records
-//! that hash at every [`MARK_EVERY`]th log entry; such a record is a *mark*. The leader sends its newest mark with heartbeats and
-//! appends, and a follower compares it with its own once it has applied the same entry. Once two tables differ, their hashes
-//! differ from then on, so a difference that is missed at one mark is found at the next.
+//! A table keeps a running hash of everything that it has done (`fingerprint.rs` in the
+//! `lock-table` crate). Each server records that hash at every [`MARK_EVERY`]th log entry; such a
+//! record is a *mark*. The leader sends its newest mark with heartbeats and appends, and a follower
+//! compares it with its own once it has applied the same entry. Once two tables differ, their
+//! hashes differ from then on, so a difference that is missed at one mark is found at the next.
 //!
 //! ```text
 //! after entry        256    512    768
@@ -12,8 +13,8 @@
 //! another follower   9f3a   e05d           stops: its table diverged after entry 256
 //! ```
 //!
-//! A difference is a broken invariant: flipped bits on a disk or in memory, or a bug. Two servers cannot tell which of
-//! them is wrong, and a lock service must not guess: the follower stops.
+//! A difference is a broken invariant: flipped bits on a disk or in memory, or a bug. Two servers
+//! cannot tell which of them is wrong, and a lock service must not guess: the follower stops.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -23,12 +24,12 @@ use tokio::sync::watch;
 
 use crate::system::mutex::lock;
 
-/// The number of log entries between two marks. Even the periodic entries that only advance the lease clock add up to this number
-/// in under a minute.
+/// The number of log entries between two marks. Even the periodic entries that only advance the
+/// lease clock add up to this number in under a minute.
 pub const MARK_EVERY: u64 = 256;
 
-/// How many of its own marks a server keeps, and how many from leaders. With 16, a follower can still compare when it is up to
-/// 4,096 entries behind or ahead of the leader's mark.
+/// How many of its own marks a server keeps, and how many from leaders. With 16, a follower can
+/// still compare when it is up to 4,096 entries behind or ahead of the leader's mark.
 const MARKS_KEPT: usize = 16;
 
 /// A difference between this server's lock table and the leader's.

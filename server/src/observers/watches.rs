@@ -1,8 +1,8 @@
 //! Tracks which locks have changed, for the watchers on this server.
 //!
-//! All watchers of the same name or prefix share one list of changed lock names, and each keeps its own position in that list.
-//! The list holds only names. A watcher reads the current states from the lock table, so intermediate states are never stored.
-//! Nothing here is replicated.
+//! All watchers of the same name or prefix share one list of changed lock names, and each keeps its
+//! own position in that list. The list holds only names. A watcher reads the current states from
+//! the lock table, so intermediate states are never stored. Nothing here is replicated.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,16 +18,18 @@ use crate::system::mutex::lock;
 /// The maximum number of watchers on one server. Each costs a gRPC stream.
 pub const WATCHERS_MAX: usize = 10_000;
 
-/// The maximum number of names in one list. A watcher that falls further behind must resynchronize: read all its locks again.
+/// The maximum number of names in one list. A watcher that falls further behind must resynchronize:
+/// read all its locks again.
 const NAMES_MAX: usize = 65_536;
 
-/// The maximum number of names across all lists: about 100 MB. Beyond this limit, a list with more than [`NAMES_FREE`] names
-/// evicts its oldest name for each new one.
+/// The maximum number of names across all lists: about 100 MB. Beyond this limit, a list with more
+/// than [`NAMES_FREE`] names evicts its oldest name for each new one.
 const ALL_NAMES_MAX: usize = 1 << 20;
 const NAMES_FREE: usize = 64;
 
-/// Watchers take turns reading the lock table, and a turn lasts this long per lock. Reading a lock takes only one or two
-/// microseconds, so all watchers together hold the table's mutex for at most a fifth of the time.
+/// Watchers take turns reading the lock table, and a turn lasts this long per lock. Reading a lock
+/// takes only one or two microseconds, so all watchers together hold the table's mutex for at most
+/// a fifth of the time.
 const READ_TIME: Duration = Duration::from_micros(10);
 
 /// The locks that a watch covers.
@@ -142,8 +144,8 @@ impl Watcher {
         let _ = self.last.wait_for(|last| *last > delivered).await;
     }
 
-    /// The next changed locks, each with its sequence number. Read the table after this call, so that the states include these
-    /// changes.
+    /// The next changed locks, each with its sequence number. Read the table after this call, so
+    /// that the states include these changes.
     pub fn next(&self, at_most: usize) -> Result<Vec<(u64, Name)>, ChangesMissed> {
         let changes = lock(&self.list.changes);
         if self.delivered < changes.forgotten {
@@ -164,7 +166,8 @@ impl Watches {
         lock(&self.index).watchers == 0
     }
 
-    /// Adds a watcher, which receives all later changes. Returns `None` if there are already [`WATCHERS_MAX`] watchers.
+    /// Adds a watcher, which receives all later changes. Returns `None` if there are already
+    /// [`WATCHERS_MAX`] watchers.
     pub fn add(&self, locks: &WatchedLocks) -> Option<Watcher> {
         let mut index = lock(&self.index);
         if index.watchers >= WATCHERS_MAX {
@@ -235,7 +238,8 @@ impl Watches {
         }
     }
 
-    /// Forces all watchers to resynchronize after the whole table was replaced. Returns whether there are any watchers.
+    /// Forces all watchers to resynchronize after the whole table was replaced. Returns whether
+    /// there are any watchers.
     pub fn replaced(&self) -> bool {
         let index = lock(&self.index);
         let by_prefix = index.by_prefix.values().flat_map(HashMap::values);
@@ -243,8 +247,9 @@ impl Watches {
         index.watchers > 0
     }
 
-    /// Reserves a time slot for reading this number of locks, and returns its start. The slot expires whether or not the watcher
-    /// uses it, so a client that stops reading cannot block other watchers.
+    /// Reserves a time slot for reading this number of locks, and returns its start. The slot
+    /// expires whether or not the watcher uses it, so a client that stops reading cannot block
+    /// other watchers.
     pub fn reserve(&self, locks: usize) -> Instant {
         let (now, mut next) = (Instant::now(), lock(&self.next_read));
         let turn = next.map_or(now, |next| next.max(now));

@@ -1,5 +1,6 @@
-//! A test hook that observes applied log entries. It is not used in production, and is unrelated to Raft witness members. It sees
-//! every entry, even those that compaction removes from the log before a test could read them.
+//! A test hook that observes applied log entries. It is not used in production, and is unrelated to
+//! Raft witness members. It sees every entry, even those that compaction removes from the log
+//! before a test could read them.
 //!
 //! A witness only observes: it changes nothing and makes no decisions.
 
@@ -20,8 +21,8 @@ pub struct Applied<'a> {
     pub fingerprint: u64,
 }
 
-/// Observes a server's state machine, for tests. `applied` runs while the table is locked, before readers can see the
-/// entry, so it must return quickly.
+/// Observes a server's state machine, for tests. `applied` runs while the table is locked, before
+/// readers can see the entry, so it must return quickly.
 pub trait Witness: Send + Sync + fmt::Debug {
     /// Called after an entry is applied.
     fn applied(&self, entry: &Applied<'_>);

@@ -1,9 +1,10 @@
 //! This server's identity in the cluster, and the checks of other servers' identities.
 //!
-//! Every peer message has an envelope that names the cluster, the sender, the target, and the sender's [`Boot`] (a restart
-//! counter and a random nonce). [`PeerGuard`] rejects messages meant for other servers, and messages from a server whose disk was
-//! rolled back or cloned. A rejected message never counts as a vote or an acknowledgement. Neither addresses nor the membership
-//! are checked, because a lagging server does not know the newest members.
+//! Every peer message has an envelope that names the cluster, the sender, the target, and the
+//! sender's [`Boot`] (a restart counter and a random nonce). [`PeerGuard`] rejects messages meant
+//! for other servers, and messages from a server whose disk was rolled back or cloned. A rejected
+//! message never counts as a vote or an acknowledgement. Neither addresses nor the membership are
+//! checked, because a lagging server does not know the newest members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -46,9 +47,11 @@ impl fmt::Debug for ClusterId {
 /// Identifies one start of a server from its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Boot {
-    /// The number of starts from this directory, including this one. Stored on disk before the first message is sent.
+    /// The number of starts from this directory, including this one. Stored on disk before the
+    /// first message is sent.
     pub count: u64,
-    /// A random number, generated at each start. Two clones of one disk have the same count, but different nonces.
+    /// A random number, generated at each start. Two clones of one disk have the same count, but
+    /// different nonces.
     pub nonce: u64,
 }
 
@@ -86,7 +89,8 @@ pub enum PeerRejection {
         "cluster ID mismatch: the message is from cluster {theirs}, but this server belongs to cluster {ours}"
     )]
     WrongCluster { theirs: String, ours: ClusterId },
-    /// The message is for a server that previously had this address. The sender does not know its new address yet.
+    /// The message is for a server that previously had this address. The sender does not know its
+    /// new address yet.
     #[error(
         "the message is for server {meant}, which previously had this address, but this is server {me}"
     )]
@@ -113,15 +117,18 @@ pub enum PeerRejection {
     Store(#[from] StoreError),
 }
 
-/// Messages with a higher boot counter are rejected. If such a bogus counter were stored, every genuine boot of that server would
-/// look like a rollback. At one start per second, a server would reach this bound in 136 years.
+/// Messages with a higher boot counter are rejected. If such a bogus counter were stored, every
+/// genuine boot of that server would look like a rollback. At one start per second, a server would
+/// reach this bound in 136 years.
 const BOOT_COUNT_MAX: u64 = 1 << 32;
 
-/// The maximum number of senders whose boots are remembered. A cluster that replaces a server every day reaches it in three
-/// years. The senders with the smallest IDs are then evicted. IDs are random, so this is a random choice.
+/// The maximum number of senders whose boots are remembered. A cluster that replaces a server every
+/// day reaches it in three years. The senders with the smallest IDs are then evicted. IDs are
+/// random, so this is a random choice.
 const SENDERS_MAX: usize = 1_024;
 
-/// The maximum number of senders whose rejection is logged: as many as the largest cluster has members.
+/// The maximum number of senders whose rejection is logged: as many as the largest cluster
+/// has members.
 const LOGGED_MAX: usize = 64;
 
 /// The store key for the latest boot of each peer.
@@ -132,8 +139,9 @@ type Boots = BTreeMap<u64, Boot>;
 
 /// Checks envelopes, and remembers the latest boot of each sender's data directory.
 ///
-/// - A message is accepted only after its boot is stored on this server's disk, so that a stale copy is recognized even after
-///   this server restarts. That costs one write per peer restart, and none per message.
+/// - A message is accepted only after its boot is stored on this server's disk, so that a stale
+///   copy is recognized even after this server restarts. That costs one write per peer restart, and
+///   none per message.
 /// - Of two clones, the one seen first is accepted.
 #[derive(Debug)]
 pub struct PeerGuard {
@@ -164,8 +172,8 @@ impl PeerGuard {
         checked.await.inspect_err(|rejection| self.log_once(envelope, rejection))
     }
 
-    /// Checks a client's call that another server has forwarded. It is neither a vote nor an acknowledgement, so the sender's
-    /// boot need not be on disk first.
+    /// Checks a client's call that another server has forwarded. It is neither a vote nor an
+    /// acknowledgement, so the sender's boot need not be on disk first.
     pub fn check_forwarded(&self, envelope: Option<&Envelope>) -> Result<(), PeerRejection> {
         let checked = self
             .check_cluster_and_target(envelope)
@@ -221,7 +229,8 @@ impl PeerGuard {
             let other = next.keys().copied().find(|id| *id != sender).expect("more than one");
             next.remove(&other);
         }
-        // Finish even if the request times out. On a slow disk, each retry would otherwise start over, and time out too.
+        // Finish even if the request times out. On a slow disk, each retry would otherwise start
+        // over, and time out too.
         let (store, boots) = (self.store.clone(), self.boots.clone());
         let write = tokio::spawn(async move {
             let _one_at_a_time = one_at_a_time;
@@ -230,8 +239,8 @@ impl PeerGuard {
         Ok(write.await.unwrap_or(Err(StoreError::Closed))?)
     }
 
-    /// Rejects all further messages from the sender's current boot, as if it were the second of two clones. Call this when its
-    /// disk lacks entries that it had acknowledged.
+    /// Rejects all further messages from the sender's current boot, as if it were the second of two
+    /// clones. Call this when its disk lacks entries that it had acknowledged.
     pub async fn reject_boot(&self, envelope: &Envelope, why: &str) {
         let _one_at_a_time = self.writing.lock().await;
         let (sender, shown) = (envelope.sender, boot_of(envelope));
@@ -245,7 +254,8 @@ impl PeerGuard {
         *lock(&self.boots) = next;
     }
 
-    /// Whether `shown` is newer than the sender's latest known boot. Fails if it comes from a rolled-back or cloned disk.
+    /// Whether `shown` is newer than the sender's latest known boot. Fails if it comes from a
+    /// rolled-back or cloned disk.
     fn is_newer(&self, sender: u64, shown: Boot) -> Result<bool, PeerRejection> {
         if shown.count > BOOT_COUNT_MAX {
             return Err(PeerRejection::AbsurdBoot { sender, count: shown.count });
@@ -288,16 +298,18 @@ impl PeerGuard {
         })
     }
 
-    /// Handles a claim by the server `asked` that this server's data directory is stale. If it is true, this server stops
-    /// permanently.
+    /// Handles a claim by the server `asked` that this server's data directory is stale. If it is
+    /// true, this server stops permanently.
     ///
-    /// One member's claim is enough, because only that member may have seen the newer boot. If this server kept running, the
-    /// others would count its votes and acknowledgements, and a committed entry could be lost.
+    /// One member's claim is enough, because only that member may have seen the newer boot. If this
+    /// server kept running, the others would count its votes and acknowledgements, and a committed
+    /// entry could be lost.
     ///
     /// To keep a faulty member from stopping a healthy server, the claim must pass two checks:
     /// - Its envelope is valid, like that of any reply.
-    /// - It names a boot that this directory has never had: a higher count, or the current count with another nonce. The member
-    ///   can have learned of such a boot only from another copy of the directory.
+    /// - It names a boot that this directory has never had: a higher count, or the current count
+    ///   with another nonce. The member can have learned of such a boot only from another copy of
+    ///   the directory.
     ///
     /// A malicious member could forge a claim, but could control the cluster anyway.
     pub async fn stop_if_storage_is_stale(&self, asked: u64, claim: &StaleStorage) {
@@ -325,8 +337,8 @@ impl PeerGuard {
         self.stale.send_replace(Some(advice::for_stale_storage(&cause)));
     }
 
-    /// Watches for the reason why this server must stop permanently, set once a member has proved that its data directory is
-    /// stale.
+    /// Watches for the reason why this server must stop permanently, set once a member has proved
+    /// that its data directory is stale.
     pub fn stale(&self) -> watch::Receiver<Option<String>> {
         self.stale.subscribe()
     }
@@ -487,7 +499,8 @@ mod tests {
             nonce_seen,
         };
         let good = from(2, 3, 30, 1);
-        // Invalid claims: the wrong cluster, target or sender, and then an earlier, the current and an implausible boot.
+        // Invalid claims: the wrong cluster, target or sender, and then an earlier, the current and
+        // an implausible boot.
         let foreign = Identity { cluster: ClusterId([8; 16]), me: 2, ..US }.envelope(1);
         guard.stop_if_storage_is_stale(2, &claim(foreign, 9, 0)).await;
         guard.stop_if_storage_is_stale(2, &claim(from(2, 3, 30, 7), 9, 0)).await;

@@ -1,10 +1,11 @@
-//! Connections to other servers' peer ports, one per purpose. They are dialed on first use, and redialed after a failure.
+//! Connections to other servers' peer ports, one per purpose. They are dialed on first use, and
+//! redialed after a failure.
 //!
-//! Each purpose has its own connection ([`Lane`]), so that a snapshot or a long append does not delay a heartbeat.
-//! [`PeerGuard`] checks every reply before it counts.
+//! Each purpose has its own connection ([`Lane`]), so that a snapshot or a long append does not
+//! delay a heartbeat. [`PeerGuard`] checks every reply before it counts.
 //!
-//! A call that times out keeps its connection: a new one costs three round trips with TLS, so the next call would be even later.
-//! HTTP/2 keepalives detect dead connections.
+//! A call that times out keeps its connection: a new one costs three round trips with TLS, so the
+//! next call would be even later. HTTP/2 keepalives detect dead connections.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,31 +32,33 @@ use crate::system::mutex::lock;
 /// The gRPC metadata key for the proof that the caller's data directory is stale.
 pub const STALE_STORAGE_METADATA: &str = "raftlock-stale-storage-bin";
 
-/// The maximum size of a peer message, in bytes. An append carries at most 2 MiB of entries, or one entry of slightly over 1 MiB.
-/// The rest is headroom for future releases.
+/// The maximum size of a peer message, in bytes. An append carries at most 2 MiB of entries, or one
+/// entry of slightly over 1 MiB. The rest is headroom for future releases.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The HTTP/2 flow-control window of one stream, in bytes, which bounds the unread data of a slow client's session stream. This
-/// is the protocol's default.
+/// The HTTP/2 flow-control window of one stream, in bytes, which bounds the unread data of a slow
+/// client's session stream. This is the protocol's default.
 const STREAM_WINDOW_BYTES: u32 = 65_535;
 
-/// HTTP/2 flow-control window of a forwarded call. Its response is read immediately, and a large one should not take many round
-/// trips.
+/// HTTP/2 flow-control window of a forwarded call. Its response is read immediately, and a large
+/// one should not take many round trips.
 const FORWARD_WINDOW_BYTES: u32 = 1 << 20;
 
-/// Timeout of a dial. TCP and TLS take three round trips, and packets may be lost. A DNS lookup that
-/// takes longer continues in the background, for the next dial.
+/// Timeout of a dial. TCP and TLS take three round trips, and packets may be lost. A DNS lookup
+/// that takes longer continues in the background, for the next dial.
 const DIAL_LIMIT: Duration = Duration::from_secs(5);
 
-/// The minimum timeout for a small request or a keepalive. It covers a round trip, an fsync and a few retransmissions on any
-/// network that Raft can work on.
+/// The minimum timeout for a small request or a keepalive. It covers a round trip, an fsync and a
+/// few retransmissions on any network that Raft can work on.
 pub const RESPONSE_LIMIT_MIN: Duration = Duration::from_secs(2);
 
-/// The minimum timeout for an append of up to 2 MiB, and for a keepalive that is queued behind the chunks of a snapshot.
+/// The minimum timeout for an append of up to 2 MiB, and for a keepalive that is queued behind the
+/// chunks of a snapshot.
 pub const BULK_RESPONSE_LIMIT_MIN: Duration = Duration::from_secs(5);
 
-/// The HTTP/2 flow-control window of a connection: the largest that the protocol allows. Each slow client can occupy
-/// [`STREAM_WINDOW_BYTES`] of it, so it takes 32,768 of them to block the other streams.
+/// The HTTP/2 flow-control window of a connection: the largest that the protocol allows. Each slow
+/// client can occupy [`STREAM_WINDOW_BYTES`] of it, so it takes 32,768 of them to block the
+/// other streams.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// The start of an HTTP/2 PING frame that is not an acknowledgement: its length, type and flags.
@@ -69,7 +72,8 @@ pub struct Peer {
     pub channel: Channel,
     /// Identifies the connection, so that its failure does not remove a newer one.
     connection: u64,
-    /// Canceled when the socket closes. The channel would redial by itself, which would hide an unreachable peer for seconds.
+    /// Canceled when the socket closes. The channel would redial by itself, which would hide an
+    /// unreachable peer for seconds.
     closed: CancellationToken,
 }
 
@@ -78,13 +82,15 @@ pub struct Peer {
 pub enum Lane {
     /// Appends, pipelined.
     Replication,
-    /// Heartbeats, votes and pings: small, urgent. The pings keep this connection open, so an election does not wait for a dial.
+    /// Heartbeats, votes and pings: small, urgent. The pings keep this connection open, so an
+    /// election does not wait for a dial.
     Control,
     /// Snapshot chunks.
     Snapshot,
     /// Clients' session streams that a follower forwards to the leader.
     Relay,
-    /// Clients' unary calls that a follower forwards to the leader. Thousands of them must not delay the sessions.
+    /// Clients' unary calls that a follower forwards to the leader. Thousands of them must not
+    /// delay the sessions.
     Forward,
 }
 
@@ -133,7 +139,8 @@ pub struct PeerLinks {
     /// The newest dial of each address.
     dials: Mutex<BTreeMap<(Lane, String), SharedDial>>,
     dial_count: AtomicU64,
-    /// When each address last responded on a replication connection. Kept after the connection closes.
+    /// When each address last responded on a replication connection. Kept after the
+    /// connection closes.
     responded_at: Arc<Mutex<BTreeMap<String, Instant>>>,
     connection_threads: Vec<Handle>,
 }
@@ -148,12 +155,14 @@ struct Unreachable {
     source: Arc<tonic::transport::Error>,
 }
 
-/// The delay before an unreachable address is dialed again. A heartbeat is due every few dozen milliseconds, and dialing a dead
-/// peer for each of them would cost the leader a few percent of a core.
+/// The delay before an unreachable address is dialed again. A heartbeat is due every few dozen
+/// milliseconds, and dialing a dead peer for each of them would cost the leader a few percent of
+/// a core.
 const REDIAL_AFTER: Duration = Duration::from_millis(200);
 
-/// Failed dials are evicted once the pool has this many entries, because servers may keep restarting at new addresses. The limit
-/// is well above what 64 members need with one connection per lane.
+/// Failed dials are evicted once the pool has this many entries, because servers may keep
+/// restarting at new addresses. The limit is well above what 64 members need with one connection
+/// per lane.
 const DIALS_MAX: usize = 1_024;
 
 impl PeerLinks {
@@ -183,9 +192,10 @@ impl PeerLinks {
         }
     }
 
-    /// Resolves `seed`, a configured peer address, on every call, because replaced servers have new addresses under the same
-    /// name. The first lookup of a name has no timeout, or slow DNS would make a live seed look unresponsive. A name that cannot
-    /// be resolved is returned unchanged, so that dialing it reports the error.
+    /// Resolves `seed`, a configured peer address, on every call, because replaced servers have new
+    /// addresses under the same name. The first lookup of a name has no timeout, or slow DNS would
+    /// make a live seed look unresponsive. A name that cannot be resolved is returned unchanged, so
+    /// that dialing it reports the error.
     pub async fn resolve(&self, seed: &str) -> Vec<String> {
         self.net.resolve(seed).await.unwrap_or_else(|_| vec![seed.to_owned()])
     }
@@ -196,7 +206,8 @@ impl PeerLinks {
         found.await.into_iter().flatten().collect()
     }
 
-    /// Returns the connection to `address`, and dials if there is none. Cancel safe: the dial continues for other callers.
+    /// Returns the connection to `address`, and dials if there is none. Cancel safe: the dial
+    /// continues for other callers.
     pub async fn peer(&self, lane: Lane, address: &str) -> Result<Peer, PeerCallError> {
         let dialed = self.newest_dial(lane, address).await;
         dialed.map_err(|Unreachable { source, .. }| PeerCallError::Dial {
@@ -211,8 +222,9 @@ impl PeerLinks {
         matches!(dials.get(&(lane, address.to_owned())).and_then(Shared::peek), Some(Ok(peer)) if !peer.closed.is_cancelled())
     }
 
-    /// Whether `address` has responded on a replication connection within `limit`. Keepalives wait for no disk, but they queue behind
-    /// the appends, so even a server with a stalled disk responds if the appends arrive.
+    /// Whether `address` has responded on a replication connection within `limit`. Keepalives wait
+    /// for no disk, but they queue behind the appends, so even a server with a stalled disk
+    /// responds if the appends arrive.
     pub fn receives_appends(&self, address: &str, limit: Duration) -> bool {
         lock(&self.responded_at).get(address).is_some_and(|at| at.elapsed() < limit)
     }
@@ -243,7 +255,8 @@ impl PeerLinks {
         dial
     }
 
-    /// Removes a connection that failed, so that the next call dials again. A newer connection stays.
+    /// Removes a connection that failed, so that the next call dials again. A newer
+    /// connection stays.
     pub fn forget(&self, lane: Lane, address: &str, failed: &Peer) {
         let mut dials = lock(&self.dials);
         let key = (lane, address.to_owned());
@@ -253,8 +266,8 @@ impl PeerLinks {
         }
     }
 
-    /// Makes one call with the timeout `limit`, which includes waiting for a dial. A timeout cancels neither the dial nor the
-    /// connection.
+    /// Makes one call with the timeout `limit`, which includes waiting for a dial. A timeout
+    /// cancels neither the dial nor the connection.
     pub async fn call<R, F>(
         &self,
         lane: Lane,
@@ -277,7 +290,8 @@ impl PeerLinks {
         }
     }
 
-    /// Handles a call that returned an error status or lost its connection: discards the connection, and returns the error.
+    /// Handles a call that returned an error status or lost its connection: discards the
+    /// connection, and returns the error.
     pub fn failed(
         &self,
         lane: Lane,
@@ -334,7 +348,8 @@ impl PeerLinks {
         let dialed = async move {
             match task.await {
                 Ok(dialed) => dialed,
-                // The runtime has shut down because the server was dropped, so the caller is about to be canceled too.
+                // The runtime has shut down because the server was dropped, so the caller is about
+                // to be canceled too.
                 Err(_) => std::future::pending().await,
             }
         };
@@ -382,7 +397,8 @@ async fn connect(
         .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(keepalive.max(keepalive_limit))
         .keep_alive_while_idle(true)
-        // No limit on stream resets. A leader change resets thousands of session streams, which must not close the connection.
+        // No limit on stream resets. A leader change resets thousands of session streams, which
+        // must not close the connection.
         .http2_max_local_error_reset_streams(None::<usize>)
         .connect_with_connector(connector)
         .await
@@ -394,8 +410,9 @@ fn sized(channel: Channel) -> PeerClient<Channel> {
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
 }
 
-/// The connections of a server that belongs to a cluster. Calls and replies carry an envelope that identifies the cluster, the
-/// sender and the target. [`PeerGuard`] checks the envelopes of the replies.
+/// The connections of a server that belongs to a cluster. Calls and replies carry an envelope that
+/// identifies the cluster, the sender and the target. [`PeerGuard`] checks the envelopes of
+/// the replies.
 #[derive(Debug, Clone)]
 pub struct ClusterLinks {
     pub links: Arc<PeerLinks>,
@@ -419,8 +436,9 @@ impl ClusterLinks {
             .map_err(|rejection| PeerCallError::Rejected { address: address.to_owned(), rejection })
     }
 
-    /// Stops this server if `target` has proved that this server's data directory is stale. Call it after each failed call to a
-    /// member: a server that all its peers reject must not keep running as if they were merely unreachable.
+    /// Stops this server if `target` has proved that this server's data directory is stale. Call it
+    /// after each failed call to a member: a server that all its peers reject must not keep running
+    /// as if they were merely unreachable.
     pub async fn stop_if_storage_is_stale(&self, target: u64, error: &PeerCallError) {
         if let PeerCallError::Status { status, .. } = error
             && let Some(claim) = status.metadata().get_bin(STALE_STORAGE_METADATA)

@@ -1,21 +1,25 @@
-//! Batches commands into Raft log entries. The leader *closes* a batch by taking the queued commands and recording the time since
-//! the previous batch. The sum of those times is cluster time, in which leases are measured.
+//! Batches commands into Raft log entries. The leader *closes* a batch by taking the queued
+//! commands and recording the time since the previous batch. The sum of those times is cluster
+//! time, in which leases are measured.
 //!
-//! A server proposes only during a [`ServingTerm`]: it leads, has applied its first entry, and reaches a quorum. A batch is never
-//! proposed twice or in another serving term. If openraft rejects a batch before appending it, the commands return to the queue,
-//! and go into a new batch with a new time. While one batch is being replicated, the next one fills. No timer delays a batch,
-//! except that some commands linger briefly, to share a batch with others: renewals, other non-urgent commands, and those of
-//! requests that have a backlog behind them.
+//! A server proposes only during a [`ServingTerm`]: it leads, has applied its first entry, and
+//! reaches a quorum. A batch is never proposed twice or in another serving term. If openraft
+//! rejects a batch before appending it, the commands return to the queue, and go into a new batch
+//! with a new time. While one batch is being replicated, the next one fills. No timer delays a
+//! batch, except that some commands linger briefly, to share a batch with others: renewals, other
+//! non-urgent commands, and those of requests that have a backlog behind them.
 //!
 //! Invariants:
-//! - No lease expires because its renewal is waiting in the queue. A batch takes all queued renewals before the clock is read. If
-//!   they do not all fit, the batch is flagged as incomplete and does not advance cluster time.
-//! - A caller is registered before its batch is proposed, and gets exactly one of: the outcome, *not proposed*, *unknown*.
+//! - No lease expires because its renewal is waiting in the queue. A batch takes all queued
+//!   renewals before the clock is read. If they do not all fit, the batch is flagged as incomplete
+//!   and does not advance cluster time.
+//! - A caller is registered before its batch is proposed, and gets exactly one of: the
+//!   outcome, *not proposed*, *unknown*.
 //! - *Not proposed* means that the command was never appended to the log.
 //! - The commands of one caller stay in order, even if batches are rejected.
 //!
-//! No caller waits for a quorum indefinitely: a leader without a quorum stops serving (see `raft/leadership/quorum.rs`), and all callers
-//! then get a response.
+//! No caller waits for a quorum indefinitely: a leader without a quorum stops serving (see
+//! `raft/leadership/quorum.rs`), and all callers then get a response.
 
 mod pipeline;
 mod queue;
@@ -62,15 +66,17 @@ pub struct Proposer(Arc<ProposerShared>);
 struct ProposerShared {
     state: PriorityMutex<ProposerState>,
     wake: Arc<Notify>,
-    /// The number of batches that are closed but have no result yet. Incremented only while `state` is locked, so that no batch
-    /// is closed after [`Proposer::pause`].
+    /// The number of batches that are closed but have no result yet. Incremented only while `state`
+    /// is locked, so that no batch is closed after [`Proposer::pause`].
     in_flight: watch::Sender<usize>,
-    /// Whether this server is the leader and has committed nothing for `COMMIT_LIMIT`, although commands are pending.
+    /// Whether this server is the leader and has committed nothing for `COMMIT_LIMIT`, although
+    /// commands are pending.
     stuck: watch::Sender<bool>,
     /// Whether commands are accepted.
     is_open: watch::Sender<bool>,
     stalls: AtomicU64,
-    /// The state machine version that this leader has upgraded to. It never decreases within a term.
+    /// The state machine version that this leader has upgraded to. It never decreases within
+    /// a term.
     rules: AtomicU32,
     /// Statistics of the proposals since the server started.
     counters: Mutex<Counters>,
@@ -86,11 +92,13 @@ struct ProposerState {
     /// The number of active [`Pause`] guards in this term.
     pauses: usize,
     queue: ProposalQueue,
-    /// Delayed commands, with the times at which to queue them. All have the same delay, so they are sorted by time.
+    /// Delayed commands, with the times at which to queue them. All have the same delay, so they
+    /// are sorted by time.
     later: VecDeque<(Instant, Command)>,
 }
 
-/// A guard that suspends proposing, while commands continue to queue. It has no effect after the leader's term ends.
+/// A guard that suspends proposing, while commands continue to queue. It has no effect after the
+/// leader's term ends.
 #[must_use = "proposing resumes when the pause is dropped"]
 struct Pause<'a> {
     shared: &'a ProposerShared,
@@ -98,7 +106,8 @@ struct Pause<'a> {
 }
 
 impl Pause<'_> {
-    /// Waits until no batch is in flight. Without a quorum, that takes until this server steps down.
+    /// Waits until no batch is in flight. Without a quorum, that takes until this server
+    /// steps down.
     async fn settled(&self) {
         let _ = self.shared.in_flight.subscribe().wait_for(|count| *count == 0).await;
     }
@@ -124,8 +133,8 @@ impl Default for Proposer {
 }
 
 impl Proposer {
-    /// Queues a command. `origin` gets its outcome, unless this returns an error. If a unary call is dropped before
-    /// its command is in a batch, the command is not proposed.
+    /// Queues a command. `origin` gets its outcome, unless this returns an error. If a unary call
+    /// is dropped before its command is in a batch, the command is not proposed.
     pub fn submit(
         &self,
         command: Command,
@@ -135,7 +144,8 @@ impl Proposer {
         self.enqueue(&command, origin, class, false)
     }
 
-    /// Like [`submit`](Self::submit), but the command may wait briefly to share a batch, as session renewals do.
+    /// Like [`submit`](Self::submit), but the command may wait briefly to share a batch, as session
+    /// renewals do.
     pub fn submit_lingering(
         &self,
         command: Command,
@@ -162,7 +172,8 @@ impl Proposer {
             return Err(CommandRejected::Full);
         }
         state.queue.push(command, origin, class);
-        // A commit costs about as much CPU time as a hundred commands, so wait for the requests that are about to add theirs.
+        // A commit costs about as much CPU time as a hundred commands, so wait for the requests
+        // that are about to add theirs.
         let is_backlogged = || {
             RequestBacklog::on_drain(|| {
                 let shared = self.0.clone();
@@ -175,17 +186,17 @@ impl Proposer {
         Ok(())
     }
 
-    /// Queues a command that the leader issues to finish an admitted request, such as restarting the lease of a waiter that was
-    /// just granted its lock. Succeeds even if the queue is full. The queue stays bounded, because each admitted command has at
-    /// most two such follow-ups.
+    /// Queues a command that the leader issues to finish an admitted request, such as restarting
+    /// the lease of a waiter that was just granted its lock. Succeeds even if the queue is full.
+    /// The queue stays bounded, because each admitted command has at most two such follow-ups.
     pub fn follow_up(&self, command: Command, origin: Origin) -> Result<(), CommandRejected> {
         self.0.lock_open()?.queue.push(&command, origin, CommandClass::Upkeep);
         notify_when_idle(&self.0.wake);
         Ok(())
     }
 
-    /// Like [`follow_up`](Self::follow_up), but queues the command after `delay`, if this server is still the leader by then. The
-    /// outcome is discarded.
+    /// Like [`follow_up`](Self::follow_up), but queues the command after `delay`, if this server is
+    /// still the leader by then. The outcome is discarded.
     pub fn follow_up_after(
         &self,
         delay: Duration,
@@ -200,8 +211,8 @@ impl Proposer {
         self.follow_up(command, Origin::Node)
     }
 
-    /// Queues renewals, if this server is the leader. They need no limit of their own: there is at most one per session, and the
-    /// cluster's limits bound the number of sessions.
+    /// Queues renewals, if this server is the leader. They need no limit of their own: there is at
+    /// most one per session, and the cluster's limits bound the number of sessions.
     pub fn renew(&self, sessions: Vec<SessionId>, number: RenewalNumber, ttl: Option<Ttl>) {
         let Ok(mut state) = self.0.lock_open() else { return };
         for session in sessions {
@@ -217,10 +228,12 @@ impl Proposer {
         Pause { shared: &self.0, term: state.term }
     }
 
-    /// Waits for the batches in flight, and then transfers leadership to the voter `to`, or to any other voter if `to` is `None`.
-    /// `limit` applies to each wait separately, and grows on a slow disk. If the transfer fails, this server resumes proposing.
+    /// Waits for the batches in flight, and then transfers leadership to the voter `to`, or to any
+    /// other voter if `to` is `None`. `limit` applies to each wait separately, and grows on a slow
+    /// disk. If the transfer fails, this server resumes proposing.
     ///
-    /// Cancel safe: if the future is dropped, this server resumes proposing, provided that it is still the leader.
+    /// Cancel safe: if the future is dropped, this server resumes proposing, provided that it is
+    /// still the leader.
     pub async fn hand_over(&self, raft: &RaftHandle, to: Option<u64>, limit: Duration) {
         self.while_paused(raft, limit, |limit| raft.hand_over(to, limit)).await;
     }
@@ -259,7 +272,8 @@ impl Proposer {
         let _ = self.0.is_open.subscribe().wait_for(|open| *open).await;
     }
 
-    /// Whether this server is the leader and has committed nothing for 5 seconds, although commands are pending.
+    /// Whether this server is the leader and has committed nothing for 5 seconds, although commands
+    /// are pending.
     pub fn stuck(&self) -> watch::Receiver<bool> {
         self.0.stuck.subscribe()
     }
@@ -279,8 +293,9 @@ impl Proposer {
         self.0.batch_times.clone()
     }
 
-    /// Upgrades to this state machine version, starting with the next batch. Every member must support the version. If the term
-    /// ends before such a batch is committed, the upgrade is forgotten.
+    /// Upgrades to this state machine version, starting with the next batch. Every member must
+    /// support the version. If the term ends before such a batch is committed, the upgrade
+    /// is forgotten.
     pub fn upgrade_version(&self, rules: u32) {
         self.0.rules.fetch_max(rules, Ordering::Relaxed);
     }
@@ -290,14 +305,14 @@ impl Proposer {
         self.0.rules.load(Ordering::Relaxed)
     }
 
-    /// How often this server has stalled as leader: it should have closed a batch every [`TICK`], but took more than three times
-    /// as long.
+    /// How often this server has stalled as leader: it should have closed a batch every [`TICK`],
+    /// but took more than three times as long.
     pub fn stalls(&self) -> u64 {
         self.0.stalls.load(Ordering::Relaxed)
     }
 
-    /// Proposes batches whenever this server is a serving leader, until Raft stops. A cluster's first leader also proposes the
-    /// settings in `config`.
+    /// Proposes batches whenever this server is a serving leader, until Raft stops. A cluster's
+    /// first leader also proposes the settings in `config`.
     pub async fn run(
         &self,
         raft: &RaftHandle,
@@ -324,7 +339,8 @@ impl Proposer {
                 self.0.close(streams);
             }
             tracing::info!(term = serving.term(), "this server is no longer the leader");
-            // openraft may reject a proposal shortly before it reports the loss of leadership. Wait for that report.
+            // openraft may reject a proposal shortly before it reports the loss of leadership. Wait
+            // for that report.
             let left = leadership.wait_for(|now| now.serving != Some(serving));
             let _ = tokio::time::timeout(TICK, left).await;
         }
@@ -340,7 +356,8 @@ impl Proposer {
         let batch = Batch { commands: vec![command], ..Batch::new(0) };
         // Put this command first, so that no command is applied to a table without limits.
         self.0.state.lock().queue.put_back(batch, vec![Origin::Node]);
-        // A new cluster has no older release to downgrade to, so it upgrades its state machine version immediately.
+        // A new cluster has no older release to downgrade to, so it upgrades its state machine
+        // version immediately.
         raft.machine()
             .supported_version()
             .into_iter()
@@ -388,7 +405,8 @@ impl ProposerShared {
         streams.stop_leading();
     }
 
-    /// Dequeues the contents of the next batch. Returns `None` if `is_due` returns false or the proposer is paused.
+    /// Dequeues the contents of the next batch. Returns `None` if `is_due` returns false or the
+    /// proposer is paused.
     fn take(&self, is_due: impl FnOnce(&ProposalQueue) -> bool) -> Option<Taken> {
         let mut state = self.state.lock();
         while let Some((_, command)) = state.later.pop_front_if(|(at, _)| *at <= Instant::now()) {
@@ -409,8 +427,9 @@ impl ProposerShared {
     }
 }
 
-/// Responds to a command that was still queued when the serving term ended. Only unary calls need this. A session stream gets a
-/// `Moved` event when there is a new leader, and its client then resends all pending requests.
+/// Responds to a command that was still queued when the serving term ended. Only unary calls need
+/// this. A session stream gets a `Moved` event when there is a new leader, and its client then
+/// resends all pending requests.
 fn not_proposed(origin: Origin) {
     if let Some(caller) = origin.into_call() {
         let _ = caller.result_sender.send(CallResult::NotProposed);

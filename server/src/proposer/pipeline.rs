@@ -1,8 +1,10 @@
-//! Decides how many batches (Raft log entries) the leader may have in flight, that is, proposed but not yet applied.
+//! Decides how many batches (Raft log entries) the leader may have in flight, that is, proposed but
+//! not yet applied.
 //!
-//! Two batches are always allowed: one being written to disk, and one being sent. But with only two, a command often has to wait
-//! for a free slot: under moderate load on a real network, for a third of the commit latency. So more batches are allowed (a deep
-//! pipeline) while those in flight are small and recent. Under heavy load the limit stays at two. Commands then accumulate into
+//! Two batches are always allowed: one being written to disk, and one being sent. But with only
+//! two, a command often has to wait for a free slot: under moderate load on a real network, for a
+//! third of the commit latency. So more batches are allowed (a deep pipeline) while those in flight
+//! are small and recent. Under heavy load the limit stays at two. Commands then accumulate into
 //! larger batches, which cost less CPU time per command.
 
 use std::time::Duration;
@@ -13,20 +15,23 @@ use crate::system::clock::TICK;
 
 const DEPTH_MIN: usize = 2;
 
-/// The maximum number of batches in flight. Enough to propose 4,000 commands per second one by one, if a commit takes 3 ms.
+/// The maximum number of batches in flight. Enough to propose 4,000 commands per second one by one,
+/// if a commit takes 3 ms.
 const DEPTH_MAX: usize = 16;
 
 /// With this many commands or bytes in flight, the load counts as heavy.
 const COMMANDS_MAX: usize = 32;
 const BYTES_MAX: usize = 64 * 1024;
 
-/// The maximum time that the batches of a deep pipeline may span. The lock table's clock advances only when a batch is applied,
-/// so it lags by the time that the batches in flight span. A read overstates a remaining lease by that lag. The Redis gateway
-/// assumes that this error is at most 400 ms.
+/// The maximum time that the batches of a deep pipeline may span. The lock table's clock advances
+/// only when a batch is applied, so it lags by the time that the batches in flight span. A read
+/// overstates a remaining lease by that lag. The Redis gateway assumes that this error is at
+/// most 400 ms.
 const SPAN_MAX: Duration = TICK;
 
-/// The pipeline stays at two batches while any member lags by more entries than this. A deep pipeline produces more entries per
-/// second, so a distant member lags by more entries. Above 100, it would neither report ready nor be promoted to voter.
+/// The pipeline stays at two batches while any member lags by more entries than this. A deep
+/// pipeline produces more entries per second, so a distant member lags by more entries. Above 100,
+/// it would neither report ready nor be promoted to voter.
 const MEMBER_LAG_MAX: u64 = 32;
 
 /// The batches in flight.
@@ -51,7 +56,8 @@ impl Pipeline {
         self.0.retain(|batch| batch.stamp != stamp);
     }
 
-    /// Whether another batch may be proposed. `largest_lag` returns how many log entries the slowest member is behind.
+    /// Whether another batch may be proposed. `largest_lag` returns how many log entries the
+    /// slowest member is behind.
     pub fn has_room(&self, largest_lag: impl FnOnce() -> u64) -> bool {
         let batches = &self.0;
         batches.len() < DEPTH_MIN

@@ -1,11 +1,13 @@
 //! The queue of commands and renewals that are waiting to be proposed, and its admission control.
 //!
-//! Commands form one FIFO queue, and an admitted command is never dropped while its caller waits. Renewals from session streams
-//! are kept separately, and go first into each batch. A unary `Renew` call waits in the FIFO queue like any other command,
-//! because with priority, a flood of such calls would starve acquires.
+//! Commands form one FIFO queue, and an admitted command is never dropped while its caller waits.
+//! Renewals from session streams are kept separately, and go first into each batch. A unary `Renew`
+//! call waits in the FIFO queue like any other command, because with priority, a flood of such
+//! calls would starve acquires.
 //!
-//! A lease keeps running while its `Renew` waits, so the queue must stay short: under overload, new acquires are rejected early.
-//! Each [`CommandClass`] has its own limits, so a flood of one class cannot crowd out another.
+//! A lease keeps running while its `Renew` waits, so the queue must stay short: under overload, new
+//! acquires are rejected early. Each [`CommandClass`] has its own limits, so a flood of one class
+//! cannot crowd out another.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,27 +22,30 @@ use crate::responses::streams::Origin;
 /// The maximum number of queued commands per class: a few seconds' worth at full load.
 pub(super) const QUEUED_COMMANDS_MAX: usize = 65_536;
 
-/// The queue counts as delayed once its oldest command has waited this long. A renewal of a 5 s lease must complete within about
-/// 3 s. This queue may use only a small part of that, because the renewal also waits at the client port and for its commit.
+/// The queue counts as delayed once its oldest command has waited this long. A renewal of a 5 s
+/// lease must complete within about 3 s. This queue may use only a small part of that, because the
+/// renewal also waits at the client port and for its commit.
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
-/// This many commands of each class are admitted regardless of the delay. A slow disk or network delays even a short queue, and
-/// rejecting commands would not help.
+/// This many commands of each class are admitted regardless of the delay. A slow disk or network
+/// delays even a short queue, and rejecting commands would not help.
 const ADMITTED_MIN: usize = 256;
 
-/// Determines how early a command is rejected under overload. `New` and `Renewal` are rejected as soon as the queue is delayed
-/// (see [`DELAY_MAX`]), and the other classes only at their size limits. Before the leader rejects a command, it checks whether
-/// the command can be admitted as `Retry` or `Upkeep`.
+/// Determines how early a command is rejected under overload. `New` and `Renewal` are rejected as
+/// soon as the queue is delayed (see [`DELAY_MAX`]), and the other classes only at their size
+/// limits. Before the leader rejects a command, it checks whether the command can be admitted as
+/// `Retry` or `Upkeep`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandClass {
     /// Opens a session, acquires a lock or sets metadata.
     New,
-    /// Retries an acquire that the cluster has already seen. Its client may hold the lock, or have a queue position to keep.
+    /// Retries an acquire that the cluster has already seen. Its client may hold the lock, or have
+    /// a queue position to keep.
     Retry,
     /// Renews a lock through a unary call.
     Renewal,
-    /// A release, a cancellation, a revocation, a command from the server itself, or a unary renewal of a lease that was not
-    /// just renewed.
+    /// A release, a cancellation, a revocation, a command from the server itself, or a unary
+    /// renewal of a lease that was not just renewed.
     Upkeep,
 }
 
@@ -49,7 +54,8 @@ impl CommandClass {
         let (commands, batches) = match self {
             CommandClass::New | CommandClass::Renewal => (QUEUED_COMMANDS_MAX / 2, 4),
             CommandClass::Retry => (QUEUED_COMMANDS_MAX, 8),
-            // These commands carry no metadata, so they reach the limit on bytes only with very long lock names.
+            // These commands carry no metadata, so they reach the limit on bytes only with very
+            // long lock names.
             CommandClass::Upkeep => (QUEUED_COMMANDS_MAX, 64),
         };
         Backlog { commands, bytes: batches * BATCH_BYTES_MAX }
@@ -66,7 +72,8 @@ struct Backlog {
 #[derive(Debug, Default)]
 pub(super) struct ProposalQueue {
     commands: VecDeque<QueuedCommand>,
-    /// The encoded commands, in the same order. The first `taken_bytes` bytes are in batches already.
+    /// The encoded commands, in the same order. The first `taken_bytes` bytes are in
+    /// batches already.
     encoded: Vec<u8>,
     taken_bytes: usize,
     /// How many of the queued commands may wait to share a batch. Reset whenever a batch is taken.
@@ -101,7 +108,8 @@ pub(super) struct Taken {
 }
 
 impl ProposalQueue {
-    /// Whether another command of this class is admitted. The last command may exceed the limit on bytes.
+    /// Whether another command of this class is admitted. The last command may exceed the limit
+    /// on bytes.
     pub fn has_room(&self, class: CommandClass) -> bool {
         let (backlog, max) = (self.backlogs[class as usize], class.backlog_max());
         let is_shed_early = matches!(class, CommandClass::New | CommandClass::Renewal);
@@ -135,7 +143,8 @@ impl ProposalQueue {
         self.commands.push_back(QueuedCommand { len, class, origin, since: Instant::now() });
     }
 
-    /// Adds a renewal. A renewal that arrives after a newer one is ignored, because its TTL is out of date.
+    /// Adds a renewal. A renewal that arrives after a newer one is ignored, because its TTL is out
+    /// of date.
     pub fn renew(&mut self, session: SessionId, number: RenewalNumber, ttl: Option<Ttl>) {
         let newest = self.renewals.entry(session).or_insert((number, ttl));
         if number >= newest.0 {
@@ -176,7 +185,8 @@ impl ProposalQueue {
             taken.waited += now - queued.since;
             taken.origins.push(queued.origin);
         }
-        // Compact the buffer only once half of it is consumed, because moving a long queue for every batch would be slow.
+        // Compact the buffer only once half of it is consumed, because moving a long queue for
+        // every batch would be slow.
         if self.taken_bytes >= self.encoded.len() / 2 {
             self.encoded.drain(..self.taken_bytes);
             self.taken_bytes = 0;
@@ -184,8 +194,8 @@ impl ProposalQueue {
         taken
     }
 
-    /// Puts a batch at the front of the queue, because openraft rejected it or because it must be proposed first. To put back
-    /// several batches, start with the newest.
+    /// Puts a batch at the front of the queue, because openraft rejected it or because it must be
+    /// proposed first. To put back several batches, start with the newest.
     pub fn put_back(&mut self, batch: Batch, origins: Vec<Origin>) {
         for Renewal { session, number, ttl } in batch.renewals {
             // A renewal that is already queued is newer than the one being put back.
@@ -281,7 +291,8 @@ mod tests {
         );
     }
 
-    /// Queues commands with this much metadata until the class has no room, and returns their number.
+    /// Queues commands with this much metadata until the class has no room, and returns
+    /// their number.
     fn fill(queue: &mut ProposalQueue, class: CommandClass, metadata_bytes: usize) -> usize {
         let command = Command::Annotate {
             session: SessionId::new(1),

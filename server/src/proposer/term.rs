@@ -1,9 +1,10 @@
-//! Proposes batches during one serving term, which lasts from when a new leader applies its first entry until it loses
-//! leadership.
+//! Proposes batches during one serving term, which lasts from when a new leader applies its first
+//! entry until it loses leadership.
 //!
-//! A batch is one Raft log entry. The leader *closes* a batch by taking the queued commands and recording the time since the
-//! previous batch. Only these recorded times advance the lease clock. So while any lease is running, a batch is closed at least
-//! once per [`TICK`], even without commands.
+//! A batch is one Raft log entry. The leader *closes* a batch by taking the queued commands and
+//! recording the time since the previous batch. Only these recorded times advance the lease clock.
+//! So while any lease is running, a batch is closed at least once per [`TICK`], even
+//! without commands.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -23,16 +24,18 @@ use crate::raft::{ProposeError, RaftHandle, ServingTerm, random_u64};
 use crate::responses::streams::{Origin, Streams};
 use crate::system::clock::{Clock, LeaderClock, TICK, ticker};
 
-/// How long renewals wait to share a batch. Long enough to put thousands of sessions into one entry, but less than half of the
-/// 100 ms after which a client with the shortest lease suspects that its server has failed.
+/// How long renewals wait to share a batch. Long enough to put thousands of sessions into one
+/// entry, but less than half of the 100 ms after which a client with the shortest lease suspects
+/// that its server has failed.
 const RENEWAL_LINGER: Duration = Duration::from_millis(40);
 
-/// A leader that commits nothing for this long while commands are pending reports that it is not ready. Long enough to tolerate a
-/// slow disk, and short enough to alert an operator promptly.
+/// A leader that commits nothing for this long while commands are pending reports that it is not
+/// ready. Long enough to tolerate a slow disk, and short enough to alert an operator promptly.
 const COMMIT_LIMIT: Duration = Duration::from_secs(5);
 
-/// How often the leader renews parked calls (unary calls that are waiting for a lock). Each keeps its queue position under a 10 s
-/// lease, which its client cannot renew while it waits for the response.
+/// How often the leader renews parked calls (unary calls that are waiting for a lock). Each keeps
+/// its queue position under a 10 s lease, which its client cannot renew while it waits for
+/// the response.
 const PARKED_RENEWAL: Duration = Duration::from_secs(3);
 
 pub(super) struct Term<'a> {
@@ -41,17 +44,18 @@ pub(super) struct Term<'a> {
     streams: &'a Streams,
     serving: ServingTerm,
     clock: LeaderClock,
-    /// Whether any session existed when the last batch was closed. If so, the next batch is due within a tick, and a long delay
-    /// means that the leader stalled, not that it was idle.
+    /// Whether any session existed when the last batch was closed. If so, the next batch is due
+    /// within a tick, and a long delay means that the leader stalled, not that it was idle.
     ticking: bool,
-    /// The ID (stamp) of the last batch. It starts at a random value, so that it does not collide with batches of other terms.
+    /// The ID (stamp) of the last batch. It starts at a random value, so that it does not collide
+    /// with batches of other terms.
     stamp: u64,
     pipeline: Pipeline,
     /// The time until which queued renewals wait to share a batch.
     linger: Option<Instant>,
-    /// Batches that openraft rejected because it had no quorum or was transferring leadership, with their stamps and callers.
-    /// They return to the queue together once no batch is in flight. Until then no new batch is closed, so none can overtake
-    /// them.
+    /// Batches that openraft rejected because it had no quorum or was transferring leadership, with
+    /// their stamps and callers. They return to the queue together once no batch is in flight.
+    /// Until then no new batch is closed, so none can overtake them.
     rejected: Vec<(u64, Batch, Vec<Origin>)>,
     /// Whether the last proposal was rejected, in which case the next one waits for a tick.
     was_last_rejected: bool,
@@ -99,13 +103,15 @@ impl<'a> Term<'a> {
             _ = leadership.wait_for(|now| now.serving != Some(serving)) => {}
             () = self.propose_all() => {}
         }
-        // Requeue rejected batches, so that their callers receive `NotProposed` when the queue is closed.
+        // Requeue rejected batches, so that their callers receive `NotProposed` when the queue
+        // is closed.
         self.put_back_rejected();
     }
 
     /// Returns when openraft reports that the term is over.
     async fn propose_all(&mut self) {
-        // Results are handled out of order, so that a rejection does not wait behind a batch that cannot commit without a quorum.
+        // Results are handled out of order, so that a rejection does not wait behind a batch that
+        // cannot commit without a quorum.
         let mut in_flight = FuturesUnordered::new();
         let (mut tick, mut parked) = (ticker(TICK), ticker(PARKED_RENEWAL));
         let mut parked_number = 0;
@@ -173,8 +179,9 @@ impl<'a> Term<'a> {
             .raft
             .machine()
             .read_unsynchronized(|table| (table.needs_time(), table.more_due(), table.rules()));
-        // Clear the timer, and let the closure set it again. While proposing is paused for a leadership transfer, the closure
-        // does not run, so the timer stays off. An expired timer would otherwise wake this task in a busy loop.
+        // Clear the timer, and let the closure set it again. While proposing is paused for a
+        // leadership transfer, the closure does not run, so the timer stays off. An expired timer
+        // would otherwise wake this task in a busy loop.
         let linger = self.linger.take();
         let taken = self.shared.take(|queue| {
             let now = Instant::now();
@@ -197,7 +204,8 @@ impl<'a> Term<'a> {
         self.pipeline.add(BatchInFlight { stamp: self.stamp, commands, bytes, closed, dt });
         self.streams.expect(self.stamp, taken.origins);
         let dt_ms = if taken.complete { dt_ms } else { 0 };
-        // The state machine version must never decrease, and the table does not reflect an upgrade that is still in flight.
+        // The state machine version must never decrease, and the table does not reflect an upgrade
+        // that is still in flight.
         let rules = rules.max(self.shared.rules.load(Ordering::Relaxed));
         let (stamp, wall_ms) = (self.stamp, self.clock.wall_ms());
         let head =
@@ -208,8 +216,8 @@ impl<'a> Term<'a> {
     fn propose(&self, bytes: Bytes) -> impl Future<Output = Proposed> + use<'a> {
         let (raft, serving, stamp, began) = (self.raft, self.serving, self.stamp, Instant::now());
         async move {
-            // Disable tokio's cooperative yielding. If a proposal yielded before it reached openraft, the next one could overtake
-            // it.
+            // Disable tokio's cooperative yielding. If a proposal yielded before it reached
+            // openraft, the next one could overtake it.
             let result = tokio::task::unconstrained(raft.propose(serving, bytes.clone())).await;
             Proposed { stamp, bytes, result, took: began.elapsed() }
         }
@@ -236,13 +244,14 @@ impl<'a> Term<'a> {
                 self.streams.take_back(proposed.stamp).into_iter().for_each(not_proposed);
                 ControlFlow::Break(())
             }
-            // This server may still apply the entry, which delivers its outcomes. Otherwise its callers get `Unknown` when the
-            // serving term ends.
+            // This server may still apply the entry, which delivers its outcomes. Otherwise its
+            // callers get `Unknown` when the serving term ends.
             Err(ProposeError::Unknown | ProposeError::Stopped(_)) => ControlFlow::Break(()),
         }
     }
 
-    /// Returns the rejected batches to the front of the queue, newest first, which restores their original order.
+    /// Returns the rejected batches to the front of the queue, newest first, which restores their
+    /// original order.
     fn put_back_rejected(&mut self) {
         self.rejected.sort_by_key(|(stamp, ..)| self.stamp.wrapping_sub(*stamp));
         for (_, batch, origins) in self.rejected.drain(..) {

@@ -1,7 +1,9 @@
-//! Applies `--token-floor` to an existing cluster, so that all new fencing tokens are above that value.
+//! Applies `--token-floor` to an existing cluster, so that all new fencing tokens are above
+//! that value.
 //!
-//! The floor is committed in a batch of its own before the leader accepts requests, so that no grant precedes it. Such a batch
-//! bypasses the proposer's queue, and may only be committed while the proposer is not accepting commands.
+//! The floor is committed in a batch of its own before the leader accepts requests, so that no
+//! grant precedes it. Such a batch bypasses the proposer's queue, and may only be committed while
+//! the proposer is not accepting commands.
 
 use lock_table::{Batch, Command, MidBatchView, RULES_OF_TOKEN_FLOOR, Token};
 
@@ -10,23 +12,25 @@ use crate::raft::{ProposeError, RaftHandle, ServingTerm};
 use crate::responses::streams::Origin;
 use crate::system::clock::{Clock, TICK};
 
-/// Returns the Unix time in seconds times 2^20, or `token_floor` if that is higher. An earlier cluster started its fencing tokens
-/// from the same formula, so they are still below the result unless it averaged over 2^20 grants per second.
+/// Returns the Unix time in seconds times 2^20, or `token_floor` if that is higher. An earlier
+/// cluster started its fencing tokens from the same formula, so they are still below the result
+/// unless it averaged over 2^20 grants per second.
 pub fn above_earlier_clusters(token_floor: u64, clock: &dyn Clock) -> Token {
     Token::new(token_floor.max(clock.unix_seconds() << 20))
 }
 
-/// Whether `floor` still has to be committed. False for a new cluster, whose initial `Configure` command includes the floor.
+/// Whether `floor` still has to be committed. False for a new cluster, whose initial `Configure`
+/// command includes the floor.
 pub fn is_pending(table: MidBatchView<'_>, floor: Token) -> bool {
     table.settings().is_some() && table.last_token() < floor
 }
 
-/// Commits `floor`, and upgrades the state machine version to at least [`RULES_OF_TOKEN_FLOOR`]. Returns `false` if the term
-/// ended first.
+/// Commits `floor`, and upgrades the state machine version to at least [`RULES_OF_TOKEN_FLOOR`].
+/// Returns `false` if the term ended first.
 pub async fn commit(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bool {
     let rules = raft.machine().read_unsynchronized(|table| table.rules()).max(RULES_OF_TOKEN_FLOOR);
-    // `renewals_complete: false` keeps the batch from expiring leases. An expiry could pass a lock to a waiter, with a fencing
-    // token below the floor.
+    // `renewals_complete: false` keeps the batch from expiring leases. An expiry could pass a lock
+    // to a waiter, with a fencing token below the floor.
     let commands = vec![Command::RaiseTokenFloor { floor }];
     let batch = Batch { rules, renewals_complete: false, commands, ..Batch::new(0) };
     let is_committed = commit_directly(raft, serving, &batch).await;
@@ -40,7 +44,8 @@ pub async fn commit(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bo
     is_committed
 }
 
-/// Proposes a batch, and waits until it is applied. Returns `false` if the term ended first: the batch may or may not be committed.
+/// Proposes a batch, and waits until it is applied. Returns `false` if the term ended first: the
+/// batch may or may not be committed.
 pub async fn commit_directly(raft: &RaftHandle, serving: ServingTerm, batch: &Batch) -> bool {
     let propose = async {
         loop {
@@ -58,16 +63,16 @@ pub async fn commit_directly(raft: &RaftHandle, serving: ServingTerm, batch: &Ba
     }
 }
 
-/// Commits a pending floor at the start of a serving term, if the state machine version supports that. Returns `false` if the
-/// term ended first.
+/// Commits a pending floor at the start of a serving term, if the state machine version supports
+/// that. Returns `false` if the term ended first.
 pub(super) async fn before_serving(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bool {
     let is_due =
         |table: MidBatchView<'_>| is_pending(table, floor) && table.rules() >= RULES_OF_TOKEN_FLOOR;
     !raft.machine().read_unsynchronized(is_due) || commit(raft, serving, floor).await
 }
 
-/// If the floor is still pending during a serving term, submits it once the cluster has upgraded to a state machine version that
-/// supports it.
+/// If the floor is still pending during a serving term, submits it once the cluster has upgraded to
+/// a state machine version that supports it.
 pub(super) async fn after_upgrade(proposer: &Proposer, raft: &RaftHandle, floor: Token) {
     let machine = raft.machine();
     let mut applied = machine.applied();

@@ -1,5 +1,5 @@
-//! Converts openraft's types to the messages of peer.proto and back. The log is stored as these same messages, so the disk and
-//! the network share one encoding.
+//! Converts openraft's types to the messages of peer.proto and back. The log is stored as these
+//! same messages, so the disk and the network share one encoding.
 //!
 //! Encoding cannot fail. Decoding returns [`Malformed`], which names the field, and never panics.
 
@@ -45,15 +45,16 @@ pub enum Malformed {
     },
 }
 
-/// Decoding rejects a larger term, because no election could ever follow a stored term of `u64::MAX`. At a thousand elections per
-/// second, a cluster would reach this bound after 35 years.
+/// Decoding rejects a larger term, because no election could ever follow a stored term of
+/// `u64::MAX`. At a thousand elections per second, a cluster would reach this bound after 35 years.
 pub const TERM_MAX: u64 = 1 << 40;
 
-/// Decoding rejects a larger log index. It is enough for a million entries a second for 285 years, and fits SQLite's integers.
+/// Decoding rejects a larger log index. It is enough for a million entries a second for 285 years,
+/// and fits SQLite's integers.
 pub const INDEX_MAX: u64 = 1 << 53;
 
-/// A term more than this far ahead of ours is rejected. A stored term can never be lowered, and legitimate terms increase by only
-/// one per election.
+/// A term more than this far ahead of ours is rejected. A stored term can never be lowered, and
+/// legitimate terms increase by only one per election.
 const TERM_JUMP_MAX: u64 = 1 << 20;
 
 pub fn vote(vote: Vote) -> peer::Vote {
@@ -85,7 +86,8 @@ pub fn log_id_maybe(id: Option<peer::LogId>) -> Result<Option<LogId>, Malformed>
     id.map(log_id_from_wire).transpose()
 }
 
-/// Decodes the vote in a request or a reply. Rejects a term that is too far above this server's term.
+/// Decodes the vote in a request or a reply. Rejects a term that is too far above this
+/// server's term.
 pub fn checked_vote(vote: Option<peer::Vote>, our_term: u64) -> Result<Vote, Malformed> {
     let vote = vote_from_wire(vote)?;
     check_term(vote.leader_id.term, our_term)?;
@@ -147,7 +149,8 @@ pub fn entry_bytes(one: &Entry) -> Bytes {
     entry(one).encode_to_vec().into()
 }
 
-/// Decodes entries that must follow `prev` and each other without a gap: a server must not acknowledge entries after a gap.
+/// Decodes entries that must follow `prev` and each other without a gap: a server must not
+/// acknowledge entries after a gap.
 pub fn entries_from_wire(
     prev: Option<LogId>,
     entries: Vec<peer::Entry>,
@@ -206,7 +209,8 @@ pub fn snapshot_meta_from_wire(meta: &peer::SnapshotMeta) -> Result<SnapshotMeta
     })
 }
 
-/// Decodes a snapshot's metadata. The second value is the whole message, including the id and the size.
+/// Decodes a snapshot's metadata. The second value is the whole message, including the id and
+/// the size.
 pub fn snapshot_from_bytes(bytes: &[u8]) -> Result<(SnapshotMeta, peer::SnapshotMeta), Malformed> {
     let info = peer::SnapshotMeta::decode(bytes)?;
     Ok((snapshot_meta_from_wire(&info)?, info))

@@ -1,7 +1,8 @@
 //! The async runtime for openraft: tokio, with seedable random numbers.
 //!
-//! openraft draws election timeouts from the runtime's thread-local generator. In production that is the operating
-//! system's; a simulation seeds one for its thread ([`seed_thread_rng`]) and gets the same elections every time.
+//! openraft draws election timeouts from the runtime's thread-local generator. In production that
+//! is the operating system's; a simulation seeds one for its thread ([`seed_thread_rng`]) and gets
+//! the same elections every time.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -16,13 +17,14 @@ thread_local! {
     static SEEDED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
-/// Seeds the random numbers that openraft and `random_u64` draw on this thread. For simulations only: production never calls it.
+/// Seeds the random numbers that openraft and `random_u64` draw on this thread. For simulations
+/// only: production never calls it.
 pub fn seed_thread_rng(seed: u64) {
     SEEDED.set(Some(StdRng::seed_from_u64(seed)));
 }
 
-/// A random number, for example for an ID. It comes from this thread's seeded generator if there is one, or else from the
-/// system's.
+/// A random number, for example for an ID. It comes from this thread's seeded generator if there is
+/// one, or else from the system's.
 pub fn random_u64() -> u64 {
     SEEDED.with_borrow_mut(|seeded| seeded.as_mut().map_or_else(rand::random, Rng::next_u64))
 }

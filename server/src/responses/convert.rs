@@ -1,8 +1,9 @@
-//! Converts between protobuf messages and the lock table's types. This is the only module that maps the `resource_id` and
-//! `client_id` of unary calls to a lock name and an owner.
+//! Converts between protobuf messages and the lock table's types. This is the only module that maps
+//! the `resource_id` and `client_id` of unary calls to a lock name and an owner.
 //!
-//! Requests are checked here for errors that do not depend on the cluster: invalid text, fixed bounds and conflicting fields. The
-//! cluster's configured limits are checked when the command is applied, because only then are they the same on all servers.
+//! Requests are checked here for errors that do not depend on the cluster: invalid text, fixed
+//! bounds and conflicting fields. The cluster's configured limits are checked when the command is
+//! applied, because only then are they the same on all servers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,13 +27,15 @@ use super::stream_event::{StreamEvent, entries};
 /// The maximum `wait_ms` of a unary call.
 pub const WAIT_MS_CEILING: i64 = 600_000;
 
-/// The maximum size of the response to a read. gRPC clients accept 4 MiB by default, and the SDK accepts 512 KiB.
+/// The maximum size of the response to a read. gRPC clients accept 4 MiB by default, and the SDK
+/// accepts 512 KiB.
 pub const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 
 /// The overhead of embedding one message in another: its tag and length.
 pub const FRAME_BYTES: usize = 4;
 
-/// The result of validating a request or field. The error does not depend on the state of the cluster.
+/// The result of validating a request or field. The error does not depend on the state of
+/// the cluster.
 pub type Checked<T> = Result<T, Rejection>;
 
 fn invalid(field: &'static str, problem: impl Into<String>) -> Rejection {
@@ -95,8 +98,8 @@ pub fn unlock_command(request: v1::UnlockRequest) -> Checked<Command> {
     })
 }
 
-/// Validates how long a released lock stays marked done. The caller's cast turns a negative value into a huge one, which is
-/// rejected.
+/// Validates how long a released lock stays marked done. The caller's cast turns a negative value
+/// into a huge one, which is rejected.
 fn keep(ms: u64) -> Checked<Option<Ttl>> {
     if ms == 0 || (KEEP_MIN..=KEEP_MAX).contains(&Duration::from_millis(ms)) {
         return Ok((ms > 0).then(|| Ttl::new(ms)));
@@ -142,13 +145,15 @@ pub fn revoke_command(request: v1::RevokeRequest) -> Checked<Command> {
     })
 }
 
-/// Converts a renewal. Ignores fields that the cluster's state machine version (`rules`) does not support, as older releases do.
+/// Converts a renewal. Ignores fields that the cluster's state machine version (`rules`) does not
+/// support, as older releases do.
 pub fn renew_command(request: v1::RenewRequest, rules: u32) -> Checked<Command> {
     let (owner, name) = (owner(&request.client_id)?, name(&request.resource_id)?);
     let ttl = ttl(request.ttl_seconds, request.ttl_ms)?;
     let at_least = match request.at_least_ms {
         0 => None,
-        // Reject the combination, because an older release would ignore `at_least_ms` and could shorten the lease to `ttl`.
+        // Reject the combination, because an older release would ignore `at_least_ms` and could
+        // shorten the lease to `ttl`.
         _ if ttl.is_some() => {
             return Err(invalid("at_least_ms", "cannot be combined with ttl_seconds or ttl_ms"));
         }
@@ -176,7 +181,8 @@ fn token(token: u64) -> Option<Token> {
     (token != 0).then(|| Token::new(token))
 }
 
-/// Validates a TTL that is given in either seconds or milliseconds. Returns `None` if neither is set.
+/// Validates a TTL that is given in either seconds or milliseconds. Returns `None` if neither
+/// is set.
 fn ttl(seconds: i64, ms: i64) -> Checked<Option<Ttl>> {
     match (seconds, ms) {
         (0, 0) => Ok(None),
@@ -188,7 +194,8 @@ fn ttl(seconds: i64, ms: i64) -> Checked<Option<Ttl>> {
     }
 }
 
-/// Checks the fixed TTL bounds; the cluster's limits may be narrower. A negative value arrives as a huge one, and is rejected.
+/// Checks the fixed TTL bounds; the cluster's limits may be narrower. A negative value arrives as a
+/// huge one, and is rejected.
 fn ttl_within_bounds(field: &'static str, ms: u64) -> Checked<Ttl> {
     if !(TTL_MIN..=TTL_MAX).contains(&Duration::from_millis(ms)) {
         return Err(invalid(
@@ -230,11 +237,12 @@ fn metadata(entries: BTreeMap<String, String>) -> Checked<Metadata> {
     Ok(Metadata::new(entries))
 }
 
-/// The message for the call that acquired the lock. Clients match on the `message` of unary responses, so do not reword any.
+/// The message for the call that acquired the lock. Clients match on the `message` of unary
+/// responses, so do not reword any.
 pub const ACQUIRED: &str = "Lock acquired";
 
-/// The message for a later call by the same holder. It warns threads that share a `client_id` that they do not exclude each
-/// other. Do not reword: servers of different versions compare this text.
+/// The message for a later call by the same holder. It warns threads that share a `client_id` that
+/// they do not exclude each other. Do not reword: servers of different versions compare this text.
 pub const ALREADY_HELD: &str =
     "Lock acquired (already held by this client_id; its lease was renewed)";
 
@@ -435,7 +443,8 @@ pub fn secret(bytes: &[u8]) -> Checked<Secret> {
     Ok(Secret::new(bytes))
 }
 
-/// Validates a session's TTL. There is no default, because the client must know how long its lease is.
+/// Validates a session's TTL. There is no default, because the client must know how long its
+/// lease is.
 pub fn session_ttl(ttl_ms: u64) -> Checked<Ttl> {
     ttl_within_bounds("ttl_ms", ttl_ms)
 }
@@ -507,13 +516,14 @@ pub fn open_rejected(key: u64, outcome: &Outcome) -> Event {
     session_error(key, 0, error)
 }
 
-/// The error event for opening, resuming or renewing a session. `key` identifies the client's request, and is 0 for a renewal.
-/// `session` is 0 if the session could not be opened.
+/// The error event for opening, resuming or renewing a session. `key` identifies the client's
+/// request, and is 0 for a renewal. `session` is 0 if the session could not be opened.
 pub fn session_error(key: u64, session: u64, error: v1::OpError) -> Event {
     Event::Error(v1::SessionError { key, session, error: Some(error) })
 }
 
-/// The event for a lost session. `key` identifies the client's request to resume the session, or is 0 if there was none.
+/// The event for a lost session. `key` identifies the client's request to resume the session, or is
+/// 0 if there was none.
 pub fn lost(key: u64, session: SessionId, reason: session_lost::Reason) -> Event {
     Event::Lost(v1::SessionLost { session: session.get(), key, reason: reason.into() })
 }
@@ -585,7 +595,8 @@ pub fn ticket_revoked(hold: &RevokedHold) -> Event {
     ticket_event_of(session.get(), ticket.get(), WireOutcome::Revoked(revoked))
 }
 
-/// Converts a later event of an acquire: a grant after a wait, a revocation, the loss of the lock, or the end of the wait.
+/// Converts a later event of an acquire: a grant after a wait, a revocation, the loss of the lock,
+/// or the end of the wait.
 pub fn ticket_event(event: &TableEvent) -> StreamEvent {
     match event {
         TableEvent::WaitEnded { session, ticket, place, contention } => {
@@ -617,7 +628,8 @@ pub fn ticket_event(event: &TableEvent) -> StreamEvent {
     }
 }
 
-/// Converts the description of what blocks an acquire, except for its metadata, which [`StreamEvent`] adds later.
+/// Converts the description of what blocks an acquire, except for its metadata, which
+/// [`StreamEvent`] adds later.
 fn wire_contention(what: &Contention, position: u32) -> v1::Contention {
     let kind = match what.kind {
         ContentionKind::Held => contention::Kind::Held,

@@ -1,11 +1,12 @@
 //! The queue of outgoing events for one session stream.
 //!
-//! The task that applies log entries pushes events, and never blocks. The connection's task takes as many events at a time as fit
-//! into one message. If a client stops reading, its stream is closed once the queue is full, so it cannot delay the lock table.
+//! The task that applies log entries pushes events, and never blocks. The connection's task takes
+//! as many events at a time as fit into one message. If a client stops reading, its stream is
+//! closed once the queue is full, so it cannot delay the lock table.
 //!
-//! After a reconnect or a leader change, a client *resumes* its sessions. The response lists all of a session's requests, and may
-//! exceed the queue's size limit. It is therefore queued as an iterator over its parts, and each part is built only after the
-//! client has read the previous one.
+//! After a reconnect or a leader change, a client *resumes* its sessions. The response lists all of
+//! a session's requests, and may exceed the queue's size limit. It is therefore queued as an
+//! iterator over its parts, and each part is built only after the client has read the previous one.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -25,16 +26,16 @@ use crate::responses::stream_event::StreamEvent;
 use crate::system::mutex::lock;
 use crate::system::wakeups;
 
-/// The maximum number of bytes queued for one client. The responses to a full message of requests need only a fraction of this,
-/// so a client that is this far behind has stopped reading.
+/// The maximum number of bytes queued for one client. The responses to a full message of requests
+/// need only a fraction of this, so a client that is this far behind has stopped reading.
 pub const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The maximum number of bytes queued for all clients together. Beyond that, any stream with more than [`UNREAD_BYTES_FREE`]
-/// unread is closed at its next event.
+/// The maximum number of bytes queued for all clients together. Beyond that, any stream with more
+/// than [`UNREAD_BYTES_FREE`] unread is closed at its next event.
 const ALL_QUEUES_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// The backlog that every stream is always allowed, and that a healthy client rarely exceeds. With the maximum number of streams,
-/// this adds up to 1 GiB.
+/// The backlog that every stream is always allowed, and that a healthy client rarely exceeds. With
+/// the maximum number of streams, this adds up to 1 GiB.
 const UNREAD_BYTES_FREE: usize = 16 * 1024;
 
 /// The total number of bytes in all of a server's event queues.
@@ -72,7 +73,8 @@ impl Drop for WaitingBytes {
     }
 }
 
-/// The maximum number of events for which a message preallocates memory: about as many as a large batch produces.
+/// The maximum number of events for which a message preallocates memory: about as many as a large
+/// batch produces.
 const EVENTS_RESERVED_MAX: usize = 4_096;
 
 /// The reason why the server closes a client's stream.
@@ -159,11 +161,11 @@ impl EventQueue {
         self.pushed.notify_one();
     }
 
-    /// Reuses the session's queued resume response for a newer resume request, identified by `key`. Returns false if none is
-    /// queued.
+    /// Reuses the session's queued resume response for a newer resume request, identified by `key`.
+    /// Returns false if none is queued.
     ///
-    /// The response restarts from its first part. It may be out of date, but all later events of the session are queued behind
-    /// it, so the client still ends up with the current state.
+    /// The response restarts from its first part. It may be out of date, but all later events of
+    /// the session are queued behind it, so the client still ends up with the current state.
     pub fn resumed_again(&self, session: SessionId, key: u64) -> bool {
         let mut state = lock(&self.state);
         let waiting = state.waiting.iter_mut().find_map(|waiting| match waiting {
@@ -173,13 +175,14 @@ impl EventQueue {
         waiting.map(|resumed| resumed.begin_again(key)).is_some()
     }
 
-    /// Drops the unsent parts of a resume response, because the session has ended or moved to another stream.
+    /// Drops the unsent parts of a resume response, because the session has ended or moved to
+    /// another stream.
     pub fn forget_resumed(&self, session: SessionId) {
         lock(&self.state).forget_resumed(|other| other == session);
     }
 
-    /// Sends `Moved`, which tells the client to resume its sessions because this server's route to the leader has changed. Drops
-    /// the unsent responses to earlier resumes.
+    /// Sends `Moved`, which tells the client to resume its sessions because this server's route to
+    /// the leader has changed. Drops the unsent responses to earlier resumes.
     pub fn moved(&self) {
         lock(&self.state).forget_resumed(|_| true);
         self.push(Event::Moved(Moved {}));
@@ -242,7 +245,8 @@ impl EventQueue {
 }
 
 impl EventQueueState {
-    /// Returns the size of the first event. If a resume response is at the front, builds its next part first.
+    /// Returns the size of the first event. If a resume response is at the front, builds its next
+    /// part first.
     fn front_len(&mut self) -> Option<usize> {
         loop {
             let part = match self.waiting.front_mut()? {

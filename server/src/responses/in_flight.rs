@@ -1,12 +1,13 @@
-//! Tracks how much the proposed but unapplied requests may add to the lock table, so that the leader can count them against
-//! quotas.
+//! Tracks how much the proposed but unapplied requests may add to the lock table, so that the
+//! leader can count them against quotas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lock_table::Growth;
 
-/// The total growth of the lock table that is reserved for a group of requests in flight, such as those of one principal.
+/// The total growth of the lock table that is reserved for a group of requests in flight, such as
+/// those of one principal.
 #[derive(Debug, Default)]
 pub struct InFlightGrowth {
     locks: AtomicU64,

@@ -1,5 +1,5 @@
-//! The response to a client that resumes a session after a reconnect or a leader change. It lists all of the session's tickets
-//! (requests), and is split into parts of one event each.
+//! The response to a client that resumes a session after a reconnect or a leader change. It lists
+//! all of the session's tickets (requests), and is split into parts of one event each.
 
 use lock_table::{SessionId, SessionView};
 use raftlock_proto::v1;
@@ -8,14 +8,16 @@ use raftlock_proto::v1::session_event::Event;
 /// The number of tickets per part: at most 25 KB, which is a tenth of the message size limit.
 const RESUMED_PART: usize = 1_024;
 
-/// An iterator over the parts of a resume response. Each part is built only when it is sent, because the whole response for a
-/// session with a million locks would far exceed the limit of the client's event queue.
+/// An iterator over the parts of a resume response. Each part is built only when it is sent,
+/// because the whole response for a session with a million locks would far exceed the limit of the
+/// client's event queue.
 #[derive(Debug)]
 pub struct ResumedSession {
     key: u64,
     session: SessionId,
     view: SessionView,
-    /// The number of tickets sent so far. Held tickets are sent first, then queued ones, then finished ones.
+    /// The number of tickets sent so far. Held tickets are sent first, then queued ones, then
+    /// finished ones.
     sent: usize,
     over: bool,
 }

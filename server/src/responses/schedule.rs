@@ -6,7 +6,8 @@ use lock_table::{JobSchedule, Rejection};
 use raftlock_proto::limits::{KEEP_MAX, KEEP_MIN};
 use raftlock_proto::v1;
 
-/// Validates and converts a request's schedule. `names` is the number of requested locks, and `mode` is the protobuf lock mode.
+/// Validates and converts a request's schedule. `names` is the number of requested locks, and
+/// `mode` is the protobuf lock mode.
 pub fn convert(
     schedule: Option<v1::Schedule>,
     names: usize,
@@ -33,8 +34,9 @@ pub fn convert(
     Ok(Some(Box::new(JobSchedule { period_ms, min_gap_ms, elapsed_ms })))
 }
 
-/// Updates the schedule of a request that this server resends after a delay of `waited`. `elapsed_ms` is the time since the
-/// client started this run of the job, so it must include that delay.
+/// Updates the schedule of a request that this server resends after a delay of `waited`.
+/// `elapsed_ms` is the time since the client started this run of the job, so it must include
+/// that delay.
 pub fn after(schedule: Option<v1::Schedule>, waited: Duration) -> Option<v1::Schedule> {
     schedule.map(|schedule| v1::Schedule {
         elapsed_ms: schedule.elapsed_ms.saturating_add(waited.as_millis() as u64),

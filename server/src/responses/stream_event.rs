@@ -1,8 +1,10 @@
-//! An outgoing event of a session stream, whose lock metadata is copied only when the event is sent.
+//! An outgoing event of a session stream, whose lock metadata is copied only when the event
+//! is sent.
 //!
-//! A holder can mark its lock as done, so that nobody repeats the work. Later acquires are rejected, and each rejection includes
-//! the lock's metadata, which can have thousands of keys. One log entry can reject thousands of acquires. Copying the metadata
-//! for each of them while the entry is applied would stall the leader for seconds.
+//! A holder can mark its lock as done, so that nobody repeats the work. Later acquires are
+//! rejected, and each rejection includes the lock's metadata, which can have thousands of keys. One
+//! log entry can reject thousands of acquires. Copying the metadata for each of them while the
+//! entry is applied would stall the leader for seconds.
 
 use std::collections::BTreeMap;
 
@@ -25,15 +27,17 @@ impl From<Event> for StreamEvent {
 }
 
 impl StreamEvent {
-    /// Wraps `event`. When it is sent, `metadata` is copied into its `Contention`, which describes what blocked the acquire.
+    /// Wraps `event`. When it is sent, `metadata` is copied into its `Contention`, which describes
+    /// what blocked the acquire.
     pub fn with_metadata(event: Event, metadata: Metadata) -> StreamEvent {
         StreamEvent { event: SessionEvent { event: Some(event) }, metadata }
     }
 
     /// An upper bound on the encoded length. Takes constant time.
     pub fn encoded_len_max(&self) -> usize {
-        // Each protobuf map entry adds 6 bytes: three tags and three lengths. `bytes / 32` covers lengths of 128 or more, which
-        // take a second byte. The last 8 bytes allow for longer length prefixes in the enclosing messages.
+        // Each protobuf map entry adds 6 bytes: three tags and three lengths. `bytes / 32` covers
+        // lengths of 128 or more, which take a second byte. The last 8 bytes allow for longer
+        // length prefixes in the enclosing messages.
         let (entries, bytes) = (self.metadata.len(), self.metadata.byte_count() as usize);
         let metadata = if entries == 0 { 0 } else { bytes + 6 * entries + bytes / 32 + 8 };
         self.event.encoded_len() + metadata

@@ -1,17 +1,22 @@
-//! Sends the lock table's outputs to the session streams and unary calls that wait for them, on the leader.
+//! Sends the lock table's outputs to the session streams and unary calls that wait for them, on
+//! the leader.
 //!
-//! The lock table makes all decisions. Nothing here is replicated. When the leader changes, clients *resume* their sessions on
-//! the new leader. It responds with each session's current state, which makes up for any lost events.
+//! The lock table makes all decisions. Nothing here is replicated. When the leader changes,
+//! clients *resume* their sessions on the new leader. It responds with each session's current
+//! state, which makes up for any lost events.
 //!
 //! Invariants:
-//! - The recipients of a batch's outcomes are registered under the batch's ID (its stamp) before the batch is proposed.
-//! - [`Streams::deliver`] is called with the outputs of every batch, in log order, while the table is locked. So by the time a
-//!   reader sees a state of the table, all outputs that led to that state have been sent.
-//! - A session is attached to at most one stream: the one with the highest attachment number, which the client increments for
-//!   each new stream.
-//! - A session cannot be resumed on a new stream while a `Cancel` from its old stream is in flight. Otherwise the resume could
-//!   report a lock as held just before the `Cancel` releases it. The client may not know of the `Cancel`: servers also send one
-//!   when a client loses its permission (`api/stream/wait_gate.rs`).
+//! - The recipients of a batch's outcomes are registered under the batch's ID (its stamp) before
+//!   the batch is proposed.
+//! - [`Streams::deliver`] is called with the outputs of every batch, in log order, while the table
+//!   is locked. So by the time a reader sees a state of the table, all outputs that led to that
+//!   state have been sent.
+//! - A session is attached to at most one stream: the one with the highest attachment number, which
+//!   the client increments for each new stream.
+//! - A session cannot be resumed on a new stream while a `Cancel` from its old stream is in flight.
+//!   Otherwise the resume could report a lock as held just before the `Cancel` releases it. The
+//!   client may not know of the `Cancel`: servers also send one when a client loses its permission
+//!   (`api/stream/wait_gate.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,18 +38,21 @@ use crate::responses::resumed_session::ResumedSession;
 use crate::responses::stream_event::StreamEvent;
 use crate::system::priority_mutex::PriorityMutex;
 
-/// With at least this many streams, clients are told to stagger their reconnects. With fewer, all clients can reconnect
-/// simultaneously, and the last one is still served before it suspects a server failure.
+/// With at least this many streams, clients are told to stagger their reconnects. With fewer, all
+/// clients can reconnect simultaneously, and the last one is still served before it suspects a
+/// server failure.
 const SPREAD_STREAMS_MIN: usize = 256;
 
 /// The approximate server CPU time for one client that reconnects with TLS.
 const SPREAD_MS_PER_STREAM: u64 = 1;
 
-/// When there are many clients, how long a resume waits for other resumes. A resume is a linearizable read (ReadIndex), which
-/// costs a round of heartbeats. Waiting lets resumes share a round, instead of causing up to a thousand rounds per second.
+/// When there are many clients, how long a resume waits for other resumes. A resume is a
+/// linearizable read (ReadIndex), which costs a round of heartbeats. Waiting lets resumes share a
+/// round, instead of causing up to a thousand rounds per second.
 const RESUME_LINGER: Duration = Duration::from_millis(20);
 
-/// Identifies a session stream on the leader, whether the client is connected directly or through a follower.
+/// Identifies a session stream on the leader, whether the client is connected directly or through
+/// a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(u64);
 
@@ -68,7 +76,8 @@ pub enum Origin {
     Session {
         /// The session that sent the operation.
         session: SessionId,
-        /// The operation's ticket (its number within the session). Stored here because not every outcome includes it.
+        /// The operation's ticket (its number within the session). Stored here because not every
+        /// outcome includes it.
         ticket: u64,
     },
     /// Wraps another origin whose principal has a quota, and holds the command's quota reservation.
@@ -100,8 +109,8 @@ impl Origin {
 pub struct Caller {
     /// The channel for the call's result.
     pub result_sender: oneshot::Sender<CallResult>,
-    /// Set if the call waits for its lock. If the request is queued, this channel receives its session ID, and the call is
-    /// parked: it stays registered until the wait ends.
+    /// Set if the call waits for its lock. If the request is queued, this channel receives its
+    /// session ID, and the call is parked: it stays registered until the wait ends.
     pub queued: Option<oneshot::Sender<SessionId>>,
 }
 
@@ -112,8 +121,9 @@ pub enum CallResult {
     Outcome(Outcome),
     /// The event that ended the wait of a parked call.
     Parked(TableEvent),
-    /// The parked call is first in the queue, and the holder's release is about to be proposed. The call is no longer parked, and
-    /// must propose its command again, so that it can get its grant from the same commit as the release.
+    /// The parked call is first in the queue, and the holder's release is about to be proposed. The
+    /// call is no longer parked, and must propose its command again, so that it can get its grant
+    /// from the same commit as the release.
     UpNext,
     /// The command was not proposed, and can be retried on any server.
     NotProposed,
@@ -160,8 +170,8 @@ impl Streams {
         id
     }
 
-    /// Returns when a resume should start its ReadIndex, so that many resumes share one round of heartbeats. With few clients,
-    /// returns `None`, which means immediately.
+    /// Returns when a resume should start its ReadIndex, so that many resumes share one round of
+    /// heartbeats. With few clients, returns `None`, which means immediately.
     pub fn join_resume_group(&self, now: Instant) -> Option<Instant> {
         let mut state = self.0.lock();
         state.resume_group_at.take_if(|at| *at <= now);
@@ -179,12 +189,14 @@ impl Streams {
         }
     }
 
-    /// Attaches a session to the stream that resumes it, unless it is attached to a stream with a higher attachment number. The
-    /// losing stream receives a `Lost` event. `key` identifies the request in the response. The caller must keep the table locked
-    /// until the response is queued, so that no event of the session overtakes the response.
+    /// Attaches a session to the stream that resumes it, unless it is attached to a stream with a
+    /// higher attachment number. The losing stream receives a `Lost` event. `key` identifies the
+    /// request in the response. The caller must keep the table locked until the response is queued,
+    /// so that no event of the session overtakes the response.
     ///
-    /// Returns whether the caller must queue a response, which lists the session's tickets. Returns false if the response to an
-    /// earlier resume of the session is still queued, because that response serves both resumes.
+    /// Returns whether the caller must queue a response, which lists the session's tickets. Returns
+    /// false if the response to an earlier resume of the session is still queued, because that
+    /// response serves both resumes.
     pub fn resume(&self, stream: StreamId, session: SessionId, attachment: u64, key: u64) -> bool {
         let mut state = self.0.lock();
         if state
@@ -208,8 +220,8 @@ impl Streams {
                 .is_some_and(|stream| !stream.queue.resumed_again(session, key))
     }
 
-    /// Records a `Cancel` before it is submitted. Returns whether the record is new, in which case the caller must remove it if
-    /// the submission fails.
+    /// Records a `Cancel` before it is submitted. Returns whether the record is new, in which case
+    /// the caller must remove it if the submission fails.
     pub(crate) fn note_cancel(&self, stream: StreamId, session: SessionId, ticket: u64) -> bool {
         let mut state = self.0.lock();
         state.attached.get(&session).is_some_and(|attached| attached.stream == stream)
@@ -226,9 +238,10 @@ impl Streams {
         self.while_attached(stream, |is_attached| is_attached(session))
     }
 
-    /// Runs `submit` with a function that tells whether a session is attached to `stream`. No session can change streams until
-    /// `submit` returns. Otherwise another thread could resume the session on a new stream, and a command of the old stream would
-    /// be queued after those of the new one.
+    /// Runs `submit` with a function that tells whether a session is attached to `stream`. No
+    /// session can change streams until `submit` returns. Otherwise another thread could resume the
+    /// session on a new stream, and a command of the old stream would be queued after those of the
+    /// new one.
     pub fn while_attached<T>(
         &self,
         stream: StreamId,
@@ -252,8 +265,8 @@ impl Streams {
         }
     }
 
-    /// Returns the sessions of the parked calls (the lock table gives each unary lock a session). Removes calls that were
-    /// dropped.
+    /// Returns the sessions of the parked calls (the lock table gives each unary lock a session).
+    /// Removes calls that were dropped.
     pub fn parked_sessions(&self) -> Vec<SessionId> {
         let mut state = self.0.lock();
         state.parked.retain(|_, callers| {
@@ -263,11 +276,13 @@ impl Streams {
         state.parked.keys().copied().collect()
     }
 
-    /// Removes and returns the parked call of a unary session, if exactly one such call is still open.
+    /// Removes and returns the parked call of a unary session, if exactly one such call is
+    /// still open.
     pub fn unpark_only_call(&self, session: SessionId) -> Option<Caller> {
         let mut state = self.0.lock();
         let callers = state.parked.get_mut(&session)?;
-        // A client that long-polls makes a series of calls. Those that have already returned are still listed, so remove them.
+        // A client that long-polls makes a series of calls. Those that have already returned are
+        // still listed, so remove them.
         callers.retain(|caller| !caller.result_sender.is_closed());
         if callers.len() == 1 { state.parked.remove(&session)?.pop() } else { None }
     }
@@ -287,8 +302,9 @@ impl Streams {
         self.0.lock().batches.remove(&stamp).unwrap_or_default()
     }
 
-    /// Cleans up after the loss of leadership, when the batches in flight will deliver no outcomes. Unary calls get `Unknown`.
-    /// Session streams are notified separately, by `api/stream`, when it sees that the route to the leader has changed.
+    /// Cleans up after the loss of leadership, when the batches in flight will deliver no outcomes.
+    /// Unary calls get `Unknown`. Session streams are notified separately, by `api/stream`, when it
+    /// sees that the route to the leader has changed.
     pub fn stop_leading(&self) {
         let mut state = self.0.lock();
         let callers = std::mem::take(&mut state.batches)
@@ -306,7 +322,8 @@ impl Streams {
         }
     }
 
-    /// Sends the outputs of a batch to their receivers. Called for every applied batch, in order, under the table's lock.
+    /// Sends the outputs of a batch to their receivers. Called for every applied batch, in order,
+    /// under the table's lock.
     pub fn deliver(&self, stamp: u64, outputs: Vec<Output>) {
         let mut state = self.0.lock();
         let mut origins: Vec<Option<Origin>> =
@@ -367,8 +384,8 @@ impl StreamsState {
         }
     }
 
-    /// Detaches a session from its old stream, and drops any resume response that is still queued there. This ensures that each
-    /// session has at most one such response.
+    /// Detaches a session from its old stream, and drops any resume response that is still queued
+    /// there. This ensures that each session has at most one such response.
     fn leave(&mut self, session: SessionId, stream: StreamId) {
         if let Some(stream) = self.streams.get_mut(&stream) {
             stream.sessions.remove(&session);
@@ -382,7 +399,8 @@ impl StreamsState {
         }
     }
 
-    /// If there are many clients, tells this one to stagger its reconnect after a failover: see [`ReconnectSpread`].
+    /// If there are many clients, tells this one to stagger its reconnect after a failover: see
+    /// [`ReconnectSpread`].
     fn advise_spread(&self, stream: StreamId) {
         if self.streams.len() >= SPREAD_STREAMS_MIN {
             let spread_ms = self.streams.len() as u64 * SPREAD_MS_PER_STREAM;
@@ -390,8 +408,8 @@ impl StreamsState {
         }
     }
 
-    /// Sends an event to the stream that the session is attached to. The event is built lazily, because followers have no such
-    /// stream.
+    /// Sends an event to the stream that the session is attached to. The event is built lazily,
+    /// because followers have no such stream.
     fn push_to_session<E: Into<StreamEvent>>(&self, session: SessionId, event: impl FnOnce() -> E) {
         if let Some(attached) = self.attached.get(&session) {
             self.push(attached.stream, event());

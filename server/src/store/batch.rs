@@ -1,12 +1,14 @@
-//! Group commit for one SQLite file: runs all pending jobs in one transaction, sends their replies, and then checkpoints if the
-//! WAL is large enough. `writer.rs` calls this code, on a dedicated thread or inline.
+//! Group commit for one SQLite file: runs all pending jobs in one transaction, sends their replies,
+//! and then checkpoints if the WAL is large enough. `writer.rs` calls this code, on a dedicated
+//! thread or inline.
 //!
-//! No write gets a reply before COMMIT has returned, and those replies are sent in the order of the jobs. After an I/O error, the
-//! state of the disk is unknown, so the writer does nothing more with the file: no second COMMIT, no rollback, no checkpoint. It
-//! does not even drop the connection.
+//! No write gets a reply before COMMIT has returned, and those replies are sent in the order of the
+//! jobs. After an I/O error, the state of the disk is unknown, so the writer does nothing more with
+//! the file: no second COMMIT, no rollback, no checkpoint. It does not even drop the connection.
 //!
-//! A failed read, and corruption that a cleanup or an optional write runs into, only count as damage (`damage.rs`). Reads run outside
-//! the transaction and the cleanup runs at its start, so neither can undo a caller's write.
+//! A failed read, and corruption that a cleanup or an optional write runs into, only count as
+//! damage (`damage.rs`). Reads run outside the transaction and the cleanup runs at its start, so
+//! neither can undo a caller's write.
 
 use super::connect::{checkpoint, restart_wal};
 use super::damage::Damage;
@@ -22,10 +24,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Once the WAL holds this many frames (4 KiB each, so 8 MiB), the writer checkpoints it, and then overwrites it from the start.
+/// Once the WAL holds this many frames (4 KiB each, so 8 MiB), the writer checkpoints it, and then
+/// overwrites it from the start.
 ///
-/// A checkpoint blocks commits while it copies and syncs, so it must take much less time than a heartbeat interval: 8 MiB take
-/// roughly ten milliseconds on a suitable disk. A smaller limit would sync the main file more often than needed.
+/// A checkpoint blocks commits while it copies and syncs, so it must take much less time than a
+/// heartbeat interval: 8 MiB take roughly ten milliseconds on a suitable disk. A smaller limit
+/// would sync the main file more often than needed.
 const CHECKPOINT_FRAMES: i64 = 2048;
 
 /// [`CHECKPOINT_FRAMES`] in bytes, for calculating disk space.
@@ -34,8 +38,9 @@ pub(super) const CHECKPOINT_BYTES: u64 = CHECKPOINT_FRAMES as u64 * 4096;
 /// The size of a frame: a page and its header.
 const FRAME_BYTES: u64 = 4096 + 24;
 
-/// A checkpoint truncates the WAL file only if it has at least this many frames (256 MiB). Truncating costs a sync of the file's
-/// metadata, and so does each commit while the file grows again. Overwriting costs neither.
+/// A checkpoint truncates the WAL file only if it has at least this many frames (256 MiB).
+/// Truncating costs a sync of the file's metadata, and so does each commit while the file grows
+/// again. Overwriting costs neither.
 const TRUNCATE_FRAMES: i64 = 65_536;
 
 /// The operations on one of the two SQLite files, `raft.db` or `snapshots.db`.
@@ -44,7 +49,8 @@ pub(super) trait FileOps: Send + 'static {
     type Work: Send;
     /// The result of a successful request.
     type Reply: Send;
-    /// Data that is written along with the next transaction, but never triggers a transaction itself.
+    /// Data that is written along with the next transaction, but never triggers a
+    /// transaction itself.
     type Piggyback: Default + Send;
 
     /// The file's name, for messages.
@@ -53,10 +59,12 @@ pub(super) trait FileOps: Send + 'static {
     /// Whether the server can continue without writing to this file.
     const WRITES_ARE_OPTIONAL: bool;
 
-    /// Whether the work changes the file, and so needs a transaction. Other work must not depend on writes that are still queued.
+    /// Whether the work changes the file, and so needs a transaction. Other work must not depend on
+    /// writes that are still queued.
     fn writes(work: &Self::Work) -> bool;
 
-    /// Executes one request. A rejection (see `StoreError::is_rejection`) changes nothing and is returned only to that caller.
+    /// Executes one request. A rejection (see `StoreError::is_rejection`) changes nothing and is
+    /// returned only to that caller.
     fn perform(&mut self, db: &Connection, work: Self::Work) -> Result<Self::Reply, StoreError>;
 
     /// Deletes a bounded number of obsolete rows, at the start of a transaction.
@@ -79,7 +87,8 @@ pub(super) trait FileOps: Send + 'static {
         Ok(())
     }
 
-    /// Runs one statement and returns how many rows it changed. `doing` describes the operation in error messages.
+    /// Runs one statement and returns how many rows it changed. `doing` describes the operation in
+    /// error messages.
     fn run(
         db: &Connection,
         doing: &'static str,
@@ -107,13 +116,16 @@ pub(super) struct Core<F: FileOps> {
     damage: Arc<Damage>,
     /// Cleared once the cleanup or the background work has run into corruption.
     may_clean_up: bool,
-    /// The corruption that an optional write has run into. All later writes fail with it, because `file` may no longer match the disk.
+    /// The corruption that an optional write has run into. All later writes fail with it, because
+    /// `file` may no longer match the disk.
     unwritable: Option<StoreError>,
     stats: Arc<Mutex<FileStats>>,
     commit_times: Arc<Histogram>,
-    /// The simulated fsync time of each transaction (see `valve.rs`), which counts as part of the commit time.
+    /// The simulated fsync time of each transaction (see `valve.rs`), which counts as part of the
+    /// commit time.
     pub(super) simulated_fsync: Duration,
-    /// Frames in the WAL after the last commit. SQLite reports them at each commit that wrote something.
+    /// Frames in the WAL after the last commit. SQLite reports them at each commit that
+    /// wrote something.
     frames: Arc<AtomicI64>,
     /// The value of `frames` when the `wal_bytes` statistic was last updated.
     frames_counted: i64,
@@ -151,7 +163,8 @@ impl<F: FileOps> Core<F> {
         })
     }
 
-    /// Runs all jobs and sends the replies. `piggyback` is `Some` if any job writes, and those jobs then share one transaction.
+    /// Runs all jobs and sends the replies. `piggyback` is `Some` if any job writes, and those jobs
+    /// then share one transaction.
     pub(super) fn batch(&mut self, mut jobs: Vec<Job<F>>, piggyback: Option<F::Piggyback>) {
         for Job { work, done } in jobs.extract_if(.., |job| !F::writes(&job.work)) {
             done(self.read(work));
@@ -209,7 +222,8 @@ impl<F: FileOps> Core<F> {
         })
     }
 
-    /// Rolls back a transaction that has run into corruption, and suspends the cleanup. Returns any other error.
+    /// Rolls back a transaction that has run into corruption, and suspends the cleanup. Returns any
+    /// other error.
     fn contain(&mut self, cause: StoreError) -> Result<(), StoreError> {
         if !matches!(cause, StoreError::Corrupt { .. }) {
             return Err(cause);
@@ -234,7 +248,8 @@ impl<F: FileOps> Core<F> {
         }
     }
 
-    /// Closes the file cleanly: writes the piggyback data, copies the WAL into the main file, and leaves the WAL empty.
+    /// Closes the file cleanly: writes the piggyback data, copies the WAL into the main file, and
+    /// leaves the WAL empty.
     pub(super) fn close(mut self, piggyback: F::Piggyback) -> Result<(), StoreError> {
         self.transact(Vec::new(), piggyback)
             .and_then(|_| checkpoint(&self.db, F::FILE, "TRUNCATE").map(drop))
@@ -296,7 +311,8 @@ impl<F: FileOps> Core<F> {
         F::run(&self.db, sql, sql, []).map(drop)
     }
 
-    /// Checkpoints if the WAL is large enough. Runs after a batch's replies are sent, so that it delays only the next batch.
+    /// Checkpoints if the WAL is large enough. Runs after a batch's replies are sent, so that it
+    /// delays only the next batch.
     fn checkpoint_if_due(&mut self) -> Result<(), StoreError> {
         let frames = self.frames.load(Ordering::Relaxed);
         // Fewer frames than before: SQLite has restarted the WAL.
@@ -308,7 +324,8 @@ impl<F: FileOps> Core<F> {
         };
         lock(&self.stats).checkpoints += 1;
         if checkpoint(&self.db, F::FILE, mode)? {
-            // Only a second connection could block the checkpoint, and locking_mode=EXCLUSIVE allows none.
+            // Only a second connection could block the checkpoint, and locking_mode=EXCLUSIVE
+            // allows none.
             let what = "a checkpoint was blocked by another connection".to_owned();
             return Err(StoreError::Unfit { file: F::FILE, what });
         }
@@ -317,9 +334,10 @@ impl<F: FileOps> Core<F> {
 }
 
 impl<F: FileOps> Drop for Core<F> {
-    /// Without [`Core::close`], the file is left as a crash would leave it, because the connection is configured not to
-    /// checkpoint on drop. After an error, the connection is leaked so that the file stays locked. Otherwise this process could
-    /// reopen it, and read data from the page cache that never reached the disk.
+    /// Without [`Core::close`], the file is left as a crash would leave it, because the connection
+    /// is configured not to checkpoint on drop. After an error, the connection is leaked so that
+    /// the file stays locked. Otherwise this process could reopen it, and read data from the page
+    /// cache that never reached the disk.
     fn drop(&mut self) {
         if self.poison.error().is_none() {
             // SAFETY: this is the only drop, and `self.db` is not used after `drop`.

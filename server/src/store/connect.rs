@@ -1,9 +1,12 @@
-//! Opens and configures one of the two SQLite files. Each setting is read back to verify that it took effect.
+//! Opens and configures one of the two SQLite files. Each setting is read back to verify that it
+//! took effect.
 //!
-//! Reading back is not enough for WAL mode. SQLite may report an I/O error of `PRAGMA journal_mode=WAL` only at the statement's
-//! last `sqlite3_step`, so a caller that stops at the first row misses it. The setting then reads `wal`, but the connection uses
-//! a rollback journal, and the last acknowledged commit can be lost. Every PRAGMA is therefore stepped to completion. WAL mode is
-//! also confirmed with a checkpoint, whose result shows whether a WAL exists.
+//! Reading back is not enough for WAL mode. SQLite may report an I/O error of
+//! `PRAGMA journal_mode=WAL` only at the statement's last `sqlite3_step`, so a caller that stops at
+//! the first row misses it. The setting then reads `wal`, but the connection uses a rollback
+//! journal, and the last acknowledged commit can be lost. Every PRAGMA is therefore stepped to
+//! completion. WAL mode is also confirmed with a checkpoint, whose result shows whether a
+//! WAL exists.
 
 use super::schema::{self, DatabaseFile, pragma};
 use super::{StoreError, StoreOptions, refusal, wal};
@@ -12,16 +15,19 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, OpenFlags};
 use std::time::Duration;
 
-/// Before 3.51.3, two connections that wrote and checkpointed a WAL at the same time could corrupt the file.
+/// Before 3.51.3, two connections that wrote and checkpointed a WAL at the same time could corrupt
+/// the file.
 const SQLITE_VERSION_MIN: i32 = 3_051_003;
 
-/// The capacity of the statement cache. It exceeds the store's number of statements, so that each is prepared only once.
+/// The capacity of the statement cache. It exceeds the store's number of statements, so that each
+/// is prepared only once.
 const STATEMENTS_MAX: usize = 64;
 
 /// Decides whether a file is opened although some of its data may be lost.
 pub(super) type OnLoss<'a> = &'a mut dyn FnMut(StoreError) -> Result<(), StoreError>;
 
-/// Opens `file` or creates it, and checks everything that the store relies on. Also returns whether the file is new.
+/// Opens `file` or creates it, and checks everything that the store relies on. Also returns whether
+/// the file is new.
 pub(super) fn connect(
     file: &DatabaseFile,
     options: &StoreOptions,
@@ -40,20 +46,24 @@ pub(super) fn connect(
     }
     .map_err(failed("opening"))?;
     db.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-    // Fail immediately if the file is in use: another server would keep it locked, so waiting is pointless.
+    // Fail immediately if the file is in use: another server would keep it locked, so waiting
+    // is pointless.
     db.busy_timeout(Duration::ZERO).map_err(failed("opening"))?;
-    // By default, dropping a connection checkpoints and deletes the WAL. Only `close` may write at shutdown.
+    // By default, dropping a connection checkpoints and deletes the WAL. Only `close` may write
+    // at shutdown.
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
         .map_err(failed("opening"))?;
 
-    // Must precede the first access. SQLite then locks out other processes, needs no shared memory, and avoids SQLITE_BUSY later.
+    // Must precede the first access. SQLite then locks out other processes, needs no shared memory,
+    // and avoids SQLITE_BUSY later.
     set(&db, file.name, "locking_mode", "EXCLUSIVE", &text("exclusive"))?;
     // Reject a foreign file or a newer format before changing anything.
     let is_new = schema::is_new(&db, file)?;
     // A simulated disk has no directory for the marker.
     let has_marker = file.name == schema::RAFT.name && options.vfs.is_none();
     if !is_new {
-        // Commits that `snapshots.db` has lost are noticed later, if they matter: the current snapshot is then missing.
+        // Commits that `snapshots.db` has lost are noticed later, if they matter: the current
+        // snapshot is then missing.
         let wal = if file.name == schema::RAFT.name { wal::check(&db) } else { Ok(()) };
         let wal = if has_marker { refusal::check(&options.dir, wal) } else { wal };
         wal.and_then(|()| schema::check(&db, file)).or_else(on_loss)?;
@@ -63,9 +73,11 @@ pub(super) fn connect(
     // On macOS, a plain fsync does not flush the disk's cache. Other systems ignore this setting.
     set(&db, file.name, "fullfsync", "ON", &Value::Integer(1))?;
     switch_to_wal(&db, file.name)?;
-    // One sync of the WAL per commit. NORMAL syncs only at checkpoints, and a power failure then loses commits.
+    // One sync of the WAL per commit. NORMAL syncs only at checkpoints, and a power failure then
+    // loses commits.
     set(&db, file.name, "synchronous", "FULL", &Value::Integer(2))?;
-    // Disable mmap, which turns an I/O error into a SIGBUS. The PRAGMA returns no row if the VFS cannot map files at all.
+    // Disable mmap, which turns an I/O error into a SIGBUS. The PRAGMA returns no row if the VFS
+    // cannot map files at all.
     let mapped = pragma(&db, file.name, "PRAGMA mmap_size=0")?;
     if !mapped.iter().all(|row| row == &[Value::Integer(0)]) {
         return Err(StoreError::Unfit {
@@ -82,7 +94,8 @@ pub(super) fn connect(
         schema::create(&db, file)?;
         checkpoint(&db, file.name, "TRUNCATE")?;
     }
-    // SQLite has checksums for WAL frames, but not for the pages of the main file, so check their structure.
+    // SQLite has checksums for WAL frames, but not for the pages of the main file, so check
+    // their structure.
     schema::quick_check(&db, file.name, "1")?;
     if !is_new {
         restart_wal(&db, file.name)?;
@@ -90,12 +103,13 @@ pub(super) fn connect(
     Ok((db, is_new))
 }
 
-/// Invalidates the WAL's frames after a complete checkpoint. SQLite does that only at the next write, so this makes a no-op
-/// write.
+/// Invalidates the WAL's frames after a complete checkpoint. SQLite does that only at the next
+/// write, so this makes a no-op write.
 ///
-/// Without this write, the checkpointed frames would stay valid. If one of them were corrupted while the server is down, the next
-/// start would read only the frames before it. Those contain old pages, which would hide newer pages of the main file. The result
-/// would be a state that never existed, and no checksum would detect it.
+/// Without this write, the checkpointed frames would stay valid. If one of them were corrupted
+/// while the server is down, the next start would read only the frames before it. Those contain old
+/// pages, which would hide newer pages of the main file. The result would be a state that never
+/// existed, and no checksum would detect it.
 pub(super) fn restart_wal(db: &Connection, file: &'static str) -> Result<(), StoreError> {
     let version = pragma(db, file, "PRAGMA user_version")?;
     match version.first().map(Vec::as_slice) {
@@ -106,8 +120,8 @@ pub(super) fn restart_wal(db: &Connection, file: &'static str) -> Result<(), Sto
     }
 }
 
-/// Runs `PRAGMA wal_checkpoint(mode)`, and returns whether another connection kept it from completing. If the file is
-/// not in WAL mode, this is an error.
+/// Runs `PRAGMA wal_checkpoint(mode)`, and returns whether another connection kept it from
+/// completing. If the file is not in WAL mode, this is an error.
 pub(super) fn checkpoint(
     db: &Connection,
     file: &'static str,
@@ -202,7 +216,8 @@ mod tests {
         simdisk::unmount("connect-1");
     }
 
-    /// Runs `switch`, which changes a fresh database to WAL mode, and injects an I/O error into its `call`-th disk operation.
+    /// Runs `switch`, which changes a fresh database to WAL mode, and injects an I/O error into its
+    /// `call`-th disk operation.
     fn switched<T>(disk: &str, call: u64, switch: impl Fn(&Connection) -> T) -> (Connection, T) {
         let path = format!("{disk}/x.db");
         let disk = simdisk::mount(disk, Disk::new());
@@ -236,7 +251,8 @@ mod tests {
 
     #[test]
     fn a_connection_that_falsely_reports_wal_mode_is_detected() {
-        // `query_row` steps once and then finalizes, which loses the error of the PRAGMA's internal commit.
+        // `query_row` steps once and then finalizes, which loses the error of the PRAGMA's
+        // internal commit.
         let stepped = |db: &Connection| {
             db.query_row("PRAGMA journal_mode=WAL", [], |r| r.get::<_, String>(0))
         };
@@ -245,7 +261,8 @@ mod tests {
             let (db, result) = switched("connect-4", call, stepped);
             if result.is_ok_and(|mode| mode == "wal") && !is_in_wal_mode(&db) {
                 false_reports += 1;
-                // Even on this connection, `switch_to_wal` must either return an error or really switch to WAL mode.
+                // Even on this connection, `switch_to_wal` must either return an error or really
+                // switch to WAL mode.
                 let switched = switch_to_wal(&db, "x.db");
                 assert!(switched.is_err() || is_in_wal_mode(&db), "call {call}");
             }

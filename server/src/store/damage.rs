@@ -1,7 +1,8 @@
 //! Corruption that the store finds while it runs.
 //!
-//! Unlike a failed write, such *damage* does not stop the store. The server still has the lock table in memory, and its vote may be
-//! needed to replace it. Nothing is repaired, but the next snapshot and purge may delete the damaged rows.
+//! Unlike a failed write, such *damage* does not stop the store. The server still has the lock
+//! table in memory, and its vote may be needed to replace it. Nothing is repaired, but the next
+//! snapshot and purge may delete the damaged rows.
 
 use std::sync::Mutex;
 
@@ -42,7 +43,8 @@ impl Damage {
         lock(&self.0).count
     }
 
-    /// Forgets the damage after a successful check, unless more was found since that check began at `count`.
+    /// Forgets the damage after a successful check, unless more was found since that check began
+    /// at `count`.
     pub(super) fn clear(&self, count: u64) {
         let mut known = lock(&self.0);
         if known.count == count && !known.is_permanent && known.first.take().is_some() {

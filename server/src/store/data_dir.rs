@@ -1,6 +1,8 @@
-//! Manages the data directory: checks its file system, syncs it, measures free space, and reserves space in a *ballast* file.
+//! Manages the data directory: checks its file system, syncs it, measures free space, and reserves
+//! space in a *ballast* file.
 //!
-//! A simulated disk has no directory in the operating system; then these functions check and change nothing.
+//! A simulated disk has no directory in the operating system; then these functions check and
+//! change nothing.
 
 use super::fsync::sync;
 use super::space::Space;
@@ -20,8 +22,8 @@ use std::sync::Arc;
 
 const BALLAST: &str = "ballast";
 
-/// Creates a directory that only its owner can read, because the files contain session secrets. If the directory exists and is
-/// accessible to other users, this only logs a warning.
+/// Creates a directory that only its owner can read, because the files contain session secrets. If
+/// the directory exists and is accessible to other users, this only logs a warning.
 #[cfg(unix)]
 fn make_private(dir: &Path) -> io::Result<()> {
     if let Ok(there) = fs::metadata(dir) {
@@ -71,7 +73,8 @@ pub(super) enum FileLocation {
 }
 
 impl FileLocation {
-    /// Creates the directory if it is absent. Rejects a file system that loses data at a reboot, or whose locks cannot be trusted.
+    /// Creates the directory if it is absent. Rejects a file system that loses data at a reboot, or
+    /// whose locks cannot be trusted.
     pub(super) fn prepare(options: &StoreOptions) -> Result<Self, StoreError> {
         if options.vfs.is_some() {
             return Ok(Self::Simulated);
@@ -102,8 +105,8 @@ impl FileLocation {
         Ok(Self::Directory(dir))
     }
 
-    /// Syncs a file that was just created. Call this only while no connection to it is open: closing any descriptor of
-    /// a file releases the locks that this process holds on it.
+    /// Syncs a file that was just created. Call this only while no connection to it is open:
+    /// closing any descriptor of a file releases the locks that this process holds on it.
     pub(super) fn sync_new_file(&self, name: &str) -> Result<(), StoreError> {
         match self {
             Self::Directory(dir) => sync(&dir.join(name)).map_err(failed("syncing a new file")),
@@ -111,9 +114,10 @@ impl FileLocation {
         }
     }
 
-    /// Syncs the data directory and its parent, so that the files can still be found after a power failure. SQLite's own
-    /// directory sync is not enough: it happens only when a journal is created, and its errors are ignored. This runs at every
-    /// start, because the process that created the files may have crashed before syncing.
+    /// Syncs the data directory and its parent, so that the files can still be found after a power
+    /// failure. SQLite's own directory sync is not enough: it happens only when a journal is
+    /// created, and its errors are ignored. This runs at every start, because the process that
+    /// created the files may have crashed before syncing.
     pub(super) fn sync_names(&self) -> Result<(), StoreError> {
         let Self::Directory(dir) = self else {
             return Ok(());
@@ -127,8 +131,8 @@ impl FileLocation {
         }
     }
 
-    /// Creates the ballast file, which reserves space and is deleted when the disk fills up. Skipped unless twice its size is
-    /// free. The file is optional, so an error is only logged.
+    /// Creates the ballast file, which reserves space and is deleted when the disk fills up.
+    /// Skipped unless twice its size is free. The file is optional, so an error is only logged.
     pub(super) fn make_ballast(&self, bytes: u64) {
         let Self::Directory(dir) = self else { return };
         let path = dir.join(BALLAST);
@@ -143,7 +147,8 @@ impl FileLocation {
         }
     }
 
-    /// The name of a deleted database or WAL. The process can still write to the open file, but the next start would not find it.
+    /// The name of a deleted database or WAL. The process can still write to the open file, but the
+    /// next start would not find it.
     pub(super) fn deleted_file(&self) -> Option<String> {
         let Self::Directory(dir) = self else { return None };
         let deleted = files(dir).filter(|file| matches!(file.try_exists(), Ok(false)));
@@ -151,7 +156,8 @@ impl FileLocation {
         names.min_by_key(|name| name.ends_with("-wal"))
     }
 
-    /// Deletes the ballast file, so that a full disk has room for a final checkpoint. Returns `false` if there is no such file.
+    /// Deletes the ballast file, so that a full disk has room for a final checkpoint. Returns
+    /// `false` if there is no such file.
     pub(super) fn drop_ballast(&self) -> Result<bool, StoreError> {
         let Self::Directory(dir) = self else {
             return Ok(false);
@@ -179,12 +185,13 @@ fn files(dir: &Path) -> impl Iterator<Item = PathBuf> {
         .flat_map(|name| [dir.join(name), dir.join(format!("{name}-wal"))])
 }
 
-/// Rejects a directory or a store file that this process may not write. SQLite would open such a file read-only, and then
-/// report that it cannot lock it, as if the disk had failed.
+/// Rejects a directory or a store file that this process may not write. SQLite would open such a
+/// file read-only, and then report that it cannot lock it, as if the disk had failed.
 #[cfg(unix)]
 fn check_permissions(dir: &Path) -> Result<(), StoreError> {
     for path in std::iter::once(dir.to_owned()).chain(files(dir)) {
-        // Do not open the file: closing any descriptor of it would release this process's locks on it.
+        // Do not open the file: closing any descriptor of it would release this process's locks
+        // on it.
         let checked = accessat(CWD, &path, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS);
         match checked.map_err(io::Error::from) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {} // it will be created
@@ -199,14 +206,15 @@ fn check_permissions(dir: &Path) -> Result<(), StoreError> {
 enum Suitability {
     Fit,
     Overlay,
-    /// Possibly a network file system, but accepted with a warning: a server that already has data there must still start after
-    /// an upgrade.
+    /// Possibly a network file system, but accepted with a warning: a server that already has data
+    /// there must still start after an upgrade.
     Doubtful(&'static str),
     Volatile(&'static str),
     Remote(&'static str),
 }
 
-/// Classifies a file system by its `statfs` magic number. `has_data` is true if a server has used the directory before.
+/// Classifies a file system by its `statfs` magic number. `has_data` is true if a server has used
+/// the directory before.
 fn classify(magic: i64, allow_volatile: bool, has_data: bool) -> Suitability {
     match magic {
         0x0102_1994 if !allow_volatile => Suitability::Volatile("tmpfs"),
@@ -217,7 +225,8 @@ fn classify(magic: i64, allow_volatile: bool, has_data: bool) -> Suitability {
         0xFE53_4D42 => Suitability::Remote("SMB"),
         0x00C3_6400 if has_data => Suitability::Doubtful("Ceph"),
         0x00C3_6400 => Suitability::Remote("Ceph"),
-        // `allow_volatile` also permits FUSE, through which a developer's machine may share a local directory with containers.
+        // `allow_volatile` also permits FUSE, through which a developer's machine may share a local
+        // directory with containers.
         0x6573_5546 if has_data || allow_volatile => Suitability::Doubtful("FUSE"),
         0x6573_5546 => Suitability::Remote("FUSE"),
         0x794C_7630 => Suitability::Overlay,
@@ -242,7 +251,8 @@ fn fill(path: &Path, bytes: u64) -> io::Result<()> {
 
 #[cfg(target_os = "linux")]
 fn file_system(dir: &Path) -> io::Result<i64> {
-    // `f_type` is signed on some platforms, where the magic numbers of CIFS and SMB would be negative without the mask.
+    // `f_type` is signed on some platforms, where the magic numbers of CIFS and SMB would be
+    // negative without the mask.
     #[allow(clippy::unnecessary_cast, reason = "its width differs between machines")]
     let magic = rustix::fs::statfs(dir)?.f_type as i64;
     Ok(magic & 0xFFFF_FFFF)
@@ -261,8 +271,9 @@ fn space(dir: &Path) -> io::Result<Space> {
     Ok(Space { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
 }
 
-/// Windows is for development only, so free space is not measured there. The thresholds for low space are capped at a fraction of
-/// the total size. With a total of zero, the disk therefore never counts as low on space.
+/// Windows is for development only, so free space is not measured there. The thresholds for low
+/// space are capped at a fraction of the total size. With a total of zero, the disk therefore never
+/// counts as low on space.
 #[cfg(windows)]
 fn space(_: &Path) -> io::Result<Space> {
     Ok(Space { free_bytes: 0, total_bytes: 0 })

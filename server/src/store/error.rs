@@ -4,7 +4,8 @@
 //! - The store fails to *open*. The message says why, and what to do.
 //! - The store rejects a *call*. This indicates a bug in the caller, and changes nothing.
 //! - A *read* fails. The store records that as damage (`damage.rs`), and keeps working.
-//! - The *disk* has failed. This is permanent (see [`Poison`]), and the server stops serving (`node/lifecycle.rs`).
+//! - The *disk* has failed. This is permanent (see [`Poison`]), and the server stops serving
+//!   (`node/lifecycle.rs`).
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -13,12 +14,13 @@ use tokio::sync::watch;
 
 use crate::system::advice::CHECK_QUORUM_FIRST;
 
-/// Why a call to the store failed. Cheap to clone, because one failed commit is reported to many callers.
+/// Why a call to the store failed. Cheap to clone, because one failed commit is reported to
+/// many callers.
 #[derive(Debug, Clone, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum StoreError {
-    /// A row or page is corrupt or was modified externally. If the corruption is not in a known row, `table` and `row` are
-    /// `-`.
+    /// A row or page is corrupt or was modified externally. If the corruption is not in a known
+    /// row, `table` and `row` are `-`.
     #[error(
         "{file}: {}{what}. This server's disk cannot be trusted: replace the server, and do not repair or copy the file. \
          {CHECK_QUORUM_FIRST}",
@@ -45,7 +47,8 @@ pub enum StoreError {
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
 
-    /// A read or write failed. After a failed fsync, the page cache may differ from the disk, so the store does not retry.
+    /// A read or write failed. After a failed fsync, the page cache may differ from the disk, so
+    /// the store does not retry.
     #[error(
         "{file}: {doing} failed. Do not restart on this disk: replace the server, or reboot the host first. \
          {CHECK_QUORUM_FIRST}"
@@ -57,7 +60,8 @@ pub enum StoreError {
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
 
-    /// The data directory or a file in it is inaccessible, or SQLite has run out of memory. The data is intact.
+    /// The data directory or a file in it is inaccessible, or SQLite has run out of memory. The
+    /// data is intact.
     #[error("{what}: {doing} failed. {}", access_advice(&**source))]
     Access {
         what: String,
@@ -66,7 +70,8 @@ pub enum StoreError {
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
 
-    /// SQLite does not meet the store's requirements: it ignored a setting, or its version is too old.
+    /// SQLite does not meet the store's requirements: it ignored a setting, or its version is
+    /// too old.
     #[error("{file}: {what}. This build is not safe to run on this host")]
     Unfit { file: &'static str, what: String },
 
@@ -154,8 +159,9 @@ impl StoreError {
         }
     }
 
-    /// Turns an I/O error into `DiskFull` if `errno` shows that a write exceeded a quota or a file size limit. Such a write
-    /// leaves the stored data intact. A failed fsync may have lost data, so it always remains an I/O error.
+    /// Turns an I/O error into `DiskFull` if `errno` shows that a write exceeded a quota or a file
+    /// size limit. Such a write leaves the stored data intact. A failed fsync may have lost data,
+    /// so it always remains an I/O error.
     pub(super) fn with_errno(self, errno: i32) -> Self {
         let is_write = |source: &(dyn std::error::Error + 'static)| {
             let code = source.downcast_ref().and_then(rusqlite::Error::sqlite_extended_error_code);
@@ -188,7 +194,8 @@ impl StoreError {
         Self::bad_row(file, "-", "-", what)
     }
 
-    /// Whether the call was rejected before anything was changed, so that the store continues to work.
+    /// Whether the call was rejected before anything was changed, so that the store continues
+    /// to work.
     pub(super) fn is_rejection(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Misuse(_))
     }
@@ -201,16 +208,19 @@ fn access_advice(source: &(dyn std::error::Error + 'static)) -> &'static str {
     }
 }
 
-/// Holds the store's first disk error. `raft.db` and `snapshots.db` share one `Poison`, because they are on the same disk.
+/// Holds the store's first disk error. `raft.db` and `snapshots.db` share one `Poison`, because
+/// they are on the same disk.
 ///
-/// The error is permanent. After a failed sync Linux marks the pages clean, so a second sync reports success for bytes that never
-/// reached the disk. A failed COMMIT may also turn out to be committed after a crash. The store therefore returns this error to
-/// every pending and later call, and writes nothing more. Whether the process exits is decided elsewhere.
+/// The error is permanent. After a failed sync Linux marks the pages clean, so a second sync
+/// reports success for bytes that never reached the disk. A failed COMMIT may also turn out to be
+/// committed after a crash. The store therefore returns this error to every pending and later call,
+/// and writes nothing more. Whether the process exits is decided elsewhere.
 #[derive(Debug, Default)]
 pub(super) struct Poison(watch::Sender<Option<StoreError>>);
 
 impl Poison {
-    /// Keeps `cause` if it is the first error; returns the error that every caller gets from now on.
+    /// Keeps `cause` if it is the first error; returns the error that every caller gets from
+    /// now on.
     pub(super) fn set(&self, cause: StoreError) -> StoreError {
         self.0.send_if_modified(|first| {
             if first.is_some() {

@@ -1,9 +1,11 @@
-//! The lock history file, `history.db`, in which operators can look up who held a lock. It records each *hold* (the period from a
-//! grant to its end) once the hold has ended. No locking decision depends on it.
+//! The lock history file, `history.db`, in which operators can look up who held a lock. It records
+//! each *hold* (the period from a grant to its end) once the hold has ended. No locking decision
+//! depends on it.
 //!
-//! A thread writes the queued holds once per second (`history_writer.rs`). A corrupt file is renamed and replaced by a new one.
-//! While the file cannot be written, the thread discards the holds, and later records that period as a *gap* in the history.
-//! Neither failure stops the server.
+//! A thread writes the queued holds once per second (`history_writer.rs`). A corrupt file is
+//! renamed and replaced by a new one. While the file cannot be written, the thread discards the
+//! holds, and later records that period as a *gap* in the history. Neither failure stops
+//! the server.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,13 +21,15 @@ use crate::system::mutex::lock;
 /// The maximum number of queued holds: a few seconds of the writer thread's throughput.
 const QUEUED_MAX: usize = 65_536;
 
-/// The maximum number of short holds per write. Writing more each second would use a noticeable share of a CPU core.
+/// The maximum number of short holds per write. Writing more each second would use a noticeable
+/// share of a CPU core.
 const SHORT_PER_WRITE_MAX: usize = 10_000;
 
 /// Holds below this duration count as short, and are the first to be skipped under load.
 const SHORT_MS: i64 = 1_000;
 
-/// How often the queue is written. The interval is long enough to combine most bursts into one transaction.
+/// How often the queue is written. The interval is long enough to combine most bursts into one
+/// transaction.
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 
 /// The thread checks that the file still exists once per this many writes.
@@ -60,14 +64,16 @@ struct Queued {
     writing: Arc<HistoryUpdate>,
     short: usize,
     is_over: bool,
-    /// A query has returned queued holds, so the thread should write them now, before a crash can lose them.
+    /// A query has returned queued holds, so the thread should write them now, before a crash can
+    /// lose them.
     is_asked: bool,
     /// The thread has made its first attempt to open the file.
     has_started: bool,
 }
 
 impl HistoryFile {
-    /// Opens or creates the file in `dir`. Its size is limited to about `bytes_max`. `now_ms` reads the wall clock.
+    /// Opens or creates the file in `dir`. Its size is limited to about `bytes_max`. `now_ms` reads
+    /// the wall clock.
     pub fn open(
         dir: &Path,
         bytes_max: u64,
@@ -84,8 +90,8 @@ impl HistoryFile {
         HistoryFile { path, queue, thread: Mutex::new(thread.ok()) }
     }
 
-    /// Queues the holds that ended when a log entry was applied. `at_ms` is the entry's timestamp, if it has one. Never blocks:
-    /// under load, it skips short holds.
+    /// Queues the holds that ended when a log entry was applied. `at_ms` is the entry's timestamp,
+    /// if it has one. Never blocks: under load, it skips short holds.
     pub fn add(&self, at_ms: Option<i64>, holds: impl IntoIterator<Item = PastHold>) {
         let mut queued = lock(&self.queue.state);
         queued.next.seen_ms = at_ms.or(queued.next.seen_ms);
@@ -105,8 +111,8 @@ impl HistoryFile {
         self.queue.left_out.fetch_add(left_out, Ordering::Relaxed);
     }
 
-    /// Records a gap that ends at `to_ms`. It begins at the last timestamp passed to `add` or, if there was none since startup,
-    /// at the last one stored in the file.
+    /// Records a gap that ends at `to_ms`. It begins at the last timestamp passed to `add` or, if
+    /// there was none since startup, at the last one stored in the file.
     pub fn add_gap(&self, to_ms: i64) {
         let mut queued = lock(&self.queue.state);
         let HistoryUpdate { gaps, seen_ms, .. } = &mut queued.next;
@@ -136,8 +142,8 @@ impl HistoryFile {
         self.queue.failures.load(Ordering::Relaxed)
     }
 
-    /// Reads holds, including those that are not written yet. Blocks on the disk. The search stops early once `may_continue` is
-    /// false.
+    /// Reads holds, including those that are not written yet. Blocks on the disk. The search stops
+    /// early once `may_continue` is false.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -185,8 +191,9 @@ impl Drop for HistoryFile {
 }
 
 impl Queue {
-    /// The writer thread. Do not lower its priority, because it shares SQLite's global mutexes with the Raft log's writer. If it
-    /// were preempted while holding one, Raft commits could wait for hundreds of milliseconds on a busy machine.
+    /// The writer thread. Do not lower its priority, because it shares SQLite's global mutexes with
+    /// the Raft log's writer. If it were preempted while holding one, Raft commits could wait for
+    /// hundreds of milliseconds on a busy machine.
     fn run(&self, path: &Path, bytes_max: u64, now_ms: impl Fn() -> i64) {
         let (mut writer, mut turns, warnings) = (None, 0, LogThrottle::new(LOG_EVERY));
         let report = |error: rusqlite::Error| {
@@ -341,7 +348,8 @@ mod tests {
         assert_eq!(read_now(&path, &all(1)).expect("readable").holds, [revoked]);
         assert_eq!(read_now(&path, &all(1)).expect("readable").gaps, [(1, 2)]);
 
-        // After a restart, a gap begins at the file's last timestamp (40_000). A gap that also ends there is empty, and ignored.
+        // After a restart, a gap begins at the file's last timestamp (40_000). A gap that also ends
+        // there is empty, and ignored.
         drop(writer);
         let file = HistoryFile::open(dir.path(), 1 << 20, || 70_000);
         let gaps = || file.read(&all(1), 70_000, || true).expect("readable").gaps;
@@ -367,7 +375,8 @@ mod tests {
         }
         let long = PastHold { from_ms: 0, ..hold("long", 50_000_000) };
         writer.write(&update(&[long], 50_000_000), 50_000_000).expect("room");
-        // Stop each search after 3 calls of its `may_continue` callback. A scan of all rows would make more than 20 calls.
+        // Stop each search after 3 calls of its `may_continue` callback. A scan of all rows would
+        // make more than 20 calls.
         let search = |filter: HoldFilter| {
             let mut turns = 0..3;
             let found =

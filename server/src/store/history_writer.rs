@@ -1,13 +1,14 @@
-//! Writes the lock history file, `history.db`, and keeps it within its size limit. Each row is a *hold*: the period from a lock's
-//! grant to its end.
+//! Writes the lock history file, `history.db`, and keeps it within its size limit. Each row is
+//! a *hold*: the period from a lock's grant to its end.
 //!
-//! The history is partitioned into *parts*, each with its own `hold` table. New rows go to the newest part. When that part is
-//! full, a new one is started, and when the total size exceeds the limit, the oldest one is dropped. Expiring old rows therefore
-//! needs no scan.
+//! The history is partitioned into *parts*, each with its own `hold` table. New rows go to the
+//! newest part. When that part is full, a new one is started, and when the total size exceeds the
+//! limit, the oldest one is dropped. Expiring old rows therefore needs no scan.
 //!
-//! Older releases must be able to write the same file after a downgrade, so the `hold` tables cannot get more columns. That is
-//! why a hold's flags are in a separate `flag` table. This release indexes each new part by the end time of its holds. Parts that
-//! an older release created have no such indexes, and are left unchanged until they are dropped.
+//! Older releases must be able to write the same file after a downgrade, so the `hold` tables
+//! cannot get more columns. That is why a hold's flags are in a separate `flag` table. This release
+//! indexes each new part by the end time of its holds. Parts that an older release created have no
+//! such indexes, and are left unchanged until they are dropped.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,8 +26,9 @@ const PARTS: u64 = 16;
 /// The maximum number of gaps in the history to keep, see [`HistoryUpdate::gaps`].
 pub(super) const GAPS_MAX: u32 = 100;
 
-/// The estimated size of a row and its index entry, excluding strings. It covers the integer columns and unused page space: names
-/// are inserted in random order, which leaves B-tree pages about one-third empty.
+/// The estimated size of a row and its index entry, excluding strings. It covers the integer
+/// columns and unused page space: names are inserted in random order, which leaves B-tree pages
+/// about one-third empty.
 const ROW_BYTES: u64 = 90;
 
 /// The size of a row in the `flag` table.
@@ -36,8 +38,8 @@ const FLAG_BYTES: u64 = 30;
 #[derive(Debug, Default)]
 pub(super) struct HistoryUpdate {
     pub holds: Vec<PastHold>,
-    /// Periods (start, end) in which holds may have ended unrecorded. A gap without a start begins at the `seen_ms` that was last
-    /// written to the file.
+    /// Periods (start, end) in which holds may have ended unrecorded. A gap without a start begins
+    /// at the `seen_ms` that was last written to the file.
     pub gaps: Vec<(Option<i64>, i64)>,
     /// The timestamp of the last Raft log entry that the history covers.
     pub seen_ms: Option<i64>,
@@ -53,8 +55,8 @@ pub(super) struct HistoryWriter {
 }
 
 impl HistoryWriter {
-    /// Opens the file. A corrupt file is renamed to `history.db.damaged`, overwriting any earlier one, and replaced by a new
-    /// file.
+    /// Opens the file. A corrupt file is renamed to `history.db.damaged`, overwriting any earlier
+    /// one, and replaced by a new file.
     pub fn open_or_replace(
         path: &Path,
         bytes_max: u64,
@@ -75,12 +77,13 @@ impl HistoryWriter {
     pub fn open(path: &Path, bytes_max: u64, now_ms: i64) -> rusqlite::Result<HistoryWriter> {
         let db = Connection::open(path)?;
         db.busy_timeout(Duration::from_secs(1))?;
-        // An fsync per commit would delay the Raft log, which is on the same disk. A power failure may lose the last few seconds.
+        // An fsync per commit would delay the Raft log, which is on the same disk. A power failure
+        // may lose the last few seconds.
         db.execute_batch(
             "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA journal_size_limit=4194304;",
         )?;
-        // Keep temporary data in memory. Dropping a large part would otherwise need a temporary file (a statement journal), which
-        // cannot be created on a read-only root file system.
+        // Keep temporary data in memory. Dropping a large part would otherwise need a temporary
+        // file (a statement journal), which cannot be created on a read-only root file system.
         db.execute_batch("PRAGMA temp_store=MEMORY")?;
         let health: String = db.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
         if health != "ok" {
@@ -174,7 +177,8 @@ impl HistoryWriter {
         let seen_ms: i64 = self.db.query_row("SELECT at FROM seen", [], |row| row.get(0))?;
         let gaps = gaps.iter().map(|(from_ms, to_ms)| (from_ms.unwrap_or(seen_ms), *to_ms));
         for gap in gaps.filter(|(from_ms, to_ms)| from_ms < to_ms) {
-            // An ongoing gap is reported repeatedly, with the same start and a later end. Extend its row if it has one.
+            // An ongoing gap is reported repeatedly, with the same start and a later end. Extend
+            // its row if it has one.
             if self.db.execute("UPDATE gap SET ends = max(ends, ?2) WHERE begins = ?1", gap)? == 0 {
                 self.db.execute("INSERT INTO gap VALUES (?1, ?2)", gap)?;
             }
@@ -202,7 +206,8 @@ impl HistoryWriter {
     }
 }
 
-/// Whether the error means that the file is corrupt, as opposed to a transient condition such as a locked file or a full disk.
+/// Whether the error means that the file is corrupt, as opposed to a transient condition such as a
+/// locked file or a full disk.
 fn is_damage(error: &rusqlite::Error) -> bool {
     use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase, Unknown};
     match error {

@@ -1,7 +1,8 @@
-//! The writer's operations on `raft.db`: log rows, small named values, the floor (the last purged entry) and the snapshot
-//! pointer.
+//! The writer's operations on `raft.db`: log rows, small named values, the floor (the last purged
+//! entry) and the snapshot pointer.
 //!
-//! - Rows at or below the stored floor are purged: no read returns them, and each transaction deletes a few.
+//! - Rows at or below the stored floor are purged: no read returns them, and each transaction
+//!   deletes a few.
 //! - Rows above the floor are contiguous after every transaction.
 
 use super::batch::FileOps;
@@ -13,7 +14,8 @@ use rusqlite::{Connection, Row, params};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Names of the store's own values. Callers' names get the prefix `NODE`, so the two cannot collide.
+/// Names of the store's own values. Callers' names get the prefix `NODE`, so the two
+/// cannot collide.
 pub(super) const VOTE: &str = "raft/vote";
 pub(super) const COMMITTED: &str = "raft/committed";
 pub(super) const FLOOR: &str = "raft/floor";
@@ -21,8 +23,9 @@ pub(super) const BEGIN: &str = "raft/begin";
 pub(super) const POINTER: &str = "raft/snapshot";
 pub(super) const NODE: &str = "node/";
 
-/// A transaction deletes at most this many purged rows and bytes, or twice what the previous one appended. That keeps
-/// transactions short without letting purged rows accumulate. Bytes are limited too, because deleting a row reads all its pages.
+/// A transaction deletes at most this many purged rows and bytes, or twice what the previous one
+/// appended. That keeps transactions short without letting purged rows accumulate. Bytes are
+/// limited too, because deleting a row reads all its pages.
 const PURGE_ROWS: u64 = 256;
 const PURGE_BYTES: u64 = 4 << 20;
 
@@ -32,13 +35,15 @@ pub(super) enum LogWork {
     /// Writes a named value. The name includes its prefix.
     Put(String, Bytes),
     Switch(SnapshotPointer, Option<Floor>),
-    /// Reads a range of entries, up to a byte limit. The entries were in the log when the read was queued.
+    /// Reads a range of entries, up to a byte limit. The entries were in the log when the read
+    /// was queued.
     Read(Range<u64>, usize),
     /// See [`verify_slice`].
     Verify(Option<u64>),
 }
 
-/// Values that are written along with the next transaction, but never trigger one. Newer values replace older ones.
+/// Values that are written along with the next transaction, but never trigger one. Newer values
+/// replace older ones.
 #[derive(Default)]
 pub(super) struct LogPiggyback {
     pub(super) committed: Option<Bytes>,
@@ -63,7 +68,8 @@ impl LogFile {
 
     fn append(&mut self, db: &Connection, rows: &[(u64, Bytes)]) -> Result<(), StoreError> {
         if let (None, Some((first, _))) = (self.begin, rows.first()) {
-            // Record where a log without a floor begins. Otherwise the startup scan could not detect the loss of its first rows.
+            // Record where a log without a floor begins. Otherwise the startup scan could not
+            // detect the loss of its first rows.
             put(db, BEGIN, &first.to_le_bytes())?;
             self.begin = Some(*first);
         }
@@ -101,7 +107,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Deletes some purged rows, oldest first. Runs only as part of a transaction that another job triggered.
+    /// Deletes some purged rows, oldest first. Runs only as part of a transaction that another
+    /// job triggered.
     fn delete_purged_rows(&mut self, db: &Connection) -> Result<(), StoreError> {
         let rows_max = PURGE_ROWS.max(2 * std::mem::take(&mut self.fresh_rows));
         let bytes_max = PURGE_BYTES.max(2 * std::mem::take(&mut self.fresh_bytes));
@@ -221,7 +228,8 @@ fn checked_value(row: &Row<'_>) -> Result<(String, Bytes), StoreError> {
     Ok((name.to_owned(), Bytes::copy_from_slice(data)))
 }
 
-/// Reads up to `bytes_max` from the start of `range`. The range is known to be in the log, so a missing row means corruption.
+/// Reads up to `bytes_max` from the start of `range`. The range is known to be in the log, so a
+/// missing row means corruption.
 fn read(db: &Connection, range: Range<u64>, bytes_max: usize) -> Result<Entries, StoreError> {
     let failed = |e| StoreError::from_sqlite(LogFile::FILE, "reading the log", e);
     let mut select = db
@@ -244,7 +252,8 @@ fn read(db: &Connection, range: Range<u64>, bytes_max: usize) -> Result<Entries,
     Ok(found)
 }
 
-/// The last purged row to delete in this transaction. SQLite knows a row's length without reading the row.
+/// The last purged row to delete in this transaction. SQLite knows a row's length without reading
+/// the row.
 fn last_to_delete(
     db: &Connection,
     floor: i64,

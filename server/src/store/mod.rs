@@ -1,34 +1,39 @@
-//! Durable storage for everything that a server must remember after a power failure. The store treats all data as opaque
-//! bytes.
+//! Durable storage for everything that a server must remember after a power failure. The store
+//! treats all data as opaque bytes.
 //!
-//! The data directory contains two SQLite files, each with one connection and one writer: `raft.db` (the log, the vote,
-//! small values and the pointer to the current snapshot) and `snapshots.db`. This is the only module that uses SQLite, so it
-//! also contains the optional lock history (`history.rs`).
+//! The data directory contains two SQLite files, each with one connection and one writer: `raft.db`
+//! (the log, the vote, small values and the pointer to the current snapshot) and `snapshots.db`.
+//! This is the only module that uses SQLite, so it also contains the optional lock history
+//! (`history.rs`).
 //!
 //! # How an append works
 //!
-//! [`Store::append`] (`log.rs`) adds the rows to the in-memory tail, where they are readable immediately, and queues them
-//! (`writer.rs`). The writer groups all pending jobs into one transaction (`batch.rs`, `log_file.rs`), commits it, which
-//! fsyncs the WAL, and then responds to the callers in order. Snapshots work the same way with the other file
-//! (`snapshots.rs`, `snapshot_file.rs`).
+//! [`Store::append`] (`log.rs`) adds the rows to the in-memory tail, where they are readable
+//! immediately, and queues them (`writer.rs`). The writer groups all pending jobs into one
+//! transaction (`batch.rs`, `log_file.rs`), commits it, which fsyncs the WAL, and then responds to
+//! the callers in order. Snapshots work the same way with the other file (`snapshots.rs`,
+//! `snapshot_file.rs`).
 //!
 //! # Guarantees
 //!
 //! - Nothing is acknowledged before COMMIT has returned.
-//! - Votes, appends, truncations, purges and snapshot pointer updates share one queue, so the disk always reflects a prefix of
-//!   the calls.
-//! - The log on disk has no gaps, even after a crash. At startup, every unpurged row is read and verified (`scan.rs`). A
-//!   store with a corrupt row, schema or WAL (`wal.rs`) fails to open and is never repaired.
+//! - Votes, appends, truncations, purges and snapshot pointer updates share one queue, so the disk
+//!   always reflects a prefix of the calls.
+//! - The log on disk has no gaps, even after a crash. At startup, every unpurged row is read and
+//!   verified (`scan.rs`). A store with a corrupt row, schema or WAL (`wal.rs`) fails to open and
+//!   is never repaired.
 //! - Corruption that is found later, by a read or a purge, does not stop the store (`damage.rs`).
-//! - After the first failed write (`error.rs`), the store returns that error from every call and writes nothing more. It
-//!   neither retries nor exits the process: [`Store::poisoned`] notifies the server.
-//! - Only [`Store::close`] writes at shutdown. A store that is dropped or [abandoned](Store::abandon) leaves its files as a
-//!   crash would.
+//! - After the first failed write (`error.rs`), the store returns that error from every call and
+//!   writes nothing more. It neither retries nor exits the process: [`Store::poisoned`] notifies
+//!   the server.
+//! - Only [`Store::close`] writes at shutdown. A store that is dropped or
+//!   [abandoned](Store::abandon) leaves its files as a crash would.
 //!
 //! # Determinism
 //!
-//! The store has no timers, randomness or retries, and no option to relax fsync. In a simulation, the VFS is a simulated
-//! disk and the writer runs on the caller's thread; all other code is the same as in production.
+//! The store has no timers, randomness or retries, and no option to relax fsync. In a simulation,
+//! the VFS is a simulated disk and the writer runs on the caller's thread; all other code is the
+//! same as in production.
 
 mod batch;
 mod connect;
@@ -80,23 +85,24 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, Semaphore, watch};
 use writer::Writer as FileWriter;
 
-/// The completion callback of an append. The writer calls it once, with `Ok` after COMMIT or with the error that stopped the
-/// store. Keep it short. It may call the store, but must not wait for the store.
+/// The completion callback of an append. The writer calls it once, with `Ok` after COMMIT or with
+/// the error that stopped the store. Keep it short. It may call the store, but must not wait for
+/// the store.
 pub type OnWritten = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// Log entries, each with its index.
 pub type Entries = Vec<(u64, Bytes)>;
 
-/// The recommended size of one log read for replication. It is well below the 8 MiB limit on messages between servers, yet two
-/// messages of this size in flight saturate a fast network.
+/// The recommended size of one log read for replication. It is well below the 8 MiB limit on
+/// messages between servers, yet two messages of this size in flight saturate a fast network.
 pub const READ_BYTES_MAX: usize = 2 << 20;
 
-/// The maximum size of a snapshot chunk. A transfer acknowledges each chunk, so a larger chunk would delay the following
-/// ones.
+/// The maximum size of a snapshot chunk. A transfer acknowledges each chunk, so a larger chunk
+/// would delay the following ones.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum size of a log entry, which matches the 8 MiB limit on messages between servers. Real entries are much smaller:
-/// their commands total at most 1 MiB before encoding.
+/// The maximum size of a log entry, which matches the 8 MiB limit on messages between servers. Real
+/// entries are much smaller: their commands total at most 1 MiB before encoding.
 pub const ENTRY_BYTES_MAX: usize = 8 << 20;
 
 /// The end of the purged part of the log.
@@ -113,7 +119,8 @@ pub struct Floor {
 pub struct LogState {
     /// The floor, if the log was ever purged.
     pub floor: Option<Floor>,
-    /// The index of the last entry, or `None` if the log has no entries, regardless of what was purged.
+    /// The index of the last entry, or `None` if the log has no entries, regardless of what
+    /// was purged.
     pub last: Option<u64>,
 }
 
@@ -186,7 +193,8 @@ struct StoreShared {
     location: FileLocation,
 }
 
-/// Copies the data of a stopped server into the directory `to`, and returns when the server last wrote.
+/// Copies the data of a stopped server into the directory `to`, and returns when the server
+/// last wrote.
 pub(crate) fn copy(dir: &Path, to: &Path) -> io::Result<SystemTime> {
     if !has_data(dir) {
         return Err(io::Error::new(
@@ -219,15 +227,18 @@ pub fn has_data(dir: &Path) -> bool {
 }
 
 impl Store {
-    /// Opens the data directory, creating it if necessary, and verifies everything that the store relies on.
+    /// Opens the data directory, creating it if necessary, and verifies everything that the store
+    /// relies on.
     ///
-    /// This blocks while it reads the whole log, so call it before starting the runtime or on a blocking thread. After an
-    /// error, the files are either unchanged or in the state that a crash during this call would leave.
+    /// This blocks while it reads the whole log, so call it before starting the runtime or on a
+    /// blocking thread. After an error, the files are either unchanged or in the state that a crash
+    /// during this call would leave.
     pub fn open(options: StoreOptions) -> Result<Self, StoreError> {
         Self::open_with(options, &mut Err)
     }
 
-    /// Like [`open`](Self::open), but `on_loss` may accept a corrupt WAL or schema. A server must never do that.
+    /// Like [`open`](Self::open), but `on_loss` may accept a corrupt WAL or schema. A server must
+    /// never do that.
     pub(crate) fn open_with(
         options: StoreOptions,
         on_loss: OnLoss<'_>,
@@ -255,13 +266,14 @@ impl Store {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Watches for a disk error. The value changes once, to the first error, and the server then stops.
+    /// Watches for a disk error. The value changes once, to the first error, and the server
+    /// then stops.
     pub fn poisoned(&self) -> watch::Receiver<Option<StoreError>> {
         self.inner.poison.subscribe()
     }
 
-    /// Makes a small synced write, and waits for all earlier jobs of both files. `number` must differ from the last one, because
-    /// SQLite does not write an unchanged row.
+    /// Makes a small synced write, and waits for all earlier jobs of both files. `number` must
+    /// differ from the last one, because SQLite does not write an unchanged row.
     pub(crate) async fn probe(&self, number: u64) -> Result<(), StoreError> {
         self.put_value("probe", Bytes::copy_from_slice(&number.to_le_bytes())).await?;
         self.snapshot("").await.map(drop)
@@ -277,13 +289,14 @@ impl Store {
         self.deleted_file().is_some()
     }
 
-    /// The name of a deleted data file. It is a WAL only if both databases exist, so that a graceful shutdown loses nothing.
+    /// The name of a deleted data file. It is a WAL only if both databases exist, so that a
+    /// graceful shutdown loses nothing.
     pub(crate) fn deleted_file(&self) -> Option<String> {
         self.inner.location.deleted_file()
     }
 
-    /// Deletes the ballast file, which only reserves space, so that a full disk has room for a final checkpoint. Returns `false`
-    /// if there is no such file.
+    /// Deletes the ballast file, which only reserves space, so that a full disk has room for a
+    /// final checkpoint. Returns `false` if there is no such file.
     pub fn drop_ballast(&self) -> Result<bool, StoreError> {
         self.inner.location.drop_ballast()
     }
@@ -310,8 +323,9 @@ impl Store {
         snapshots.and(log)
     }
 
-    /// Closes the files as a crash would: pending jobs are neither executed nor completed, and nothing more is written.
-    /// Blocks until any running transaction finishes. For tests and simulations.
+    /// Closes the files as a crash would: pending jobs are neither executed nor completed, and
+    /// nothing more is written. Blocks until any running transaction finishes. For tests and
+    /// simulations.
     pub fn abandon(&self) {
         self.inner.log.abandon();
         self.inner.snapshots.abandon();
@@ -324,8 +338,8 @@ impl std::fmt::Debug for Store {
     }
 }
 
-/// Opens a file. A new file is closed, synced and opened again, so that a server never votes with a file that could
-/// disappear after a power failure.
+/// Opens a file. A new file is closed, synced and opened again, so that a server never votes with a
+/// file that could disappear after a power failure.
 fn open_file(
     file: &schema::DatabaseFile,
     options: &StoreOptions,

@@ -1,7 +1,9 @@
-//! Searches the lock history that `history_writer.rs` has written, using a separate read-only connection to the file.
+//! Searches the lock history that `history_writer.rs` has written, using a separate read-only
+//! connection to the file.
 //!
-//! The history lists *holds*: periods from a lock's grant to its end. It is partitioned by time into *parts*, each with its own
-//! table. A *gap* is a period that this server did not record, so holds that ended in it may be missing.
+//! The history lists *holds*: periods from a lock's grant to its end. It is partitioned by time
+//! into *parts*, each with its own table. A *gap* is a period that this server did not record, so
+//! holds that ended in it may be missing.
 
 use std::cmp::Reverse;
 use std::path::Path;
@@ -9,13 +11,16 @@ use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, named_params};
 
-/// The longest [`HoldClass::Short`] hold. It is part of the indexes in existing files, so it must not change.
+/// The longest [`HoldClass::Short`] hold. It is part of the indexes in existing files, so it must
+/// not change.
 const SHORT_HOLD_MS: i64 = 10_000;
 
-/// The number of SQLite VM steps between checks of whether a query may continue: a few tens of microseconds.
+/// The number of SQLite VM steps between checks of whether a query may continue: a few tens of
+/// microseconds.
 const STEPS_PER_CHECK: i32 = 10_000;
 
-/// How many of a part's newest holds [`search_newest`] reads. Sorting this many takes a few milliseconds.
+/// How many of a part's newest holds [`search_newest`] reads. Sorting this many takes a few
+/// milliseconds.
 const NEWEST_HOLDS: u32 = 2_000;
 
 /// A hold that has ended. Timestamps are Unix time in milliseconds.
@@ -59,8 +64,9 @@ impl HoldFlags {
     }
 }
 
-/// Classifies holds by duration. Each class has its own index by end time. A short hold that was active at a given time must have
-/// ended soon after, so a search for that time reads only a small range of the index of short holds.
+/// Classifies holds by duration. Each class has its own index by end time. A short hold that was
+/// active at a given time must have ended soon after, so a search for that time reads only a small
+/// range of the index of short holds.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum HoldClass {
     Short,
@@ -114,7 +120,8 @@ impl HoldFilter {
 pub struct PastHolds {
     /// The matching holds, most recently ended first.
     pub holds: Vec<PastHold>,
-    /// The history is complete from this time on, except for `gaps` and holds that were skipped under load.
+    /// The history is complete from this time on, except for `gaps` and holds that were skipped
+    /// under load.
     pub reaches_back_ms: i64,
     pub gaps: Vec<(i64, i64)>,
     /// The search was stopped early, so `holds` may be incomplete.
@@ -139,7 +146,8 @@ struct HistoryPart {
     ends_ms: Option<i64>,
 }
 
-/// Searches the file, and stops early once `may_continue` returns false. `queued_gaps` are gaps that are not in the file yet.
+/// Searches the file, and stops early once `may_continue` returns false. `queued_gaps` are gaps
+/// that are not in the file yet.
 pub(super) fn read(
     path: &Path,
     filter: &HoldFilter,
@@ -162,8 +170,9 @@ pub(super) fn read(
     let mut found =
         PastHolds { reaches_back_ms, gaps: gaps(&db, queued_gaps)?, ..Default::default() };
     found.gaps.retain(|(from_ms, to_ms)| from_ms < to_ms && *to_ms >= reaches_back_ms);
-    // Search the likeliest parts first, in case the search is stopped early. That is usually newest first. A search for a single
-    // moment goes oldest first, because most holds that were active at that moment ended soon after it.
+    // Search the likeliest parts first, in case the search is stopped early. That is usually newest
+    // first. A search for a single moment goes oldest first, because most holds that were active at
+    // that moment ended soon after it.
     if filter.since_ms != filter.until_ms {
         parts.reverse();
     }
@@ -203,14 +212,16 @@ fn search(
         oldest.map_or(filter.since_ms, |hold| hold.to_ms)
     };
     let has_indexes = has_object(db, &HoldClass::Short.index(part.number))?;
-    // Skipping a part that ended before the search range is safe only if the part's and the holds' timestamps are comparable.
-    // Older releases, whose parts have no indexes, took both from one clock. This release timestamps parts with the local clock
-    // and holds with the leader's, so its parts are never skipped. Their indexes keep the search cheap.
+    // Skipping a part that ended before the search range is safe only if the part's and the holds'
+    // timestamps are comparable. Older releases, whose parts have no indexes, took both from one
+    // clock. This release timestamps parts with the local clock and holds with the leader's, so its
+    // parts are never skipped. Their indexes keep the search cheap.
     if !has_indexes && part.ends_ms.is_some_and(|ends_ms| ends_ms < since_ms(found)) {
         return Ok(());
     }
-    // If the whole part is within the time range, the time index excludes no rows. A filter by name prefix is then faster with
-    // the primary key, which starts with the name. A filter by holder is faster with a table scan.
+    // If the whole part is within the time range, the time index excludes no rows. A filter by name
+    // prefix is then faster with the primary key, which starts with the name. A filter by holder is
+    // faster with a table scan.
     let is_selective = !filter.prefix.is_empty() || !filter.holder.is_empty();
     let is_in_range =
         |found: &PastHolds| since_ms(found) <= part.begins_ms && filter.until_ms == i64::MAX;
@@ -224,8 +235,9 @@ fn search(
     classes.into_iter().try_for_each(|class| select(db, part.number, class, &filter, found))
 }
 
-/// Adds the matches among a part's newest holds, unless few holds have the filter's prefix. A filter that matches most holds fills
-/// the result this way, which narrows the time range. Otherwise the search would sort the whole part.
+/// Adds the matches among a part's newest holds, unless few holds have the filter's prefix. A
+/// filter that matches most holds fills the result this way, which narrows the time range.
+/// Otherwise the search would sort the whole part.
 fn search_newest(
     db: &Connection,
     part: i64,
@@ -268,7 +280,8 @@ fn select(
         (None, None) => "substr(name, 1, length(:name)) = :name AND :below IS NULL",
     };
     let source = match class {
-        // The self-join makes SQLite filter on the index first (`entry`), and fetch the full row (`stored`) only for matches.
+        // The self-join makes SQLite filter on the index first (`entry`), and fetch the full row
+        // (`stored`) only for matches.
         Some(class) => format!(
             "AS entry INDEXED BY {} CROSS JOIN hold{part} AS stored USING (name, to_ms, token, from_ms) WHERE {} AND",
             class.index(part),
@@ -311,7 +324,8 @@ pub(super) fn has_object(db: &Connection, name: &str) -> rusqlite::Result<bool> 
     db.prepare_cached("SELECT 1 FROM sqlite_master WHERE name = ?1")?.exists([name])
 }
 
-/// The exclusive upper bound of all strings that start with `prefix`. `None` if there is no such bound in valid UTF-8.
+/// The exclusive upper bound of all strings that start with `prefix`. `None` if there is no such
+/// bound in valid UTF-8.
 fn after_all_with(prefix: &str) -> Option<String> {
     let last = prefix.chars().next_back()?;
     let next = char::from_u32(u32::from(last) + 1)?;

@@ -1,5 +1,6 @@
-//! Remembers that a server refused to start because its WAL was corrupt. Opening `raft.db` with any SQLite tool deletes that WAL, and
-//! leaves a valid database that lacks acknowledged entries. A marker file keeps the server from voting with that database.
+//! Remembers that a server refused to start because its WAL was corrupt. Opening `raft.db` with any
+//! SQLite tool deletes that WAL, and leaves a valid database that lacks acknowledged entries. A
+//! marker file keeps the server from voting with that database.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -11,7 +12,8 @@ use super::fsync::sync;
 
 pub(super) const MARKER: &str = "raft.db-corrupt";
 
-/// Passes on the result of checking the WAL, and records a corruption. Fails if an earlier start has recorded one.
+/// Passes on the result of checking the WAL, and records a corruption. Fails if an earlier start
+/// has recorded one.
 pub(super) fn check(dir: &Path, wal: Result<(), StoreError>) -> Result<(), StoreError> {
     let marker = dir.join(MARKER);
     if let Err(StoreError::Corrupt { .. }) = wal

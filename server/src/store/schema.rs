@@ -1,8 +1,9 @@
-//! The schema of `raft.db` and `snapshots.db`: their tables, their format version, and how numbers and small records are stored
-//! in columns.
+//! The schema of `raft.db` and `snapshots.db`: their tables, their format version, and how numbers
+//! and small records are stored in columns.
 //!
-//! A release can read the files of older releases, and rejects a newer format with [`StoreError::Newer`]. A file whose first
-//! transaction was never committed counts as absent, and is created again.
+//! A release can read the files of older releases, and rejects a newer format with
+//! [`StoreError::Newer`]. A file whose first transaction was never committed counts as absent, and
+//! is created again.
 
 use super::{Floor, SnapshotPointer, StoreError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -19,8 +20,8 @@ pub(super) struct DatabaseFile {
     pub(super) large_table: (&'static str, &'static str),
 }
 
-/// The Raft log, and small named values: the vote, the floor (the last purged entry), the snapshot pointer and the server's
-/// identity.
+/// The Raft log, and small named values: the vote, the floor (the last purged entry), the snapshot
+/// pointer and the server's identity.
 ///
 /// Log rows are appended at the end of one B-tree and deleted at its beginning.
 pub(super) const RAFT: DatabaseFile = DatabaseFile {
@@ -33,8 +34,8 @@ pub(super) const RAFT: DatabaseFile = DatabaseFile {
 
 /// Snapshots, in a file of their own so that writing one does not block commits of the log.
 ///
-/// `chunks` is null while a snapshot is unfinished. A chunk's key consists of its snapshot's number and its position,
-/// see `snapshot_rows`; chunks whose snapshot has no row are garbage.
+/// `chunks` is null while a snapshot is unfinished. A chunk's key consists of its snapshot's number
+/// and its position, see `snapshot_rows`; chunks whose snapshot has no row are garbage.
 pub(super) const SNAPSHOTS: DatabaseFile = DatabaseFile {
     name: "snapshots.db",
     tables:
@@ -51,7 +52,8 @@ const FORMAT: i64 = 1;
 /// "RLCK": distinguishes our files from other SQLite files.
 const APPLICATION_ID: i64 = 0x524C_434B;
 
-/// Whether no transaction was ever committed to the file. Rejects a file that is not ours or has a newer format. Changes nothing.
+/// Whether no transaction was ever committed to the file. Rejects a file that is not ours or has a
+/// newer format. Changes nothing.
 pub(super) fn is_new(db: &Connection, file: &DatabaseFile) -> Result<bool, StoreError> {
     let number =
         |sql: &'static str| match pragma(db, file.name, sql)?.first().and_then(|row| row.first()) {
@@ -89,8 +91,8 @@ pub(super) fn create(db: &Connection, file: &DatabaseFile) -> Result<(), StoreEr
     Ok(())
 }
 
-/// Compares the stored schema with the expected one. SQLite has no checksum for its text, and one flipped bit in `PRIMARY KEY` hides
-/// every row.
+/// Compares the stored schema with the expected one. SQLite has no checksum for its text, and one
+/// flipped bit in `PRIMARY KEY` hides every row.
 pub(super) fn check(db: &Connection, file: &DatabaseFile) -> Result<(), StoreError> {
     // ANALYZE adds tables of statistics, which change no data.
     let rows = "SELECT hex(type), hex(name), hex(tbl_name), hex(sql) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_stat[1-4]'";
@@ -103,7 +105,8 @@ pub(super) fn check(db: &Connection, file: &DatabaseFile) -> Result<(), StoreErr
     Ok(())
 }
 
-/// Checks the structure of a table's pages. If `scope` is a number, checks the whole file, and reports that many errors.
+/// Checks the structure of a table's pages. If `scope` is a number, checks the whole file, and
+/// reports that many errors.
 pub(super) fn quick_check(
     db: &Connection,
     file: &'static str,
@@ -118,7 +121,8 @@ pub(super) fn quick_check(
     }
 }
 
-/// Steps a statement to completion, because some errors appear only at the last step, and returns its rows.
+/// Steps a statement to completion, because some errors appear only at the last step, and returns
+/// its rows.
 pub(super) fn pragma(
     db: &Connection,
     file: &'static str,
@@ -137,19 +141,21 @@ pub(super) fn pragma(
     run().map_err(|e| StoreError::from_sqlite(file, "reading or changing a setting", e))
 }
 
-/// Converts to SQLite's signed integers. A number above `i64::MAX` is not a valid index, so it is rejected rather than wrapped.
+/// Converts to SQLite's signed integers. A number above `i64::MAX` is not a valid index, so it is
+/// rejected rather than wrapped.
 pub(super) fn to_sql(number: u64) -> Result<i64, StoreError> {
     i64::try_from(number)
         .map_err(|_| StoreError::Misuse(format!("{number} exceeds the maximum index")))
 }
 
-/// The inverse of [`to_sql`]. The store never writes a negative number, and a corrupt one becomes so large that every check
-/// rejects it.
+/// The inverse of [`to_sql`]. The store never writes a negative number, and a corrupt one becomes
+/// so large that every check rejects it.
 pub(super) fn from_sql(number: i64) -> u64 {
     number.cast_unsigned()
 }
 
-/// The CRC32C of a row's key and data. Including the key detects a row that appears under the wrong key.
+/// The CRC32C of a row's key and data. Including the key detects a row that appears under the
+/// wrong key.
 pub(super) fn checksum(key: &[u8], data: &[u8]) -> i64 {
     i64::from(crc32c::crc32c_append(crc32c::crc32c(key), data))
 }
@@ -172,7 +178,8 @@ pub(super) fn decode_floor(mut bytes: Bytes) -> Option<Floor> {
     Some(Floor { index, data: bytes })
 }
 
-/// Encodes the snapshot pointer as a presence flag and value for `covers`, the length-prefixed id, and the caller's opaque data.
+/// Encodes the snapshot pointer as a presence flag and value for `covers`, the length-prefixed id,
+/// and the caller's opaque data.
 pub(super) fn encode_pointer(pointer: &SnapshotPointer) -> Bytes {
     let mut out = BytesMut::with_capacity(17 + pointer.id.len() + pointer.meta.len());
     out.put_u8(u8::from(pointer.covers.is_some()));

@@ -15,8 +15,9 @@ pub(super) const ROW_BYTES_MIN: usize = 256;
 /// The key above all rows, at which a check starts.
 const KEY_END: u64 = i64::MAX as u64;
 
-/// Verifies and returns one slice of a file's large table: the rows below the key `before`, in descending order. The first slice has
-/// no `before`. It also empties SQLite's cache, and checks the structure of the small tables.
+/// Verifies and returns one slice of a file's large table: the rows below the key `before`, in
+/// descending order. The first slice has no `before`. It also empties SQLite's cache, and checks
+/// the structure of the small tables.
 pub(super) fn verify_slice(
     db: &Connection,
     file: &DatabaseFile,

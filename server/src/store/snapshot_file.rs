@@ -1,9 +1,11 @@
 //! The writer's operations on `snapshots.db`: write, finish, read and delete snapshots.
 //!
-//! - Each snapshot gets a local number, which is part of its chunks' keys. The number is not reused while any such chunk remains.
-//! - A snapshot is finished once its row records the number of chunks. Unfinished snapshots are deleted at startup.
-//! - Deleting a snapshot removes its row immediately. Its chunks become garbage, which is deleted incrementally while the writer
-//!   is idle.
+//! - Each snapshot gets a local number, which is part of its chunks' keys. The number is not reused
+//!   while any such chunk remains.
+//! - A snapshot is finished once its row records the number of chunks. Unfinished snapshots are
+//!   deleted at startup.
+//! - Deleting a snapshot removes its row immediately. Its chunks become garbage, which is deleted
+//!   incrementally while the writer is idle.
 
 use super::batch::FileOps;
 use super::schema::{checksum_at, to_sql};
@@ -14,7 +16,8 @@ use bytes::Bytes;
 use rusqlite::{Connection, params};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The number of garbage chunks to delete per idle step. A chunk is at most 1 MiB, which bounds the pages that SQLite must read.
+/// The number of garbage chunks to delete per idle step. A chunk is at most 1 MiB, which bounds the
+/// pages that SQLite must read.
 const SLICE_ROWS: i64 = 8;
 
 pub(super) enum SnapshotWork {
@@ -43,8 +46,8 @@ pub(super) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Loads the finished snapshots and deletes unfinished ones. Fails if the current snapshot, whose ID is `current`, is not
-    /// among the finished ones.
+    /// Loads the finished snapshots and deletes unfinished ones. Fails if the current snapshot,
+    /// whose ID is `current`, is not among the finished ones.
     pub(super) fn open(db: &Connection, current: Option<&str>) -> Result<Self, StoreError> {
         Self::run(db, "sweeping", "DELETE FROM snapshot WHERE chunks IS NULL", [])?;
         let snapshots = load(db)?;
@@ -98,7 +101,8 @@ impl SnapshotFile {
         let SnapshotHead { number, info } =
             self.snapshots.get_mut(id).ok_or_else(|| missing(id))?;
         if seq < info.chunks {
-            // A retried chunk, for example after a lost response, is accepted if its bytes are the same.
+            // A retried chunk, for example after a lost response, is accepted if its bytes are
+            // the same.
             let there = chunk(db, *number, seq)?;
             return if there == data {
                 Ok(())

@@ -1,8 +1,9 @@
 //! The rows of `snapshots.db`: their keys, and how they are read and checked.
 //!
-//! Snapshots are numbered in order, and stored in chunks. A chunk's key is `snapshot number * 2^24 + chunk position`. Each
-//! snapshot is therefore one range of keys, and a new one goes at the end of the `chunk` table. Chunks of a snapshot that is no
-//! longer in the `snapshot` table are garbage.
+//! Snapshots are numbered in order, and stored in chunks. A chunk's key is
+//! `snapshot number * 2^24 + chunk position`. Each snapshot is therefore one range of keys, and a
+//! new one goes at the end of the `chunk` table. Chunks of a snapshot that is no longer in the
+//! `snapshot` table are garbage.
 
 use super::schema::{SNAPSHOTS, checksum, checksum_at, from_sql, to_sql};
 use super::{SnapshotInfo, StoreError};
@@ -38,7 +39,8 @@ pub(super) fn find_garbage(
     Ok(garbage)
 }
 
-/// Loads the finished snapshots; each must have all its chunks. The chunks' checksums are verified when they are read.
+/// Loads the finished snapshots; each must have all its chunks. The chunks' checksums are verified
+/// when they are read.
 pub(super) fn load(db: &Connection) -> Result<BTreeMap<String, SnapshotHead>, StoreError> {
     let failed = |e| StoreError::from_sqlite(SNAPSHOTS.name, "reading the snapshots", e);
     let mut select = db
@@ -66,7 +68,8 @@ pub(super) fn load(db: &Connection) -> Result<BTreeMap<String, SnapshotHead>, St
     Ok(snapshots)
 }
 
-/// Decodes and verifies the row of a finished snapshot. The caller fills in the total size of its chunks.
+/// Decodes and verifies the row of a finished snapshot. The caller fills in the total size of
+/// its chunks.
 fn checked_row(row: &Row<'_>) -> Result<SnapshotHead, StoreError> {
     let columns = || -> rusqlite::Result<(i64, &str, i64, i64, &[u8])> {
         Ok((
@@ -105,7 +108,8 @@ pub(super) fn chunk(db: &Connection, number: u64, seq: u64) -> Result<Bytes, Sto
     }
 }
 
-/// The checksum of a snapshot's row. Covers the id, the number of chunks once it is known, and the metadata.
+/// The checksum of a snapshot's row. Covers the id, the number of chunks once it is known, and
+/// the metadata.
 pub(super) fn row_checksum(id: &str, chunks: Option<u64>, meta: &[u8]) -> i64 {
     let mut key = id.as_bytes().to_vec();
     key.extend(chunks.map_or([0xFF; 8], u64::to_le_bytes));

@@ -1,9 +1,10 @@
-//! The [`Store`] methods for snapshots, which are written and read in chunks, and made current by one small transaction in
-//! `raft.db`.
+//! The [`Store`] methods for snapshots, which are written and read in chunks, and made current by
+//! one small transaction in `raft.db`.
 //!
-//! Snapshots have their own file and writer, so writing one does not block commits of the log. To store a snapshot, call
-//! `begin_snapshot`, `append_chunk` for each chunk, and `finish_snapshot`. `switch_snapshot` then makes it the *current*
-//! snapshot, from which the server recovers at its next start.
+//! Snapshots have their own file and writer, so writing one does not block commits of the log. To
+//! store a snapshot, call `begin_snapshot`, `append_chunk` for each chunk, and `finish_snapshot`.
+//! `switch_snapshot` then makes it the *current* snapshot, from which the server recovers at its
+//! next start.
 
 use super::log_file::LogWork;
 use super::schema::to_sql;
@@ -15,15 +16,16 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 impl Store {
-    /// Begins or resumes a snapshot. If one with the same `id` and `meta` was begun since the store was opened, its chunks
-    /// are kept and the result says how many there are. With a different `meta`, the snapshot starts over. A finished
-    /// snapshot is left unchanged.
+    /// Begins or resumes a snapshot. If one with the same `id` and `meta` was begun since the store
+    /// was opened, its chunks are kept and the result says how many there are. With a different
+    /// `meta`, the snapshot starts over. A finished snapshot is left unchanged.
     pub async fn begin_snapshot(&self, id: &str, meta: Bytes) -> Result<SnapshotInfo, StoreError> {
         self.call_for_info(SnapshotWork::Begin(id.to_owned(), meta)).await
     }
 
-    /// Appends chunk `seq` and returns once it is on disk. Chunks are numbered consecutively from 0 and hold at most
-    /// [`CHUNK_BYTES_MAX`](super::CHUNK_BYTES_MAX) bytes. Retrying with the same bytes is safe.
+    /// Appends chunk `seq` and returns once it is on disk. Chunks are numbered consecutively from 0
+    /// and hold at most [`CHUNK_BYTES_MAX`](super::CHUNK_BYTES_MAX) bytes. Retrying with the same
+    /// bytes is safe.
     pub async fn append_chunk(&self, id: &str, seq: u64, data: Bytes) -> Result<(), StoreError> {
         check_chunk(id, seq, &data)?;
         self.inner.snapshots.call(SnapshotWork::Append(id.to_owned(), seq, data)).await.map(drop)
@@ -50,16 +52,18 @@ impl Store {
         }
     }
 
-    /// Deletes all snapshots, including unfinished ones, except those in `ids` and the current one. They disappear from
-    /// reads immediately; their rows are deleted incrementally while the writer is idle.
+    /// Deletes all snapshots, including unfinished ones, except those in `ids` and the current one.
+    /// They disappear from reads immediately; their rows are deleted incrementally while the writer
+    /// is idle.
     pub async fn keep_snapshots(&self, ids: &[String]) -> Result<(), StoreError> {
         let mut ids = ids.to_vec();
         ids.extend(self.current_snapshot().map(|pointer| pointer.id));
         self.inner.snapshots.call(SnapshotWork::Keep(ids)).await.map(drop)
     }
 
-    /// Makes a finished snapshot the current one and, if `floor` is given, purges the log up to it in the same transaction.
-    /// Returns once the change is on disk. Once queued, the change completes even if the future is dropped.
+    /// Makes a finished snapshot the current one and, if `floor` is given, purges the log up to it
+    /// in the same transaction. Returns once the change is on disk. Once queued, the change
+    /// completes even if the future is dropped.
     pub async fn switch_snapshot(
         &self,
         pointer: SnapshotPointer,

@@ -1,13 +1,14 @@
 //! Measures free disk space, and defines the thresholds below which a server is low on space.
 //!
-//! A server with little space rejects new locks. That saves the remaining space for renewals and releases, which must be written
-//! to the log too. This module only measures; `node/disk_space.rs` acts on the result.
+//! A server with little space rejects new locks. That saves the remaining space for renewals and
+//! releases, which must be written to the log too. This module only measures; `node/disk_space.rs`
+//! acts on the result.
 
 use super::batch::CHECKPOINT_BYTES;
 use super::{Store, StoreError};
 
-/// The free space needed to checkpoint both database files. Each has a WAL of [`CHECKPOINT_BYTES`], and a checkpoint copies the
-/// WAL into the main file, which may grow by the same amount.
+/// The free space needed to checkpoint both database files. Each has a WAL of [`CHECKPOINT_BYTES`],
+/// and a checkpoint copies the WAL into the main file, which may grow by the same amount.
 const CHECKPOINT_ROOM_BYTES: u64 = 2 * 2 * CHECKPOINT_BYTES;
 
 /// The size and free space of the data directory's file system.
@@ -21,7 +22,8 @@ pub struct Space {
 
 /// Measures free disk space. Tests can supply their own implementation.
 pub trait FreeSpace: std::fmt::Debug + Send + Sync + 'static {
-    /// Measures the file system that `store` writes to. Called about once per second, so it must return quickly.
+    /// Measures the file system that `store` writes to. Called about once per second, so it must
+    /// return quickly.
     fn space(&self, store: &Store) -> Result<Space, StoreError>;
 }
 
@@ -42,18 +44,19 @@ pub struct Watermarks {
     pub low_bytes: u64,
     /// At or above this, the server accepts new locks again. The gap prevents flapping.
     pub high_bytes: u64,
-    /// Below this, the server deletes the ballast file, which only reserves space. There should then be enough room to checkpoint
-    /// both database files.
+    /// Below this, the server deletes the ballast file, which only reserves space. There should
+    /// then be enough room to checkpoint both database files.
     pub critical_bytes: u64,
 }
 
 impl Watermarks {
-    /// Computes the thresholds for a server whose log grows by `log_bytes` between snapshots and whose last snapshot had
-    /// `snapshot_bytes`.
+    /// Computes the thresholds for a server whose log grows by `log_bytes` between snapshots and
+    /// whose last snapshot had `snapshot_bytes`.
     ///
-    /// The low threshold is the amount that the server writes, even without new locks, before it next frees space: the log
-    /// between two snapshots, the next snapshot alongside the current one, and the checkpoints of both files. That could be
-    /// most of a small disk, so the low threshold is capped at an eighth of the disk.
+    /// The low threshold is the amount that the server writes, even without new locks, before it
+    /// next frees space: the log between two snapshots, the next snapshot alongside the current
+    /// one, and the checkpoints of both files. That could be most of a small disk, so the low
+    /// threshold is capped at an eighth of the disk.
     pub fn of(total_bytes: u64, log_bytes: u64, snapshot_bytes: u64) -> Self {
         let needed = CHECKPOINT_ROOM_BYTES.saturating_add(log_bytes).saturating_add(snapshot_bytes);
         let low_bytes = needed.min(total_bytes / 8);
@@ -65,7 +68,8 @@ impl Watermarks {
     }
 }
 
-/// Tracks whether the server is low on disk space, with hysteresis between the low and high [`Watermarks`].
+/// Tracks whether the server is low on disk space, with hysteresis between the low and high
+/// [`Watermarks`].
 #[derive(Debug, Clone, Default)]
 pub struct SpaceGauge {
     is_low: bool,

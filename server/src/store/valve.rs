@@ -1,7 +1,8 @@
 //! A valve that holds back the store's writers, to simulate a stalled disk or slow fsyncs.
 //!
-//! In a simulation, writers are *inline*: they have no thread, and whoever queues a job also runs it. If the valve is shut or has
-//! an fsync time, the job stays queued, and [`Valve::tend`] runs it later.
+//! In a simulation, writers are *inline*: they have no thread, and whoever queues a job also runs
+//! it. If the valve is shut or has an fsync time, the job stays queued, and [`Valve::tend`] runs
+//! it later.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
@@ -26,15 +27,16 @@ struct ValveState {
 pub(super) trait HeldWriter: Send + Sync {
     /// Runs all queued jobs.
     fn do_jobs(&self);
-    /// Fixes the contents of the next transaction, and returns how many queued jobs it takes. `None` if no queued job writes.
+    /// Fixes the contents of the next transaction, and returns how many queued jobs it takes.
+    /// `None` if no queued job writes.
     fn begin_transaction(&self) -> Option<usize>;
     /// Runs the first `count` queued jobs in one transaction. `count` must be at least 1.
     fn do_first_jobs(&self, count: usize);
 }
 
 impl Valve {
-    /// Creates an open valve behind which each transaction takes `fsync_time`. Jobs queued in the meantime wait for the next
-    /// transaction.
+    /// Creates an open valve behind which each transaction takes `fsync_time`. Jobs queued in the
+    /// meantime wait for the next transaction.
     pub fn with_fsync_time(fsync_time: Duration) -> Valve {
         Valve(
             Arc::new(Mutex::new(ValveState { fsync_time, ..ValveState::default() })),
@@ -58,8 +60,8 @@ impl Valve {
         self.1.notify_one();
     }
 
-    /// Runs the jobs that are let through, until the future is dropped. Run it on the server's runtime, because it invokes
-    /// the completion callbacks.
+    /// Runs the jobs that are let through, until the future is dropped. Run it on the server's
+    /// runtime, because it invokes the completion callbacks.
     pub async fn tend(&self) {
         loop {
             self.1.notified().await;
@@ -75,8 +77,9 @@ impl Valve {
             if !syncing.is_empty() {
                 tokio::time::sleep(fsync_time).await;
                 syncing.into_iter().for_each(|(writer, jobs)| writer.do_first_jobs(jobs));
-                // Called for its side effect: unless the valve is shut, it triggers another pass of this loop. That pass runs any
-                // remaining jobs, or else the writers' background work.
+                // Called for its side effect: unless the valve is shut, it triggers another pass of
+                // this loop. That pass runs any remaining jobs, or else the writers'
+                // background work.
                 self.holds_back();
             }
         }
@@ -90,8 +93,8 @@ impl Valve {
         lock(&self.0).writers.push(writer);
     }
 
-    /// Whether a writer must leave its queued jobs to [`tend`](Self::tend). If the valve is open but simulates slow fsyncs, this
-    /// also wakes `tend`, which runs the jobs after the delay.
+    /// Whether a writer must leave its queued jobs to [`tend`](Self::tend). If the valve is open
+    /// but simulates slow fsyncs, this also wakes `tend`, which runs the jobs after the delay.
     pub(super) fn holds_back(&self) -> bool {
         let state = lock(&self.0);
         let is_slow = !state.fsync_time.is_zero();

@@ -6,9 +6,11 @@ use super::snapshot_file::{SnapshotReply, SnapshotWork};
 use super::{Entries, Store, StoreError};
 
 impl Store {
-    /// Verifies every row of both files, and updates [`damage`](Self::damage). Awaits `pause` with the size of each slice.
+    /// Verifies every row of both files, and updates [`damage`](Self::damage). Awaits `pause` with
+    /// the size of each slice.
     ///
-    /// The writers do the reading, because closing a second descriptor of a database would drop the process's lock on it.
+    /// The writers do the reading, because closing a second descriptor of a database would drop the
+    /// process's lock on it.
     pub(crate) async fn verify<F: Future>(&self, pause: impl Fn(usize) -> F) {
         let count = self.inner.damage.count();
         let log = |before| self.inner.log.call(LogWork::Verify(before));
@@ -78,7 +80,8 @@ mod tests {
             let (disk, mut random) =
                 (simdisk::mount(DISK, Disk::boot(healthy.clone())), SplitMix(seed));
             let store = Store::open(options.clone()).unwrap();
-            // In `raft.db`, the first page and the third, which holds the vote, are needed for every write.
+            // In `raft.db`, the first page and the third, which holds the vote, are needed for
+            // every write.
             let (file, pages) =
                 [("raft.db", &[1, 3, 4, 5, 6][..]), ("snapshots.db", &[0, 1, 2, 3, 4])]
                     [random.below(2) as usize];

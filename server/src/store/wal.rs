@@ -1,14 +1,17 @@
-//! Tells a corrupt WAL from one that a power failure tore. SQLite treats both alike: it keeps the commits before the first bad
-//! frame, and silently drops the rest. A server that lost acknowledged entries that way could help to elect a leader without them.
+//! Tells a corrupt WAL from one that a power failure tore. SQLite treats both alike: it keeps the
+//! commits before the first bad frame, and silently drops the rest. A server that lost acknowledged
+//! entries that way could help to elect a leader without them.
 //!
-//! A frame is *intact* if it has the header's salt, and its checksum follows from the one stored before it. A WAL is corrupt if:
+//! A frame is *intact* if it has the header's salt, and its checksum follows from the one stored
+//! before it. A WAL is corrupt if:
 //!
 //! - Its header is invalid. SQLite syncs the header before it writes any frame.
-//! - After the first bad frame, an intact commit frame is directly followed by an intact frame. The store syncs each commit before
-//!   it writes the next, so the bad frame was once on disk in full.
+//! - After the first bad frame, an intact commit frame is directly followed by an intact frame. The
+//!   store syncs each commit before it writes the next, so the bad frame was once on disk in full.
 //!
-//! A power failure causes neither, provided that the disk writes each 512-byte sector atomically. The rule can miss damage that
-//! reaches the last three commits, a truncated WAL, and stale but valid blocks. See <https://sqlite.org/fileformat2.html#walformat>.
+//! A power failure causes neither, provided that the disk writes each 512-byte sector atomically.
+//! The rule can miss damage that reaches the last three commits, a truncated WAL, and stale but
+//! valid blocks. See <https://sqlite.org/fileformat2.html#walformat>.
 
 use std::ffi::c_int;
 
@@ -19,11 +22,12 @@ use super::StoreError;
 const FILE: &str = "raft.db-wal";
 const HEADER_BYTES: usize = 32;
 
-/// A frame's header has the page number (4 bytes), the commit flag (4), the salt (8) and the checksum (8).
+/// A frame's header has the page number (4 bytes), the commit flag (4), the salt (8) and the
+/// checksum (8).
 const FRAME_HEADER_BYTES: usize = 24;
 
-/// Checks the WAL of `raft.db`. Call this after the first read, which locks the file, and before the first checkpoint, after which
-/// the next write erases the evidence.
+/// Checks the WAL of `raft.db`. Call this after the first read, which locks the file, and before
+/// the first checkpoint, after which the next write erases the evidence.
 pub(super) fn check(db: &Connection) -> Result<(), StoreError> {
     let corrupt = |what: String| Err(StoreError::bad_file(FILE, what));
     let mut header = [0; HEADER_BYTES + 1];
@@ -77,11 +81,13 @@ fn checksum(is_big_endian: bool, previous: u64, data: &[u8]) -> u64 {
     u64::from(first) << 32 | u64::from(second)
 }
 
-/// Fills `out` through SQLite's own handle, which also works on a simulated disk. Returns `false` if the WAL is too short or absent.
+/// Fills `out` through SQLite's own handle, which also works on a simulated disk. Returns `false`
+/// if the WAL is too short or absent.
 fn read(db: &Connection, at: usize, out: &mut [u8]) -> Result<bool, StoreError> {
     let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
-    // SAFETY: the connection is open, and no other thread uses it. SQLite stores a pointer in `file` that is valid until the next
-    // statement. The file is open if it has methods, and `xRead` writes at most `out.len()` bytes.
+    // SAFETY: the connection is open, and no other thread uses it. SQLite stores a pointer in
+    // `file` that is valid until the next statement. The file is open if it has methods, and
+    // `xRead` writes at most `out.len()` bytes.
     let code = unsafe {
         let request = ffi::SQLITE_FCNTL_JOURNAL_POINTER;
         ffi::sqlite3_file_control(db.handle(), c"main".as_ptr(), request, (&raw mut file).cast());

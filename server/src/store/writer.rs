@@ -1,13 +1,16 @@
-//! The writer of one SQLite file: a job queue, served by a dedicated thread or, in inline mode, by the calling thread.
+//! The writer of one SQLite file: a job queue, served by a dedicated thread or, in inline mode, by
+//! the calling thread.
 //!
-//! - Writes run in queue order. All that are pending when a transaction ends go into the next one, and pending reads run before it.
-//! - *Piggyback* data, such as the commit index, never triggers a transaction. It is kept outside the queue, and written with the
-//!   next job's transaction.
-//! - The queue needs no limit of its own. Appends are limited before they are queued (`log.rs`). Every other caller waits for its
-//!   reply, and so has at most one job in the queue.
-//! - In inline mode, a job that is queued from a reply callback is picked up by the loop that is already running. A batch can
-//!   therefore contain several jobs even on a single thread.
-//! - A simulation can stall an inline writer by shutting its [`Valve`]. Queued jobs then wait until the valve lets them through.
+//! - Writes run in queue order. All that are pending when a transaction ends go into the next one,
+//!   and pending reads run before it.
+//! - *Piggyback* data, such as the commit index, never triggers a transaction. It is kept outside
+//!   the queue, and written with the next job's transaction.
+//! - The queue needs no limit of its own. Appends are limited before they are queued (`log.rs`).
+//!   Every other caller waits for its reply, and so has at most one job in the queue.
+//! - In inline mode, a job that is queued from a reply callback is picked up by the loop that is
+//!   already running. A batch can therefore contain several jobs even on a single thread.
+//! - A simulation can stall an inline writer by shutting its [`Valve`]. Queued jobs then wait until
+//!   the valve lets them through.
 
 use super::batch::{Core, FileOps, Job};
 use super::damage::Damage;
@@ -26,8 +29,8 @@ use tokio::sync::oneshot;
 /// The smallest bucket of the commit time histogram: the fsync time of a fast disk.
 const FSYNC_MIN: Duration = Duration::from_micros(250);
 
-/// The handle to a file's writer. If it is dropped without `close` or `abandon`, the writer thread finishes the pending jobs and
-/// exits.
+/// The handle to a file's writer. If it is dropped without `close` or `abandon`, the writer thread
+/// finishes the pending jobs and exits.
 pub(super) struct Writer<F: FileOps> {
     shared: Arc<WriterShared<F>>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -40,7 +43,8 @@ struct WriterShared<F: FileOps> {
     /// Excludes the number and duration of commits, which are in `commit_times`.
     stats: Arc<Mutex<FileStats>>,
     commit_times: Arc<Histogram>,
-    /// In inline mode, holds the `Core`, which owns the SQLite connection. `None` if the writer thread owns the `Core`.
+    /// In inline mode, holds the `Core`, which owns the SQLite connection. `None` if the writer
+    /// thread owns the `Core`.
     inline: Option<Mutex<Option<Core<F>>>>,
     /// Can make queued jobs wait, in a simulation.
     valve: Option<Valve>,
@@ -156,8 +160,9 @@ impl<F: FileOps> Writer<F> {
         self.shared.commit_times.clone()
     }
 
-    /// Queues a job. The caller must then call [`start_jobs`](Self::start_jobs). The steps are separate so that the caller can
-    /// release its mutex in between. In inline mode, `start_jobs` runs the reply callbacks, which may take that same mutex.
+    /// Queues a job. The caller must then call [`start_jobs`](Self::start_jobs). The steps are
+    /// separate so that the caller can release its mutex in between. In inline mode, `start_jobs`
+    /// runs the reply callbacks, which may take that same mutex.
     pub(super) fn enqueue(&self, job: Job<F>) -> Result<(), StoreError> {
         let mut queue = self.open_queue()?;
         queue.jobs.push(job);
@@ -175,7 +180,8 @@ impl<F: FileOps> Writer<F> {
         Ok(())
     }
 
-    /// Starts the queued jobs: wakes the writer thread or, in inline mode, runs them on this thread.
+    /// Starts the queued jobs: wakes the writer thread or, in inline mode, runs them on
+    /// this thread.
     pub(super) fn start_jobs(&self) {
         self.shared.wake.notify_one();
         if !self.shared.valve.as_ref().is_some_and(Valve::holds_back) {
@@ -183,12 +189,14 @@ impl<F: FileOps> Writer<F> {
         }
     }
 
-    /// Queues work and waits for its reply. Once polled, the work is done even if the future is dropped.
+    /// Queues work and waits for its reply. Once polled, the work is done even if the future
+    /// is dropped.
     pub(super) async fn call(&self, work: F::Work) -> Result<F::Reply, StoreError> {
         self.call_then(work, || {}).await
     }
 
-    /// Like [`call`](Self::call), and runs `then` once the work is on disk, in the order of the jobs.
+    /// Like [`call`](Self::call), and runs `then` once the work is on disk, in the order of
+    /// the jobs.
     pub(super) async fn call_then(
         &self,
         work: F::Work,
@@ -218,7 +226,8 @@ impl<F: FileOps> Writer<F> {
         self.start_and_wait(closed).await
     }
 
-    /// Stops as a crash would: pending jobs are dropped without a reply. Blocks until any running transaction finishes.
+    /// Stops as a crash would: pending jobs are dropped without a reply. Blocks until any running
+    /// transaction finishes.
     pub(super) fn abandon(&self) {
         let mut queue = lock(&self.shared.queue);
         queue.shut = true;
@@ -228,7 +237,8 @@ impl<F: FileOps> Writer<F> {
         drop(pending);
         self.start_jobs();
         if let Some(thread) = lock(&self.thread).take() {
-            // A panic can be ignored here: it has closed the reply channels, so the callers already got errors.
+            // A panic can be ignored here: it has closed the reply channels, so the callers already
+            // got errors.
             drop(thread.join());
         }
     }
@@ -293,7 +303,8 @@ impl<F: FileOps> WriterShared<F> {
         }
     }
 
-    /// Runs all queued jobs on the caller's thread, followed by at most one step of background work.
+    /// Runs all queued jobs on the caller's thread, followed by at most one step of
+    /// background work.
     fn serve_inline(&self) {
         let Some(inline) = &self.inline else { return };
         if std::mem::replace(&mut lock(&self.queue).busy, true) {
@@ -326,7 +337,8 @@ impl<F: FileOps> WriterShared<F> {
                 drop(done.send(closed));
             }
             (Turn::End(End::Leave, _), slot) => *slot = None,
-            // The writer has shut down. Dropping the jobs closes their reply channels, which notifies the callers.
+            // The writer has shut down. Dropping the jobs closes their reply channels, which
+            // notifies the callers.
             (Turn::Batch(..) | Turn::Idle, None) => {}
         }
     }
@@ -357,7 +369,8 @@ impl<F: FileOps> HeldWriter for WriterShared<F> {
     }
 }
 
-/// Drops the waiting jobs when the thread ends, even by a panic. That closes their channels, so no caller waits forever.
+/// Drops the waiting jobs when the thread ends, even by a panic. That closes their channels, so no
+/// caller waits forever.
 struct ShutOnExit<'a, F: FileOps>(&'a WriterShared<F>);
 
 impl<F: FileOps> Drop for ShutOnExit<'_, F> {

@@ -1,4 +1,5 @@
-//! Tells a request that similar requests are waiting for its thread, so that their commands can share a commit.
+//! Tells a request that similar requests are waiting for its thread, so that their commands can
+//! share a commit.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,8 +19,8 @@ impl RequestBacklog {
         CURRENT.sync_scope(backlog, poll)
     }
 
-    /// Returns whether the current request belongs to a backlog. If so, the first action that any of its requests passes here runs
-    /// when the backlog has drained.
+    /// Returns whether the current request belongs to a backlog. If so, the first action that any
+    /// of its requests passes here runs when the backlog has drained.
     pub fn on_drain(action: impl FnOnce() -> OnDrain) -> bool {
         let register = |backlog: &Arc<RequestBacklog>| _ = backlog.0.get_or_init(action);
         CURRENT.try_with(|backlog| backlog.as_ref().map(register).is_some()).unwrap_or(false)

@@ -1,11 +1,13 @@
 //! The only module in the server that reads the system clocks.
 //!
-//! Leases are measured in cluster time. Each batch (Raft log entry) advances it by `dt`, the time since the previous batch, which
-//! [`LeaderClock`] computes from the leader's monotonic clock. Invariant: over any interval, the sum of the `dt`s is at most the
-//! elapsed time. Cluster time therefore never runs faster than real time, and no lease expires early.
+//! Leases are measured in cluster time. Each batch (Raft log entry) advances it by `dt`, the time
+//! since the previous batch, which [`LeaderClock`] computes from the leader's monotonic clock.
+//! Invariant: over any interval, the sum of the `dt`s is at most the elapsed time. Cluster time
+//! therefore never runs faster than real time, and no lease expires early.
 //!
-//! Clients cannot renew while the leader is stalled, so counting a stall could expire the leases of healthy clients (as in etcd
-//! issue 15247). `dt` is therefore capped, and later batches never make up for the lost time.
+//! Clients cannot renew while the leader is stalled, so counting a stall could expire the leases of
+//! healthy clients (as in etcd issue 15247). `dt` is therefore capped, and later batches never make
+//! up for the lost time.
 //!
 //! Leases do not depend on the wall clock. Fencing tokens use it only for their starting value.
 
@@ -19,7 +21,8 @@ use tokio::time::{Interval, MissedTickBehavior};
 /// How often the leader advances cluster time while any session exists.
 pub const TICK: Duration = Duration::from_millis(200);
 
-/// The maximum time that one batch can add. A longer gap means that the leader stalled, which must not shorten leases.
+/// The maximum time that one batch can add. A longer gap means that the leader stalled, which must
+/// not shorten leases.
 pub const DT_MAX: Duration = Duration::from_millis(2 * TICK.as_millis() as u64);
 
 /// A longer gap between two batches counts as a stall in `raftlock status`.
@@ -27,11 +30,13 @@ const STALL: Duration = Duration::from_millis(3 * TICK.as_millis() as u64);
 
 /// A source of time, which a simulation can replace.
 pub trait Clock: Send + Sync + fmt::Debug + 'static {
-    /// Returns the time since a fixed instant. It never goes backward or runs faster than real time.
+    /// Returns the time since a fixed instant. It never goes backward or runs faster than
+    /// real time.
     fn monotonic(&self) -> Duration;
     /// Returns the Unix time in seconds, used for a cluster's first fencing token.
     fn unix_seconds(&self) -> u64;
-    /// Returns the Unix time in milliseconds, used for the lock history and to decide whether a periodic job is due. No lease depends on it.
+    /// Returns the Unix time in milliseconds, used for the lock history and to decide whether a
+    /// periodic job is due. No lease depends on it.
     fn unix_ms(&self) -> i64 {
         self.unix_seconds().saturating_mul(1_000).cast_signed()
     }
@@ -65,8 +70,9 @@ impl Clock for SystemClock {
     }
 }
 
-/// Yields the CPU to other threads, and returns whether that took at most `limit`. Uses tokio's clock, which does not advance
-/// during the yield in a simulation, so that simulations stay deterministic.
+/// Yields the CPU to other threads, and returns whether that took at most `limit`. Uses tokio's
+/// clock, which does not advance during the yield in a simulation, so that simulations stay
+/// deterministic.
 pub(crate) fn yield_thread(limit: Duration) -> bool {
     let offered = tokio::time::Instant::now();
     std::thread::yield_now();
@@ -77,7 +83,8 @@ pub(crate) fn yield_thread(limit: Duration) -> bool {
 #[derive(Debug)]
 pub struct LeaderClock {
     clock: Arc<dyn Clock>,
-    /// When this leader built its previous batch. `None` before the first batch, which adds no time.
+    /// When this leader built its previous batch. `None` before the first batch, which adds
+    /// no time.
     closed: Option<Duration>,
     /// The remainder from rounding down to milliseconds, which is carried over to the next batch.
     rest: Duration,
@@ -90,11 +97,12 @@ impl LeaderClock {
         LeaderClock { clock, closed: None, rest: Duration::ZERO, stalls: 0 }
     }
 
-    /// Returns the `dt` of a new batch, in milliseconds. Call it once per batch, after closing the batch (taking its contents
-    /// from the queue), so that the batch includes any renewal that arrived before the clock was read.
+    /// Returns the `dt` of a new batch, in milliseconds. Call it once per batch, after closing the
+    /// batch (taking its contents from the queue), so that the batch includes any renewal that
+    /// arrived before the clock was read.
     ///
-    /// `ticking` says whether the leader was supposed to propose a batch every [`TICK`] since the previous batch. If so, a long
-    /// gap counts as a stall. If not, the leader was merely idle.
+    /// `ticking` says whether the leader was supposed to propose a batch every [`TICK`] since the
+    /// previous batch. If so, a long gap counts as a stall. If not, the leader was merely idle.
     pub fn close_batch(&mut self, ticking: bool) -> u64 {
         let now = self.clock.monotonic();
         let Some(before) = self.closed.replace(now) else { return 0 };
@@ -111,14 +119,15 @@ impl LeaderClock {
         self.clock.unix_ms().try_into().unwrap_or(0)
     }
 
-    /// Returns how many times the gap between two batches exceeded three ticks while ticks were due.
+    /// Returns how many times the gap between two batches exceeded three ticks while ticks
+    /// were due.
     pub fn stalls(&self) -> u64 {
         self.stalls
     }
 }
 
-/// Returns an interval that ticks immediately and then once per `every`. After a late tick, the next one follows a full
-/// interval later.
+/// Returns an interval that ticks immediately and then once per `every`. After a late tick, the
+/// next one follows a full interval later.
 pub fn ticker(every: Duration) -> Interval {
     let mut ticker = tokio::time::interval(every);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);

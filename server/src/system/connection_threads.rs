@@ -1,7 +1,9 @@
-//! The threads that serve client connections. They keep socket I/O, TLS, HTTP and protobuf off the thread that runs Raft.
+//! The threads that serve client connections. They keep socket I/O, TLS, HTTP and protobuf off the
+//! thread that runs Raft.
 //!
-//! Each thread has a single-threaded tokio runtime, and a connection stays on its thread. Such a runtime runs its tasks in FIFO
-//! order, which `api/middleware/pacing.rs` relies on. A server without connection threads serves its clients on Raft's runtime.
+//! Each thread has a single-threaded tokio runtime, and a connection stays on its thread. Such a
+//! runtime runs its tasks in FIFO order, which `api/middleware/pacing.rs` relies on. A server
+//! without connection threads serves its clients on Raft's runtime.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -15,16 +17,18 @@ use tokio::sync::{Notify, oneshot};
 use super::mutex::lock;
 use super::wakeups;
 
-/// The maximum delay of [`notify_when_idle`] on a thread that never becomes idle. For comparison, the leader deliberately delays
-/// renewals by up to 40 ms so that they share a log entry.
+/// The maximum delay of [`notify_when_idle`] on a thread that never becomes idle. For comparison,
+/// the leader deliberately delays renewals by up to 40 ms so that they share a log entry.
 const DEFERRAL_MAX: Duration = Duration::from_millis(8);
 
-/// The number of polls after which a busy thread checks tokio's global queue. A task lands in that queue when another thread
-/// wakes it directly instead of through [`wakeups::batched`], as happens for read requests. Each check takes only one task, so
-/// with tokio's default of 31 a task can wait there for seconds under overload.
+/// The number of polls after which a busy thread checks tokio's global queue. A task lands in that
+/// queue when another thread wakes it directly instead of through [`wakeups::batched`], as happens
+/// for read requests. Each check takes only one task, so with tokio's default of 31 a task can wait
+/// there for seconds under overload.
 const REMOTE_WAKE_INTERVAL: u32 = 2;
 
-/// How long `drop` waits for a thread to close its connections, so that a stuck thread cannot block the shutdown.
+/// How long `drop` waits for a thread to close its connections, so that a stuck thread cannot block
+/// the shutdown.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -64,7 +68,8 @@ impl ConnectionThreads {
 }
 
 impl Drop for ConnectionThreads {
-    /// Waits for the threads, because their tasks keep the store open, and the data directory may be reopened immediately.
+    /// Waits for the threads, because their tasks keep the store open, and the data directory may
+    /// be reopened immediately.
     fn drop(&mut self) {
         let stop = |ConnectionThread { stop, exited, .. }| {
             drop(stop);
@@ -83,8 +88,8 @@ impl ConnectionThread {
         let (stop, stopped) = oneshot::channel();
         let (exits, exited) = mpsc::channel();
         let (started, runtime) = mpsc::sync_channel(1);
-        // Build the runtime on the new thread. If it were built here and the spawn failed, it would be dropped in an async
-        // context, which panics.
+        // Build the runtime on the new thread. If it were built here and the spawn failed, it would
+        // be dropped in an async context, which panics.
         std::thread::Builder::new().name("raftlock-conn".into()).spawn(move || {
             let _exits = exits;
             let mut builder = Builder::new_current_thread();
@@ -127,9 +132,10 @@ pub fn is_connection_thread() -> bool {
     DEFERRED.try_with(|deferred| deferred.borrow().is_some()).unwrap_or(false)
 }
 
-/// Wakes the task that batches commands into log entries. A connection thread first runs all of its ready tasks, so that their
-/// commands share a batch. Notifying immediately would produce many tiny batches, which cost more CPU time than the connection
-/// threads save. On any other thread, this notifies immediately.
+/// Wakes the task that batches commands into log entries. A connection thread first runs all of its
+/// ready tasks, so that their commands share a batch. Notifying immediately would produce many tiny
+/// batches, which cost more CPU time than the connection threads save. On any other thread, this
+/// notifies immediately.
 pub fn notify_when_idle(notify: &Arc<Notify>) {
     if !is_connection_thread() {
         return notify.notify_one();

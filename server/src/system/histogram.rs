@@ -35,7 +35,8 @@ impl Histogram {
         self.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// Returns each bucket's upper bound in seconds and its cumulative count. The last bound is infinite.
+    /// Returns each bucket's upper bound in seconds and its cumulative count. The last bound
+    /// is infinite.
     pub fn buckets(&self) -> [(f64, u64); BOUNDS + 1] {
         let (mut bound, mut count) = (self.first_bound.as_secs_f64(), 0);
         let mut buckets = self.counts.each_ref().map(|counter| {

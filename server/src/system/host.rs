@@ -26,16 +26,16 @@ pub fn descriptors_max() -> usize {
     usize::MAX
 }
 
-/// Raises the limit on file descriptors to the maximum for this process. The usual limit of 1,024 exists only for
-/// programs that use `select`; nothing here does.
+/// Raises the limit on file descriptors to the maximum for this process. The usual limit of 1,024
+/// exists only for programs that use `select`; nothing here does.
 #[cfg(unix)]
 pub fn raise_descriptors_max() -> std::io::Result<()> {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     Ok(setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?)
 }
 
-/// The memory available to this process, in bytes: the machine's total, or the cgroup limit if that is lower. `None` if unknown,
-/// such as on systems other than Linux.
+/// The memory available to this process, in bytes: the machine's total, or the cgroup limit if that
+/// is lower. `None` if unknown, such as on systems other than Linux.
 pub fn memory_bytes() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
@@ -63,7 +63,8 @@ pub fn process_usage() -> Option<ProcessUsage> {
 /// Returns the resource usage of the process with this PID.
 pub fn usage_of(process: impl Display) -> Option<ProcessUsage> {
     let own = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // Skip past the command name, which is in parentheses and may contain spaces. The next field is number 3 in proc(5).
+    // Skip past the command name, which is in parentheses and may contain spaces. The next field is
+    // number 3 in proc(5).
     let fields: Vec<&str> = own.rsplit_once(") ")?.1.split(' ').collect();
     let field = |number: usize| fields.get(number - 3)?.trim().parse::<u64>().ok();
     #[cfg(unix)]
@@ -79,16 +80,18 @@ pub fn usage_of(process: impl Display) -> Option<ProcessUsage> {
     })
 }
 
-/// When this machine booted, in Unix time. Cached, because reading `/proc/stat` takes milliseconds on large machines.
+/// When this machine booted, in Unix time. Cached, because reading `/proc/stat` takes milliseconds
+/// on large machines.
 static BOOT_TIME: LazyLock<Option<f64>> = LazyLock::new(|| {
     let machine = fs::read_to_string("/proc/stat").ok()?;
     machine.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 });
 
-/// Returns the memory limits of this process's cgroups and all their ancestors. `groups` is the content of `/proc/self/cgroup`.
+/// Returns the memory limits of this process's cgroups and all their ancestors. `groups` is the
+/// content of `/proc/self/cgroup`.
 ///
-/// In a container, that file may list paths that exist only on the host. The container's own cgroup is then mounted as the root
-/// of the hierarchy, so walking up the ancestors still finds its limit.
+/// In a container, that file may list paths that exist only on the host. The container's own cgroup
+/// is then mounted as the root of the hierarchy, so walking up the ancestors still finds its limit.
 fn group_limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in groups.lines() {

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::system::mutex::lock;
 
-/// The log target for denials, revocations, cluster changes and ACL file changes. Do not change the messages or field names of
-/// audit lines: operators search for them.
+/// The log target for denials, revocations, cluster changes and ACL file changes. Do not change the
+/// messages or field names of audit lines: operators search for them.
 pub const AUDIT: &str = "audit";
 
 /// Allows one log line per interval, which is one second by default.
@@ -30,7 +30,8 @@ impl LogThrottle {
         LogThrottle { pause, state: Mutex::default() }
     }
 
-    /// If a line may be logged now, returns the number of lines suppressed since the last one. Otherwise returns `None`.
+    /// If a line may be logged now, returns the number of lines suppressed since the last one.
+    /// Otherwise returns `None`.
     pub fn pass(&self) -> Option<u64> {
         let mut state = lock(&self.state);
         let (last, left_out) = &mut *state;

@@ -1,4 +1,5 @@
-//! Low-level utilities: clocks, threads, mutexes and process limits. Nothing here depends on the lock table or the cluster.
+//! Low-level utilities: clocks, threads, mutexes and process limits. Nothing here depends on the
+//! lock table or the cluster.
 
 pub mod advice;
 pub mod backlog;

@@ -1,7 +1,9 @@
-//! A mutex that gives the thread that runs Raft priority over the connection threads, which serve clients.
+//! A mutex that gives the thread that runs Raft priority over the connection threads, which
+//! serve clients.
 //!
-//! A standard mutex is unfair: threads that lock it in quick succession can starve a sleeping thread for seconds. With this
-//! mutex, Raft's thread waits only for the current holder and at most one other thread.
+//! A standard mutex is unfair: threads that lock it in quick succession can starve a sleeping
+//! thread for seconds. With this mutex, Raft's thread waits only for the current holder and at most
+//! one other thread.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard};
@@ -11,11 +13,11 @@ use super::mutex::lock;
 
 #[derive(Debug, Default)]
 pub struct PriorityMutex<T> {
-    /// A connection thread locks this first, and holds it until it unlocks `value`. So at most one connection thread at a time
-    /// competes with Raft's thread.
+    /// A connection thread locks this first, and holds it until it unlocks `value`. So at most one
+    /// connection thread at a time competes with Raft's thread.
     among_connections: Mutex<()>,
-    /// Every thread holds this while it waits for `value`. A thread that unlocks `value` and wants it again blocks here, and so
-    /// cannot overtake the waiting thread.
+    /// Every thread holds this while it waits for `value`. A thread that unlocks `value` and wants
+    /// it again blocks here, and so cannot overtake the waiting thread.
     next: Mutex<()>,
     value: Mutex<T>,
 }

@@ -1,4 +1,5 @@
-//! A moving median of durations, such as ping and fsync times. It ignores a single outlier, but follows a lasting change.
+//! A moving median of durations, such as ping and fsync times. It ignores a single outlier, but
+//! follows a lasting change.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,11 +1,13 @@
-//! Tokio runtimes with their own threads, which isolate an embedded server from its application, and TLS handshakes from Raft.
+//! Tokio runtimes with their own threads, which isolate an embedded server from its application,
+//! and TLS handshakes from Raft.
 
 use std::io;
 
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The thread count of an embedded server. One thread can apply log entries while the other responds to the leader.
+/// The thread count of an embedded server. One thread can apply log entries while the other
+/// responds to the leader.
 const THREADS: usize = 2;
 
 /// A runtime with its own threads. Dropping it cancels its tasks.
@@ -22,10 +24,11 @@ impl DedicatedRuntime {
         DedicatedRuntime::new(builder.worker_threads(THREADS).thread_name("raftlock-node"))
     }
 
-    /// Creates a runtime for TLS handshakes, each of which takes up to a few milliseconds of CPU time. If 2,000 clients connect
-    /// simultaneously, Raft's heartbeats must not wait for them.
+    /// Creates a runtime for TLS handshakes, each of which takes up to a few milliseconds of CPU
+    /// time. If 2,000 clients connect simultaneously, Raft's heartbeats must not wait for them.
     ///
-    /// The threads keep the normal priority. With a lower one, they would also yield to every other process on a busy host.
+    /// The threads keep the normal priority. With a lower one, they would also yield to every other
+    /// process on a busy host.
     pub fn for_handshakes(threads: usize) -> io::Result<DedicatedRuntime> {
         let mut builder = Builder::new_multi_thread();
         DedicatedRuntime::new(builder.worker_threads(threads).thread_name("raftlock-tls"))

@@ -1,9 +1,11 @@
 //! Coalesces the wakeups that the Raft thread sends to the connection threads, which serve clients.
 //!
-//! tokio makes a system call for each task that another thread wakes. The Raft thread wakes one task per response, so those calls
-//! would be a fifth of its work. To avoid them, each connection thread has an *inbox* of wakers. The Raft thread adds to the
-//! inbox, and wakes the connection thread only if the inbox was empty. That thread then wakes the tasks itself, which needs no
-//! system call. They run after the tasks that are already ready, as they do on a server with one thread.
+//! tokio makes a system call for each task that another thread wakes. The Raft thread wakes one
+//! task per response, so those calls would be a fifth of its work. To avoid them, each connection
+//! thread has an *inbox* of wakers. The Raft thread adds to the inbox, and wakes the connection
+//! thread only if the inbox was empty. That thread then wakes the tasks itself, which needs no
+//! system call. They run after the tasks that are already ready, as they do on a server with
+//! one thread.
 
 use std::cell::OnceCell;
 use std::pin::Pin;
@@ -22,8 +24,8 @@ thread_local! {
 
 #[derive(Default)]
 struct Inbox {
-    /// There is at most one waker per stream or waiting operation, so the limits on connections, streams and `Batch` calls bound
-    /// this list.
+    /// There is at most one waker per stream or waiting operation, so the limits on connections,
+    /// streams and `Batch` calls bound this list.
     wakers: Mutex<Vec<Waker>>,
     filled: Notify,
 }
@@ -55,7 +57,8 @@ pub(super) async fn deliver() {
     }
 }
 
-/// Awaits a future that the Raft thread completes. On a connection thread, the wakeup goes through that thread's inbox.
+/// Awaits a future that the Raft thread completes. On a connection thread, the wakeup goes through
+/// that thread's inbox.
 pub fn batched<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
     poll_fn(move |context| match INBOX.with(|inbox| inbox.get().cloned()) {
         None => Pin::new(&mut future).poll(context),

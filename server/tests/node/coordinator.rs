@@ -1,4 +1,5 @@
-//! Tests `Coordinator`, the API for managing locks by name on an embedded server: the behavior and errors of each call.
+//! Tests `Coordinator`, the API for managing locks by name on an embedded server: the behavior and
+//! errors of each call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,8 +63,8 @@ async fn a_lock_expires_after_its_ttl_even_if_its_holder_is_alive() {
     assert_eq!(in_time(coordinator.lost("k").expect("held")).await, LostReason::Expired);
     assert_eq!(coordinator.token("k"), None);
     assert!(is_not_held(coordinator.renew("k", LONG).await));
-    // The holder sees its lease expire slightly before the cluster does. A new request therefore waits briefly, and is then
-    // granted.
+    // The holder sees its lease expire slightly before the cluster does. A new request therefore
+    // waits briefly, and is then granted.
     assert!(in_time(coordinator.lock("k", LONG)).await.expect("granted") > token);
     coordinator.shutdown().await;
 }

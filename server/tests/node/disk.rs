@@ -1,4 +1,5 @@
-//! Tests what a stopped server leaves on disk, and how it reacts to corrupted or altered data when it restarts.
+//! Tests what a stopped server leaves on disk, and how it reacts to corrupted or altered data when
+//! it restarts.
 
 use std::path::Path;
 
@@ -84,8 +85,8 @@ async fn a_restarted_server_keeps_its_locks_and_its_identity() {
     cluster.end().await;
 }
 
-/// In a stopped server's log, rewrites the newest batch for which `change` returns a replacement, and fixes the row's checksum.
-/// Returns the log index of that batch.
+/// In a stopped server's log, rewrites the newest batch for which `change` returns a replacement,
+/// and fixes the row's checksum. Returns the log index of that batch.
 fn tamper(data: &Path, change: impl Fn(Batch) -> Option<Batch>) -> u64 {
     let connection = Connection::open(data.join("raft.db")).expect("a SQLite file");
     let mut rows =
@@ -146,7 +147,8 @@ async fn a_server_whose_lock_table_diverges_from_the_leader_stops() {
     tamper(&cluster.configs[diverged].data_dir, with_another_owner);
     cluster.restart(diverged).await;
 
-    // No client touches the lock whose owner now differs, but comparing state hashes still reveals the divergence.
+    // No client touches the lock whose owner now differs, but comparing state hashes still reveals
+    // the divergence.
     let failed = async {
         let node = cluster.nodes[diverged].as_ref().expect("it is up");
         soon("the divergence is detected", node.failed()).await

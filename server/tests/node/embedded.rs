@@ -1,4 +1,5 @@
-//! Tests servers embedded in an application: their built-in clients, what happens to lock guards on failures, and shutdown.
+//! Tests servers embedded in an application: their built-in clients, what happens to lock guards on
+//! failures, and shutdown.
 
 use std::time::Duration;
 
@@ -132,7 +133,8 @@ async fn a_failed_server_reports_the_cause_and_loses_its_guards() {
     simdisk::unmount("embedded-fails");
 }
 
-/// The application has a single thread. If the server ran on it too, nothing would renew the lease while the thread is blocked.
+/// The application has a single thread. If the server ran on it too, nothing would renew the lease
+/// while the thread is blocked.
 #[tokio::test(flavor = "current_thread")]
 async fn an_application_that_blocks_its_thread_keeps_its_lock() {
     let dir = tempfile::tempdir().expect("a temporary directory");

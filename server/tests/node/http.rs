@@ -51,7 +51,8 @@ async fn a_failed_server_is_live_and_reports_why_it_is_not_ready() {
     let port = port(&node);
     wait_for_status("it is ready", &port, "/readyz", 200).await;
 
-    // While a lock is held, the leader periodically appends log entries to advance cluster time, so it will hit the disk failure.
+    // While a lock is held, the leader periodically appends log entries to advance cluster time, so
+    // it will hit the disk failure.
     let _guard = node.client().lock("k").await.expect("granted");
     disk.lock().expect("not poisoned").kill();
     let error = node.failed().await;
@@ -67,7 +68,8 @@ async fn a_failed_server_is_live_and_reports_why_it_is_not_ready() {
     simdisk::unmount("http-fails");
 }
 
-/// Reports ample free space on the simulated disks. A server that is low on space would not stand for election.
+/// Reports ample free space on the simulated disks. A server that is low on space would not stand
+/// for election.
 #[derive(Debug)]
 struct AmpleSpace;
 
@@ -77,7 +79,8 @@ impl FreeSpace for AmpleSpace {
     }
 }
 
-/// Raft's main loop waits for each vote to be stored, so it hangs if the disk hangs during an election.
+/// Raft's main loop waits for each vote to be stored, so it hangs if the disk hangs during
+/// an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn the_liveness_probe_fails_while_raft_hangs_unless_the_disk_is_known_to_be_stalled() {
     let disk_of = |name: &str| format!("http-hangs-{name}");
@@ -98,8 +101,9 @@ async fn the_liveness_probe_fails_while_raft_hangs_unless_the_disk_is_known_to_b
     let port = port(cluster.node(follower));
     assert_eq!(get(&port, "/livez").await.0, 200);
 
-    // Wait until the disk is idle. If a log write hung first, Raft would postpone storing its vote until that write completed.
-    // Its main loop would keep running in the meantime, and the probe would not fail.
+    // Wait until the disk is idle. If a log write hung first, Raft would postpone storing its vote
+    // until that write completed. Its main loop would keep running in the meantime, and the probe
+    // would not fail.
     eventually("nothing is written", async || {
         let before = cluster.status(follower).counters?.flushes;
         tokio::time::sleep(Duration::from_secs(1)).await;

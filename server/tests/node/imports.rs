@@ -1,11 +1,13 @@
-//! Builds a crate's module dependency graph from the paths in its source code, for the checks in `tidy.rs`.
+//! Builds a crate's module dependency graph from the paths in its source code, for the checks
+//! in `tidy.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The segments of a Rust path to a module or an item.
 type Path = Vec<String>;
 
-/// For each directory, maps each of its files and subdirectories to the siblings that it uses. The crate root has an empty name.
+/// For each directory, maps each of its files and subdirectories to the siblings that it uses. The
+/// crate root has an empty name.
 pub type Uses = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 /// A crate's modules.
@@ -15,8 +17,9 @@ struct Modules<'a> {
     imports: BTreeMap<Path, Vec<Path>>,
 }
 
-/// Builds the graph from `(path, code)` pairs, with paths relative to the crate's source directory. Dependencies between a
-/// `mod.rs` (or the crate root) and its own submodules are allowed in both directions, and so are left out.
+/// Builds the graph from `(path, code)` pairs, with paths relative to the crate's source directory.
+/// Dependencies between a `mod.rs` (or the crate root) and its own submodules are allowed in both
+/// directions, and so are left out.
 pub fn uses<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Uses {
     let code: BTreeMap<Path, &str> =
         files.into_iter().map(|(name, code)| (module(name), code)).collect();
@@ -44,7 +47,8 @@ fn module(file: &str) -> Path {
 }
 
 impl Modules<'_> {
-    /// Resolves `path`, as written in the module `user`, to the module that defines the item. `None` if it is in another crate.
+    /// Resolves `path`, as written in the module `user`, to the module that defines the item.
+    /// `None` if it is in another crate.
     fn module_of(&self, user: &[String], path: &[String]) -> Option<Path> {
         let is_module = |path: &Path| self.code.contains_key(path);
         let mut found = if path[0] == "crate" { Path::new() } else { user.to_vec() };
@@ -76,11 +80,13 @@ fn below(module: &[String], name: &str) -> Path {
     module.iter().cloned().chain([name.to_owned()]).collect()
 }
 
-/// Finds all paths that begin with `start`. If `start` is the keyword `use`, finds the paths that follow it.
+/// Finds all paths that begin with `start`. If `start` is the keyword `use`, finds the paths that
+/// follow it.
 fn paths_after(start: &str, code: &str) -> Vec<Path> {
     let mut found = Vec::new();
     for (at, _) in code.match_indices(start) {
-        // Skip matches in the middle of a path, such as the second `super::` of `super::super::`, or of an identifier.
+        // Skip matches in the middle of a path, such as the second `super::` of `super::super::`,
+        // or of an identifier.
         if !code[..at].ends_with(|before| is_word(before) || before == ':') {
             read_paths(code[at..].trim_start_matches("use "), &[], &mut found);
         }
@@ -88,7 +94,8 @@ fn paths_after(start: &str, code: &str) -> Vec<Path> {
     found
 }
 
-/// Parses one path or use tree, expanding `a::{b, c::d}` to `a::b` and `a::c::d`. Returns the remaining text.
+/// Parses one path or use tree, expanding `a::{b, c::d}` to `a::b` and `a::c::d`. Returns the
+/// remaining text.
 fn read_paths<'a>(mut text: &'a str, beginning: &[String], found: &mut Vec<Path>) -> &'a str {
     let mut path = beginning.to_vec();
     loop {

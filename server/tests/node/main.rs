@@ -1,5 +1,5 @@
-//! In-process tests of the server library (the store, the coordinator and embedded servers), plus checks of the source layout and
-//! the manual.
+//! In-process tests of the server library (the store, the coordinator and embedded servers), plus
+//! checks of the source layout and the manual.
 
 mod coordinator;
 mod disk;

@@ -1,21 +1,23 @@
-//! Tests the store against specific power cuts and disk failures, on a simulated disk. A disk error *poisons* the store: it
-//! rejects all further writes.
+//! Tests the store against specific power cuts and disk failures, on a simulated disk. A disk
+//! error *poisons* the store: it rejects all further writes.
 //!
-//! The fixture, `Rig`, comes from `raftlock_sim::crash_points`, which tests a crash at every point of random workloads.
+//! The fixture, `Rig`, comes from `raftlock_sim::crash_points`, which tests a crash at every point
+//! of random workloads.
 
 use raftlock_server::store::{Store, StoreError, StoreOptions, WriterMode};
 use raftlock_sim::crash_points::rig::*;
 use raftlock_sim::simdisk::{Disk, DiskEvent, Fault};
 
-/// The random workloads are too small to reach the WAL's size limit and trigger a checkpoint, so this test targets that case.
+/// The random workloads are too small to reach the WAL's size limit and trigger a checkpoint, so
+/// this test targets that case.
 #[test]
 fn a_power_cut_during_a_checkpoint_or_wal_reuse_loses_nothing() {
     let mut rig = Rig::new();
     let store = rig.open().unwrap();
     let row = |i: u64| vec![(i, bytes::Bytes::from(vec![i as u8; 1 << 20]))];
     (0..7).for_each(|i| append(&store, row(i)));
-    // `crash` returns what would survive a power cut now. Everything is synced after a commit, so this is an exact copy of the
-    // disk.
+    // `crash` returns what would survive a power cut now. Everything is synced after a commit, so
+    // this is an exact copy of the disk.
     let mut media = rig.disk.lock().unwrap().crash(0, 0);
     rig.disk.lock().unwrap().record();
     for i in 7..10 {
@@ -48,9 +50,9 @@ fn a_power_cut_during_a_checkpoint_or_wal_reuse_loses_nothing() {
     assert!(images > 50);
 }
 
-/// After a crash, SQLite replays the WAL up to its first corrupt frame. If a checkpoint has already copied all frames to the main
-/// file, replaying only the earlier ones would mix old pages with new ones. So the store must reset the WAL after each
-/// checkpoint.
+/// After a crash, SQLite replays the WAL up to its first corrupt frame. If a checkpoint has already
+/// copied all frames to the main file, replaying only the earlier ones would mix old pages with new
+/// ones. So the store must reset the WAL after each checkpoint.
 #[test]
 fn a_corrupt_wal_is_never_replayed_over_newer_pages() {
     let copied_at_a_start: fn(&Rig) = |rig| {
@@ -129,8 +131,8 @@ fn a_failed_fsync_is_not_retried() {
     assert_eq!(acks.so_far(), [("a", false)]);
     assert_eq!(rig.ops(), sync, "nothing came after the failed sync");
     assert!(matches!(*store.poisoned().borrow(), Some(StoreError::Io { .. })));
-    // Dropping the store must not fsync again. The kernel may discard the data of a failed fsync, so a second one could report
-    // success although the data is not on disk.
+    // Dropping the store must not fsync again. The kernel may discard the data of a failed fsync,
+    // so a second one could report success although the data is not on disk.
     drop(store);
     assert_eq!(rig.ops(), sync);
 }
@@ -218,7 +220,8 @@ fn the_simulated_disk_loses_unsynced_writes() {
     assert!(Disk::new().file("raft.db").is_none());
 }
 
-/// The commit index must never reach the disk before its entry. The simulation's slow disks have to keep that order too.
+/// The commit index must never reach the disk before its entry. The simulation's slow disks have to
+/// keep that order too.
 #[tokio::test(start_paused = true)]
 async fn a_slow_transaction_omits_a_commit_index_that_was_set_after_it_began() {
     let (rig, fsync) = (Rig::new(), std::time::Duration::from_millis(100));

@@ -1,6 +1,6 @@
-//! Tests the store's Raft log, vote and key-value entries: when writes become readable, what survives a restart, and the order in
-//! which writes are acknowledged. The *floor* is the last purged log entry. A *poisoned* store rejects all writes, as it does
-//! after a disk error.
+//! Tests the store's Raft log, vote and key-value entries: when writes become readable, what
+//! survives a restart, and the order in which writes are acknowledged. The *floor* is the last
+//! purged log entry. A *poisoned* store rejects all writes, as it does after a disk error.
 
 use bytes::Bytes;
 use raftlock_server::store::{Store, StoreError, StoreOptions, WriterMode};
@@ -51,8 +51,8 @@ fn every_kind_of_write_survives_reopening() {
 fn an_append_is_readable_immediately_and_acknowledged_after_commit() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
-    // Queue the second append from the first one's callback, which blocks the writer. The second row must be readable before it
-    // is on disk.
+    // Queue the second append from the first one's callback, which blocks the writer. The second
+    // row must be readable before it is on disk.
     let seen = Arc::new(Mutex::new(Vec::new()));
     let (inner, log) = (store.clone(), Arc::clone(&seen));
     let first = Box::new(move |reply: Result<(), StoreError>| {
@@ -127,7 +127,8 @@ fn purged_rows_are_deleted_incrementally_so_the_file_stays_small() {
     let full = rig.disk.lock().unwrap().file("raft.db").unwrap().len();
     snapshot_up_to(&store, "s", 1999);
     store.purge(floor(1999)).unwrap();
-    // Append and purge twenty times as many rows again. If purged rows were never deleted, the file would grow twentyfold.
+    // Append and purge twenty times as many rows again. If purged rows were never deleted, the file
+    // would grow twentyfold.
     for i in (2000..42_000).step_by(100) {
         append(&store, rows(i..i + 100, 10));
         snapshot_up_to(&store, &format!("s{i}"), i);
@@ -245,8 +246,8 @@ async fn a_writer_thread_shares_commits_and_keeps_the_order() {
 async fn appends_wait_when_the_disk_is_far_behind() {
     let rig = Rig::new();
     let store = rig.open().unwrap();
-    // The callback blocks the writer, so the appends that it queues pile up. The first 15 (60 MiB) are accepted, and the next one
-    // must wait because it would exceed the 64 MiB limit.
+    // The callback blocks the writer, so the appends that it queues pile up. The first 15 (60 MiB)
+    // are accepted, and the next one must wait because it would exceed the 64 MiB limit.
     let inner = store.clone();
     let entry = Bytes::from(vec![1; 4 << 20]);
     let (callback, acked) = mpsc::channel();

@@ -1,7 +1,8 @@
-//! Tests opening a store: which data directories are rejected and with what error, and what the first start writes.
+//! Tests opening a store: which data directories are rejected and with what error, and what the
+//! first start writes.
 //!
-//! A *poisoned* store has failed a write, and rejects all writes. The *ballast* is a file that reserves disk
-//! space, and can be deleted when the disk is full.
+//! A *poisoned* store has failed a write, and rejects all writes. The *ballast* is a file that
+//! reserves disk space, and can be deleted when the disk is full.
 
 use raftlock_server::store::{Space, SpaceGauge, Store, StoreError, StoreOptions, Watermarks};
 use raftlock_sim::crash_points::rig::*;
@@ -21,7 +22,8 @@ fn inline(dir: &Path) -> StoreOptions {
     }
 }
 
-/// The disk image of a closed store with a log, a vote, a value and a snapshot, for tests to corrupt.
+/// The disk image of a closed store with a log, a vote, a value and a snapshot, for tests
+/// to corrupt.
 fn closed() -> (Rig, Media) {
     let rig = Rig::new();
     let store = rig.open().unwrap();
@@ -34,7 +36,8 @@ fn closed() -> (Rig, Media) {
     (rig, media)
 }
 
-/// Corrupts one byte in every occurrence of `needle`. The first occurrence may be only a stale copy in a page's free space.
+/// Corrupts one byte in every occurrence of `needle`. The first occurrence may be only a stale copy
+/// in a page's free space.
 fn flip(media: &mut Media, file: &str, needle: &[u8]) {
     let file = media.file_mut(file).unwrap();
     let is_at = |at: &usize| file[*at..].starts_with(needle);
@@ -172,8 +175,8 @@ fn opening_fails_if_wal_mode_cannot_be_enabled() {
             rejected += 1;
             continue;
         };
-        // The store opened despite the I/O error. Check that SQLite did not silently keep its rollback journal, with which a
-        // power cut can lose the last commit.
+        // The store opened despite the I/O error. Check that SQLite did not silently keep its
+        // rollback journal, with which a power cut can lose the last commit.
         append(&store, rows(0..1, 10));
         assert!(rig.disk.lock().unwrap().file("raft.db-journal").is_none(), "call {call}");
         assert!(
@@ -211,7 +214,8 @@ fn a_store_that_failed_keeps_its_files_locked() {
     assert!(matches!(now(store.truncate_from(1)), Err(StoreError::Poisoned(_))));
     store.abandon();
     drop(store);
-    // This process must not reopen a failed store: after an I/O error, the OS page cache may hold data that is not on the disk.
+    // This process must not reopen a failed store: after an I/O error, the OS page cache may hold
+    // data that is not on the disk.
     assert!(matches!(Store::open(inline(dir.path())), Err(StoreError::InUse { .. })));
 }
 
@@ -277,8 +281,8 @@ fn the_error_names_a_directory_that_cannot_be_created() {
     assert!(error.to_string().contains("file/data"), "{error}");
 }
 
-/// The store checks file permissions itself. Otherwise SQLite would open the file read-only, and the first write would look like
-/// a disk failure.
+/// The store checks file permissions itself. Otherwise SQLite would open the file read-only, and
+/// the first write would look like a disk failure.
 #[cfg(target_os = "linux")]
 #[test]
 fn the_error_names_a_file_that_is_not_writable() {
@@ -297,8 +301,9 @@ fn the_error_names_a_file_that_is_not_writable() {
         set_mode(&path, 0o444);
         let opened = std::thread::scope(|scope| {
             let opened = scope.spawn(|| {
-                // Root ignores file permissions, so switch to the user `nobody`. For any other user, the call fails harmlessly.
-                // SAFETY: the raw system call takes no pointers, and changes only this thread's effective user ID.
+                // Root ignores file permissions, so switch to the user `nobody`. For any other
+                // user, the call fails harmlessly. SAFETY: the raw system call takes no pointers,
+                // and changes only this thread's effective user ID.
                 let _ = unsafe { libc::syscall(libc::SYS_setresuid, -1, 65_534, -1) };
                 Store::open(inline(dir.path())).map(drop)
             });

@@ -1,4 +1,5 @@
-//! Tests snapshot storage: after a crash a snapshot is either complete or absent, and writing one does not block the log.
+//! Tests snapshot storage: after a crash a snapshot is either complete or absent, and writing one
+//! does not block the log.
 
 use bytes::Bytes;
 use raftlock_server::store::{CHUNK_BYTES_MAX, Store, StoreError, StoreOptions};
@@ -210,8 +211,8 @@ async fn an_idle_writer_thread_deletes_discarded_snapshots() {
         store.finish_snapshot(id).await.unwrap();
         let before = store.stats().snapshots.commits;
         store.keep_snapshots(&[]).await.unwrap();
-        // Wait for one commit that discards the snapshot, three that delete its 20 chunks (8 at a time), and one that finds none
-        // left.
+        // Wait for one commit that discards the snapshot, three that delete its 20 chunks (8 at a
+        // time), and one that finds none left.
         while store.stats().snapshots.commits < before + 1 + 4 {
             tokio::task::yield_now().await;
         }

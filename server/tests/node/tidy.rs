@@ -1,5 +1,6 @@
-//! Enforces the architecture: key external crates are confined to specific directories, the lock table has no I/O or
-//! nondeterminism, only two files read clocks, and modules have no dependency cycles.
+//! Enforces the architecture: key external crates are confined to specific directories, the lock
+//! table has no I/O or nondeterminism, only two files read clocks, and modules have no
+//! dependency cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -183,8 +184,8 @@ fn uses(crate_dir: &str, sources: &[(String, String)]) -> imports::Uses {
     imports::uses(files.iter().map(|(name, code)| (name.as_str(), code.as_str())))
 }
 
-/// Returns the modules that are in a dependency cycle or depend on one. These are what remains after repeatedly removing every
-/// module that has no remaining dependencies.
+/// Returns the modules that are in a dependency cycle or depend on one. These are what remains
+/// after repeatedly removing every module that has no remaining dependencies.
 fn dependency_cycle(mut uses: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
     loop {
         let left: BTreeSet<String> = uses.keys().cloned().collect();
@@ -256,8 +257,8 @@ fn modules_have_no_dependency_cycles() {
 
 #[test]
 fn a_dependency_cycle_is_detected() {
-    // Builds a small crate with the given contents for `f/a.rs` and `f/b.rs`, and counts the modules of `f` that are in a cycle
-    // or depend on one.
+    // Builds a small crate with the given contents for `f/a.rs` and `f/b.rs`, and counts the
+    // modules of `f` that are in a cycle or depend on one.
     let cycle = |a: &str, b: &str| {
         let files = [
             ("lib.rs", "pub use f::a::A;"),

@@ -258,8 +258,8 @@ impl Driver {
     }
 }
 
-/// Lives as long as the work of a `lead` command, and prints `lost` if the lock is lost. The work cannot print that itself,
-/// because the SDK cancels it by dropping its future.
+/// Lives as long as the work of a `lead` command, and prints `lost` if the lock is lost. The work
+/// cannot print that itself, because the SDK cancels it by dropping its future.
 struct Term<'a> {
     id: &'a str,
     guard: &'a LockGuard,

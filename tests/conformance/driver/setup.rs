@@ -1,4 +1,5 @@
-//! Builds the client that the `DRIVER_…` environment variables describe, and prints its events and warnings.
+//! Builds the client that the `DRIVER_…` environment variables describe, and prints its events
+//! and warnings.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -52,8 +53,8 @@ pub fn driver(fixture: Option<&Servers>) -> anyhow::Result<Driver> {
         };
         tracing_subscriber::fmt().with_max_level(level).with_writer(writer).init();
     }
-    // When the SDK's `every` skips a periodic job, the driver must print how long ago the job last ran. `every` does not return
-    // that, so take it from the `Skipped` event.
+    // When the SDK's `every` skips a periodic job, the driver must print how long ago the job last
+    // ran. `every` does not return that, so take it from the `Skipped` event.
     let (skipped, skips) = mpsc::unbounded_channel();
     let builder = builder.on_event(move |event| {
         if let LockEvent::Skipped { name, last_run, .. } = event {
@@ -90,7 +91,8 @@ fn hook(mode: &str, event: &LockEvent) {
     assert_ne!(mode, "throw", "DRIVER_EVENTS asks for this panic");
 }
 
-/// Prints each log record as one `log …` line. Relies on `tracing_subscriber` writing each record with a single call.
+/// Prints each log record as one `log …` line. Relies on `tracing_subscriber` writing each record
+/// with a single call.
 struct LogLine;
 
 impl Write for LogLine {

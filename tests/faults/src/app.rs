@@ -1,5 +1,6 @@
-//! The client process of a chaos run: an application that uses the real SDK. It acquires locks, writes to a resource that checks
-//! fencing tokens, and releases the locks. It reports every step to the harness, and exits when the harness is gone.
+//! The client process of a chaos run: an application that uses the real SDK. It acquires locks,
+//! writes to a resource that checks fencing tokens, and releases the locks. It reports every step
+//! to the harness, and exits when the harness is gone.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -15,12 +16,12 @@ use super::managed_work::ManagedWork;
 use super::messages::{ClientReport, HarnessCommand, Reporter, now};
 use raftlock_sim::world::lock;
 
-/// How long a client may wait for one lock in the calm phase, after all faults have ended. This covers the longest lease of a
-/// killed process, plus one hold by every other client.
+/// How long a client may wait for one lock in the calm phase, after all faults have ended. This
+/// covers the longest lease of a killed process, plus one hold by every other client.
 const CALM_WAIT: Duration = Duration::from_secs(30);
 
-/// How long a lock stays marked done after its job has finished, in milliseconds. It is short, so that other clients can soon
-/// acquire the lock again.
+/// How long a lock stays marked done after its job has finished, in milliseconds. It is short, so
+/// that other clients can soon acquire the lock again.
 const KEEP_MS: std::ops::Range<u64> = 1_000..3_000;
 
 /// The timeout for `raftlock revoke --now`.
@@ -133,7 +134,8 @@ pub(super) struct App {
     writes: u64,
     /// All faults have ended.
     is_calm: bool,
-    /// The locks that the client holds until it closes, each with the number that identifies the hold in reports.
+    /// The locks that the client holds until it closes, each with the number that identifies the
+    /// hold in reports.
     kept: Vec<(u64, LockGuard)>,
 }
 
@@ -242,7 +244,8 @@ impl App {
         self.report(ClientReport::Counted { what: what.to_owned() });
     }
 
-    /// Revokes the current hold of a random lock, sometimes with immediate effect. If the lock is marked done, clears the mark.
+    /// Revokes the current hold of a random lock, sometimes with immediate effect. If the lock is
+    /// marked done, clears the mark.
     async fn revoke(&mut self) {
         let name = self.some_lock();
         let Ok(info) = self.shared.client.get(&name).await else { return };
@@ -287,12 +290,14 @@ impl App {
         }
     }
 
-    /// Decides whether to mark a lock done. This is rare, because no other client can acquire the lock while the mark lasts.
+    /// Decides whether to mark a lock done. This is rare, because no other client can acquire the
+    /// lock while the mark lasts.
     fn should_mark_done(&mut self) -> bool {
         self.rng.u8(0..8) == 0
     }
 
-    /// Runs a job with `Client::once`, which then marks the lock done for a random retention period.
+    /// Runs a job with `Client::once`, which then marks the lock done for a random
+    /// retention period.
     async fn once(&mut self) {
         let (name, client) = (self.some_lock(), self.shared.client.clone());
         let keep = Duration::from_millis(self.rng.u64(KEEP_MS));
@@ -304,7 +309,8 @@ impl App {
             Ok(Some(hold)) => {
                 self.report(ClientReport::Finished { hold, keep: keep.as_nanos() as u64 });
                 if self.shared.args.ends {
-                    // Killing the process here tests that `once` marks the lock done before it returns.
+                    // Killing the process here tests that `once` marks the lock done before
+                    // it returns.
                     let _ = kill_process(getpid(), Signal::KILL);
                 }
             }
@@ -352,7 +358,8 @@ impl App {
         self.holds
     }
 
-    /// Checks a guard. The timestamp is taken before the check, so the client believed that it held the lock at least until then.
+    /// Checks a guard. The timestamp is taken before the check, so the client believed that it held
+    /// the lock at least until then.
     fn is_held(&self, hold: u64, guard: &LockGuard) -> bool {
         let at = now();
         let left = guard.remaining();
@@ -404,7 +411,8 @@ impl App {
         }
         if guard.state() == GuardState::Revoked {
             self.count("holders told of their revocation");
-            // Half of the revoked holders release in time. The others keep working until their lease expires.
+            // Half of the revoked holders release in time. The others keep working until their
+            // lease expires.
             if self.rng.bool() {
                 while self.work(hold, &guard).await {}
             }
@@ -470,8 +478,8 @@ impl App {
         self.is_held(hold, guard)
     }
 
-    /// Writes to the fenced resource after a random delay. The delay models a write in flight, which arrives even if the lock is
-    /// lost in the meantime.
+    /// Writes to the fenced resource after a random delay. The delay models a write in flight,
+    /// which arrives even if the lock is lost in the meantime.
     async fn write(&mut self, name: &str, token: u64) {
         self.pause(0..self.shared.args.write_ms).await;
         self.writes += 1;

@@ -1,5 +1,6 @@
-//! A chaos workload that acquires locks as the Go, JavaScript and Java clients do, with `Batch` calls. It counts each lease from
-//! when it sent the request. The lease cannot have begun earlier, so it is safe to use the lock without renewing it first.
+//! A chaos workload that acquires locks as the Go, JavaScript and Java clients do, with `Batch`
+//! calls. It counts each lease from when it sent the request. The lease cannot have begun earlier,
+//! so it is safe to use the lock without renewing it first.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use super::messages::{ClientReport, now};
 use super::servers::connect;
 use raftlock_harness::batch;
 
-/// The TTL is short, because the lock stays held until it expires if the client is killed or the response is lost.
+/// The TTL is short, because the lock stays held until it expires if the client is killed or the
+/// response is lost.
 const TTL_MS: i64 = 3_000;
 
 const WAIT_MS: i64 = 2_000;

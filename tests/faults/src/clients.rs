@@ -1,8 +1,10 @@
-//! Manages the client processes of a chaos run: starts them, reads their reports, and acts as the fenced resource that they write
-//! to. The reports form the *history*, which is checked for violations such as two holders of one lock.
+//! Manages the client processes of a chaos run: starts them, reads their reports, and acts as the
+//! fenced resource that they write to. The reports form the *history*, which is checked for
+//! violations such as two holders of one lock.
 //!
-//! In the history, a hold ends at the client's last successful check of its guard. So a process that is paused, killed or not
-//! scheduled does not count as a holder beyond that check, and the history checks need no special case for it.
+//! In the history, a hold ends at the client's last successful check of its guard. So a process
+//! that is paused, killed or not scheduled does not count as a holder beyond that check, and the
+//! history checks need no special case for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -32,15 +34,18 @@ pub(crate) const LOCKS: usize = 4;
 /// The timeout for the calm phase after the faults, in which every client must acquire every lock.
 const CALM_LIMIT: Duration = Duration::from_secs(60);
 
-/// The fraction of a client's reported remaining lease that the cluster must honor. The other 1% allows for clock drift.
+/// The fraction of a client's reported remaining lease that the cluster must honor. The other 1%
+/// allows for clock drift.
 const GUARANTEED_FRACTION: f64 = 0.99;
 
-/// The harness measures each client's clock rate. Between two checks of a guard, it compares how much the reported lease shrank
-/// with how much real time passed. A sample is discarded if the two differ by this many nanoseconds or more.
+/// The harness measures each client's clock rate. Between two checks of a guard, it compares how
+/// much the reported lease shrank with how much real time passed. A sample is discarded if the two
+/// differ by this many nanoseconds or more.
 ///
-/// Checks are 10 ms apart, so a drift of 0.5% amounts to only 50 µs. A much larger difference comes from a renewal, or from a
-/// thread that was descheduled between reading the two clocks. Small delays of that kind do no harm: they lengthen one sample and
-/// shorten the next by the same amount.
+/// Checks are 10 ms apart, so a drift of 0.5% amounts to only 50 µs. A much larger difference comes
+/// from a renewal, or from a thread that was descheduled between reading the two clocks. Small
+/// delays of that kind do no harm: they lengthen one sample and shorten the next by the
+/// same amount.
 const OUTLIER_NS: i64 = 2_000_000;
 
 /// How long a client may take to release everything and exit.
@@ -117,7 +122,8 @@ struct Held {
     open: bool,
 }
 
-/// Measures a client's clock rate: the lease time that has elapsed on its own clock and in real time, in nanoseconds.
+/// Measures a client's clock rate: the lease time that has elapsed on its own clock and in real
+/// time, in nanoseconds.
 #[derive(Clone, Copy, Default)]
 struct Pace {
     own: i64,
@@ -125,7 +131,8 @@ struct Pace {
 }
 
 impl Pace {
-    /// Adds the interval between two checks of one guard, unless it is an outlier (see [`OUTLIER_NS`]).
+    /// Adds the interval between two checks of one guard, unless it is an outlier (see
+    /// [`OUTLIER_NS`]).
     fn add(&mut self, real: u64, left_before: u64, left: u64) {
         let (real, own) = (real as i64, left_before as i64 - left as i64);
         if (real - own).abs() < OUTLIER_NS {
@@ -203,8 +210,8 @@ impl Clients {
             self.environment.get(&host).into_iter().flatten().map(|(name, value)| (name, value)),
         );
         let errors = std::fs::File::create(self.dir.join(format!("{name}.log")))?;
-        // The child's stdin becomes a blocking pipe, so that any thread can write to it. Messages are short, so writes return
-        // quickly.
+        // The child's stdin becomes a blocking pipe, so that any thread can write to it. Messages
+        // are short, so writes return quickly.
         let mut command = tokio::process::Command::from(command);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors).kill_on_drop(true);
         let mut child = command.spawn().context("ip, of iproute2")?;
@@ -270,7 +277,8 @@ impl Clients {
         self.clients.iter().find(|client| client.host == host).context("the host has no client")
     }
 
-    /// Makes a client acquire one more lock and hold it until it closes. Waits until the client has the lock.
+    /// Makes a client acquire one more lock and hold it until it closes. Waits until the client has
+    /// the lock.
     pub(crate) async fn keep(&self, host: Host, name: &str, ttl: Duration) -> anyhow::Result<()> {
         let client = self.client(host)?;
         client.tell(&HarnessCommand::Keep {
@@ -291,7 +299,8 @@ impl Clients {
     /// Makes every client take every lock once, after all faults have ended.
     pub(crate) async fn calm(&mut self) -> anyhow::Result<()> {
         self.is_calm = true;
-        // Sending fails if a client has just exited. Its replacement gets the command when it starts.
+        // Sending fails if a client has just exited. Its replacement gets the command when
+        // it starts.
         self.clients.iter().for_each(|client| drop(client.tell(&HarnessCommand::Calm)));
         let all_served = within(CALM_LIMIT, async || {
             if let Err(error) = self.check_alive().await {
@@ -339,14 +348,16 @@ impl Clients {
         self.seen.history.lines()
     }
 
-    /// Checks durability (H10 in `tests/sim/README.md`): the cluster's `holders` include every hold that is still active in the
-    /// history, with the same fencing token, and no hold that has ended.
+    /// Checks durability (H10 in `tests/sim/README.md`): the cluster's `holders` include every hold
+    /// that is still active in the history, with the same fencing token, and no hold that
+    /// has ended.
     pub(crate) fn check_durable(&self, holders: &BTreeSet<(String, u64)>) -> anyhow::Result<()> {
         self.seen.history.check_durable(holders).map_err(|violation| anyhow!("{violation}"))?;
         Ok(())
     }
 
-    /// Replaces the clients that killed themselves after a run-once job. Any other exit is an error.
+    /// Replaces the clients that killed themselves after a run-once job. Any other exit is
+    /// an error.
     pub(crate) async fn check_alive(&mut self) -> anyhow::Result<()> {
         for host in self.up() {
             let at = self
@@ -374,7 +385,8 @@ impl Clients {
         lock(&self.seen.state).failures.clone()
     }
 
-    /// How much faster than real time the leases of a host's client run out: 0.005 is half a percent.
+    /// How much faster than real time the leases of a host's client run out: 0.005 is half
+    /// a percent.
     pub(crate) fn pace(&self, host: Host) -> anyhow::Result<f64> {
         let name = &self.client(host)?.name;
         let state = lock(&self.seen.state);
@@ -522,7 +534,8 @@ impl Seen {
         }
     }
 
-    /// Ends all holds of a killed process in the history. The cluster frees its locks when their leases expire.
+    /// Ends all holds of a killed process in the history. The cluster frees its locks when their
+    /// leases expire.
     fn died(&self, client: &str) {
         let mut state = lock(&self.state);
         let theirs = state.holds.iter_mut().filter(|((owner, _), _)| owner == client);

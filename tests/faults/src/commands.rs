@@ -1,5 +1,5 @@
-//! A chaos workload that runs `raftlock lock`, `renew` and `unlock`. These commands make unary calls, so the server manages the
-//! wait for the lock instead of the SDK.
+//! A chaos workload that runs `raftlock lock`, `renew` and `unlock`. These commands make unary
+//! calls, so the server manages the wait for the lock instead of the SDK.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -12,14 +12,16 @@ use super::messages::{ClientReport, now};
 /// The TTL is short, because the lock stays held until it expires if the client is killed.
 const TTL: Duration = Duration::from_secs(5);
 
-/// The safety margin for clock drift: the client stops relying on a lease this long before it expires.
+/// The safety margin for clock drift: the client stops relying on a lease this long before
+/// it expires.
 const RESERVE: Duration = Duration::from_millis(100);
 
 /// The timeout for one command. It exceeds the command's own wait time and request timeout.
 const LIMIT: Duration = Duration::from_secs(30);
 
 impl App {
-    /// Builds a `raftlock` command with these arguments, and with this client's endpoints, name and certificates.
+    /// Builds a `raftlock` command with these arguments, and with this client's endpoints, name and
+    /// certificates.
     pub(super) fn cli_command(&self, arguments: &[&str]) -> tokio::process::Command {
         let super::app::Args { binary, tls, endpoints, name, .. } = self.args();
         let mut command = tokio::process::Command::new(binary);
@@ -48,8 +50,8 @@ impl App {
                 }
             });
         }
-        // The client cannot tell when during the wait the lease began. So it renews, and counts the lease from before the
-        // renewal.
+        // The client cannot tell when during the wait the lease began. So it renews, and counts the
+        // lease from before the renewal.
         let (renewed, token_text) = (now(), token.to_string());
         let renewal = self.run_json(&["renew", &name, "--token", &token_text, "--ttl", &ttl]).await;
         let left = |at: u64| (TTL - RESERVE).saturating_sub(Duration::from_nanos(at - renewed));
@@ -70,7 +72,8 @@ impl App {
         }
     }
 
-    /// Runs a command and parses its JSON output. Returns `None` if the command got no response from a server.
+    /// Runs a command and parses its JSON output. Returns `None` if the command got no response
+    /// from a server.
     async fn run_json(&self, arguments: &[&str]) -> Option<serde_json::Value> {
         let mut command = self.cli_command(arguments);
         command.arg("--json").stdout(Stdio::piped()).stderr(Stdio::piped());

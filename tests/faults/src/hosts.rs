@@ -1,12 +1,13 @@
-//! The hosts of a chaos run. Each server and client runs in a network namespace that is connected only to the namespace of the
-//! test harness.
+//! The hosts of a chaos run. Each server and client runs in a network namespace that is connected
+//! only to the namespace of the test harness.
 //!
-//! Host number `h` has the address `10.77.h.2`, and the harness's end of its link has `10.77.h.1`. Each server also has a
-//! *shared* address, `10.77.0.h`, which the other hosts connect to. A proxy of the harness listens there and forwards to the
-//! server. So all traffic between hosts goes through the proxies, which recognize the sender by its address.
+//! Host number `h` has the address `10.77.h.2`, and the harness's end of its link has `10.77.h.1`.
+//! Each server also has a *shared* address, `10.77.0.h`, which the other hosts connect to. A proxy
+//! of the harness listens there and forwards to the server. So all traffic between hosts goes
+//! through the proxies, which recognize the sender by its address.
 //!
-//! The harness itself runs in its own namespaces for network, mounts and processes. The rest of the machine is not affected,
-//! and the kernel removes everything if the harness is killed.
+//! The harness itself runs in its own namespaces for network, mounts and processes. The rest of the
+//! machine is not affected, and the kernel removes everything if the harness is killed.
 
 use std::io::Write;
 use std::net::Ipv4Addr;
@@ -93,7 +94,8 @@ impl Host {
 /// This environment variable marks a harness that already runs in its own namespaces.
 const INSIDE: &str = "RAFTLOCK_CHAOS_INSIDE";
 
-/// Re-executes the harness in its own namespaces, unless it already runs there. Then creates the hosts.
+/// Re-executes the harness in its own namespaces, unless it already runs there. Then creates
+/// the hosts.
 ///
 /// # Errors
 /// Fails without root privileges, or if `unshare`, `mount` or `ip` fails.

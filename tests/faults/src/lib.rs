@@ -1,12 +1,14 @@
-//! The chaos suite: runs real server and client processes on a real network and disks, and injects faults. Its scenarios are
-//! named P1 to P18.
+//! The chaos suite: runs real server and client processes on a real network and disks, and injects
+//! faults. Its scenarios are named P1 to P18.
 //!
-//! Every server and every client is a process in its own network namespace. All their traffic goes through the harness's proxies,
-//! which can block, delay and cut each direction. Clients report what they observe, with timestamps from a clock that no fault
-//! affects. The harness records this history, and acts as the fenced resource that the clients write to.
+//! Every server and every client is a process in its own network namespace. All their traffic goes
+//! through the harness's proxies, which can block, delay and cut each direction. Clients report
+//! what they observe, with timestamps from a clock that no fault affects. The harness records this
+//! history, and acts as the fenced resource that the clients write to.
 //!
-//! After its faults, each scenario has a calm phase, in which every client must acquire every lock. Then all servers are killed
-//! and restarted, and no lock may be lost. Finally all clients close, and no session, lock or waiter may remain.
+//! After its faults, each scenario has a calm phase, in which every client must acquire every lock.
+//! Then all servers are killed and restarted, and no lock may be lost. Finally all clients close,
+//! and no session, lock or waiter may remain.
 //!
 //! ```text
 //! hosts         network namespaces, and addresses that route through the harness
@@ -23,9 +25,11 @@
 //! scenarios     the faults that each scenario injects
 //! ```
 //!
-//! Half of the scenarios run with TLS and an ACL file: one half for odd seeds, and the other half for even seeds.
+//! Half of the scenarios run with TLS and an ACL file: one half for odd seeds, and the other half
+//! for even seeds.
 //!
-//! The suite needs root, `ip`, `unshare`, `strace` and libfaketime (`tests/faults/install` installs them), and fails without them.
+//! The suite needs root, `ip`, `unshare`, `strace` and libfaketime (`tests/faults/install` installs
+//! them), and fails without them.
 
 pub mod app;
 mod batches;
@@ -59,7 +63,8 @@ const REQUIRED_FEATURES: [&str; 7] = [
     "work finished",
 ];
 
-/// A run with at least this many scenarios, however short, must exercise all of [`REQUIRED_FEATURES`].
+/// A run with at least this many scenarios, however short, must exercise all of
+/// [`REQUIRED_FEATURES`].
 const SCENARIOS_FOR_ALL_FEATURES: u64 = 6;
 
 /// The names and descriptions of the scenarios.
@@ -67,7 +72,8 @@ pub fn scenarios() -> impl Iterator<Item = (&'static str, &'static str)> {
     scenarios::ALL.iter().map(|scenario| (scenario.name, scenario.what))
 }
 
-/// Runs the scenarios named in `only` (all, if it is empty), each for `scale` times its full duration, and prints the results.
+/// Runs the scenarios named in `only` (all, if it is empty), each for `scale` times its full
+/// duration, and prints the results.
 ///
 /// # Errors
 /// The names of the scenarios that failed, after all have run.
@@ -89,8 +95,8 @@ pub fn run(binary: &Path, only: &[String], seed: u64, scale: f64) -> anyhow::Res
                 continue;
             }
             let began = tokio::time::Instant::now();
-            // The seed selects which half of the scenarios use TLS. P11 never does, because its clock jumps invalidate the
-            // certificates.
+            // The seed selects which half of the scenarios use TLS. P11 never does, because its
+            // clock jumps invalidate the certificates.
             let has_tls =
                 (at as u64 / 2).wrapping_add(seed).is_multiple_of(2) && scenario.name != "P11";
             let played = scenario.play(&binary, &links, seed, scale, has_tls).await;

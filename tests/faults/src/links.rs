@@ -1,9 +1,10 @@
-//! Fault-injecting TCP proxies between hosts. There is a proxy for every server port, and each direction between two hosts has
-//! its own faults (`LinkFaults`).
+//! Fault-injecting TCP proxies between hosts. There is a proxy for every server port, and each
+//! direction between two hosts has its own faults (`LinkFaults`).
 //!
-//! TCP hides packet loss, duplication and reordering. Applications see only delays, silence and closed connections, so the
-//! proxies inject only these. Packet loss is modeled as a retransmission delay. Blocked data is buffered, like unacknowledged
-//! segments, and is delivered when the link is unblocked.
+//! TCP hides packet loss, duplication and reordering. Applications see only delays, silence and
+//! closed connections, so the proxies inject only these. Packet loss is modeled as a retransmission
+//! delay. Blocked data is buffered, like unacknowledged segments, and is delivered when the link
+//! is unblocked.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,14 +24,15 @@ use super::hosts::{CLIENT_PORT, Host, PEER_PORT};
 use raftlock_sim::tally::Tally;
 use raftlock_sim::world::lock;
 
-/// The number of chunks that may be in transit in one direction of a connection. Beyond that the proxy stops reading, and the
-/// sender's window closes.
+/// The number of chunks that may be in transit in one direction of a connection. Beyond that the
+/// proxy stops reading, and the sender's window closes.
 const CHUNKS_IN_TRANSIT: usize = 64;
 
 /// Data is forwarded in chunks of at most this many bytes.
 const CHUNK_BYTES: usize = 16 * 1024;
 
-/// The delay of a lost segment: its retransmission comes after 200 ms at the earliest, and may be lost too.
+/// The delay of a lost segment: its retransmission comes after 200 ms at the earliest, and may be
+/// lost too.
 const RETRANSMISSION_MS: RangeInclusive<u64> = 200..=1_000;
 
 /// The faults of one direction of a link.
@@ -42,7 +44,8 @@ pub struct LinkFaults {
     pub delay_ms: Option<(u64, u64)>,
     /// The percentage of chunks that are lost and retransmitted.
     pub lost_percent: u8,
-    /// The chance, per thousand chunks, that the connection is closed instead of delivering a chunk.
+    /// The chance, per thousand chunks, that the connection is closed instead of delivering
+    /// a chunk.
     pub cut_permille: u16,
 }
 
@@ -125,7 +128,8 @@ impl Links {
 
     async fn serve(self, listener: TcpListener, to: Host, port: u16) {
         loop {
-            // `accept` fails if the harness runs out of file descriptors, in which case the scenario fails anyway.
+            // `accept` fails if the harness runs out of file descriptors, in which case the
+            // scenario fails anyway.
             let Ok((near, address)) = listener.accept().await else { continue };
             let IpAddr::V4(address) = address.ip() else { continue };
             let Some(from) = Host::at_address(address) else { continue };
@@ -133,7 +137,8 @@ impl Links {
         }
     }
 
-    /// Proxies a connection from host `from` to host `to`, which listens at `target`, until the connection closes.
+    /// Proxies a connection from host `from` to host `to`, which listens at `target`, until the
+    /// connection closes.
     pub async fn forward(self, near: TcpStream, from: Host, to: Host, target: SocketAddr) {
         self.direction(from, to).open().await;
         let Ok(far) = TcpStream::connect(target).await else { return };
@@ -184,7 +189,8 @@ impl Direction {
         let _ = by_direction.wait_for(is_open).await;
     }
 
-    /// Returns the arrival time of a chunk that is sent now, or `None` if the connection is to be closed instead.
+    /// Returns the arrival time of a chunk that is sent now, or `None` if the connection is to be
+    /// closed instead.
     fn arrival(&self) -> Option<Instant> {
         let LinkFaults { delay_ms, lost_percent, cut_permille, .. } = self.faults();
         let mut rng = lock(&self.links.rng);

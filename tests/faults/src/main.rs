@@ -1,5 +1,5 @@
-//! The `chaos` binary, which runs real server and client processes under injected faults. The script `tests/faults/chaos` builds
-//! and runs it.
+//! The `chaos` binary, which runs real server and client processes under injected faults. The
+//! script `tests/faults/chaos` builds and runs it.
 
 use std::path::PathBuf;
 

@@ -1,6 +1,6 @@
-//! The work that a chaos client passes to the SDK's `lead` and `once`. The SDK acquires the lock, runs the work, and cancels it
-//! if the lock is lost. The application does not see the acquires, so this module reports them to the harness on the SDK's
-//! behalf.
+//! The work that a chaos client passes to the SDK's `lead` and `once`. The SDK acquires the lock,
+//! runs the work, and cancels it if the lock is lost. The application does not see the acquires, so
+//! this module reports them to the harness on the SDK's behalf.
 
 use std::slice::from_ref;
 
@@ -16,8 +16,8 @@ pub(super) struct ManagedWork<'a> {
     lock: String,
     /// The SDK's current or next acquire.
     ask: PendingAcquire,
-    /// The number that identifies the current hold in reports, and a future that resolves if the lock is lost. After a loss, this
-    /// stays set until the loss has been reported.
+    /// The number that identifies the current hold in reports, and a future that resolves if the
+    /// lock is lost. After a loss, this stays set until the loss has been reported.
     hold: Option<(u64, BoxFuture<'static, LostReason>)>,
 }
 
@@ -32,8 +32,8 @@ impl ManagedWork<'_> {
     /// Does the work. The caller then releases the lock. Returns the number of the hold.
     pub(super) async fn run(&mut self, guard: &LockGuard) -> u64 {
         self.end_lost().await;
-        // The harness must learn of each acquire before it is sent. If this lock is lost, the SDK sends the next acquire without
-        // telling the application, so report that one now.
+        // The harness must learn of each acquire before it is sent. If this lock is lost, the SDK
+        // sends the next acquire without telling the application, so report that one now.
         let next = self.app.asks(from_ref(&self.lock));
         let ask = std::mem::replace(&mut self.ask, next);
         let hold = self.app.granted(vec![self.lock.clone()], guard.token().get(), ask);

@@ -1,7 +1,9 @@
-//! The messages between a client process and the harness: one line of JSON each, over the client's stdout and stdin.
+//! The messages between a client process and the harness: one line of JSON each, over the client's
+//! stdout and stdin.
 //!
-//! Timestamps are nanoseconds of `CLOCK_BOOTTIME`, which keeps running during suspend and cannot be set. The clock is read
-//! without libc, so that libraries that fake the process's clocks do not affect it.
+//! Timestamps are nanoseconds of `CLOCK_BOOTTIME`, which keeps running during suspend and cannot be
+//! set. The clock is read without libc, so that libraries that fake the process's clocks do not
+//! affect it.
 
 use std::io::Write;
 use std::sync::{Mutex, MutexGuard};
@@ -17,7 +19,8 @@ pub(crate) struct Line {
     pub(crate) what: ClientReport,
 }
 
-/// An event in a client. Each client numbers its acquires (`call`) and its grants (`hold`). `asked` is when a request was sent.
+/// An event in a client. Each client numbers its acquires (`call`) and its grants (`hold`). `asked`
+/// is when a request was sent.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ClientReport {
     /// The client is about to request locks.
@@ -54,7 +57,8 @@ pub(crate) enum ClientReport {
     Read { name: String, token: Option<u64>, asked: u64 },
     /// A write arrives at the fenced resource, which the harness simulates.
     Write { number: u64, name: String, token: u64 },
-    /// The client has finished the calm phase, in which it acquires every lock once after the faults have ended.
+    /// The client has finished the calm phase, in which it acquires every lock once after the
+    /// faults have ended.
     Served,
     /// The client did not get this lock in the calm phase.
     Unserved { name: String },

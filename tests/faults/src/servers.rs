@@ -1,5 +1,6 @@
-//! Starts, kills and queries the server processes of a chaos run. Each runs the `raftlock` binary on its own *host*, which is a
-//! network namespace. Traffic between hosts passes through proxies that inject faults (`links.rs`).
+//! Starts, kills and queries the server processes of a chaos run. Each runs the `raftlock` binary
+//! on its own *host*, which is a network namespace. Traffic between hosts passes through proxies
+//! that inject faults (`links.rs`).
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,8 @@ pub(crate) const INITIAL_MEMBERS: usize = 3;
 /// The default minimum election timeout.
 pub(crate) const ELECTION: Duration = Duration::from_millis(300);
 
-/// The timeout for any operation while there are no faults. It is generous, because many processes share the machine.
+/// The timeout for any operation while there are no faults. It is generous, because many processes
+/// share the machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The timeout for connecting to a server, and for a status request.
@@ -105,7 +107,8 @@ impl Servers {
         }
     }
 
-    /// Limits how many new locks and sessions each server allows per second. Has no effect without an ACL file.
+    /// Limits how many new locks and sessions each server allows per second. Has no effect without
+    /// an ACL file.
     pub(crate) fn limit_rate(&self, rate: u32) -> anyhow::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
         Ok(std::fs::write(&tls.auth, format!("{ACL}rate = {rate}\n"))?)
@@ -208,7 +211,8 @@ impl Servers {
         Ok(status.code())
     }
 
-    /// Whether a server has exited by itself, and its exit code. The server counts as down from then on.
+    /// Whether a server has exited by itself, and its exit code. The server counts as down from
+    /// then on.
     pub(crate) fn has_ended(&mut self, host: Host) -> anyhow::Result<Option<Option<i32>>> {
         let server = &mut self.servers[host.at()];
         let Some(child) = &mut server.child else { return Ok(None) };
@@ -239,7 +243,8 @@ impl Servers {
         .await
     }
 
-    /// Returns a server's status, or `None` if it does not respond. The request bypasses the proxies.
+    /// Returns a server's status, or `None` if it does not respond. The request bypasses
+    /// the proxies.
     pub(crate) async fn status(&self, host: Host) -> Option<StatusResponse> {
         let asked = async {
             let mut admin = AdminClient::new(self.connect(host).await.ok()?);
@@ -329,8 +334,8 @@ impl Servers {
         Ok(said)
     }
 
-    /// Waits until exactly these servers are voters. Compares member IDs, because a server whose disk was replaced keeps its name
-    /// but gets a new ID.
+    /// Waits until exactly these servers are voters. Compares member IDs, because a server whose
+    /// disk was replaced keeps its name but gets a new ID.
     pub(crate) async fn wait_for_voters(&self, hosts: &[Host]) -> anyhow::Result<()> {
         let all_vote = within(PATIENCE, async || {
             let leader = self.leader().await.ok()?;

@@ -3,7 +3,8 @@
 //! 1. Start a cluster and its clients, and inject the faults.
 //! 2. The *calm phase*: with all faults healed, every client must acquire every lock.
 //! 3. Crash all servers, and check that held locks survive.
-//! 4. Check the history of everything that the clients observed. `tests/sim/README.md` lists the checks (H1 and so on).
+//! 4. Check the history of everything that the clients observed. `tests/sim/README.md` lists the
+//!    checks (H1 and so on).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,11 +25,12 @@ pub(crate) const TTL: Duration = Duration::from_millis(1_500);
 /// The TTL of the locks that clients keep holding across a crash of all servers.
 pub(crate) const KEPT_TTL: Duration = Duration::from_secs(60);
 
-/// The timeout for everything after the faults: the calm phase, the crash of all servers, and the final checks. A scenario that
-/// exceeds it is considered hung.
+/// The timeout for everything after the faults: the calm phase, the crash of all servers, and the
+/// final checks. A scenario that exceeds it is considered hung.
 const OVERRUN_LIMIT: Duration = Duration::from_secs(240);
 
-/// How long locks may remain after all clients have closed. This covers the longest lease of a killed client.
+/// How long locks may remain after all clients have closed. This covers the longest lease of a
+/// killed client.
 const QUIET_LIMIT: Duration = Duration::from_secs(30);
 
 /// The faults of a scenario, and how long they last.
@@ -43,7 +45,8 @@ pub(crate) struct Scenario {
     pub(crate) prepare: fn(&mut Testbed) -> anyhow::Result<()>,
     /// Injects the faults for the given duration.
     pub(crate) run: for<'a> fn(&'a mut Testbed, Duration) -> LocalBoxFuture<'a, anyhow::Result<()>>,
-    /// The minimum count of each event in a full-length run, as evidence that the faults took effect.
+    /// The minimum count of each event in a full-length run, as evidence that the faults
+    /// took effect.
     pub(crate) min_counts: &'static [(&'static str, u64)],
 }
 
@@ -166,7 +169,8 @@ impl Testbed {
         self.servers.kill(host)
     }
 
-    /// Makes every client acquire a lock of its own with this TTL, and keep it until the client closes.
+    /// Makes every client acquire a lock of its own with this TTL, and keep it until the
+    /// client closes.
     pub(crate) async fn keep_lock_per_client(
         &mut self,
         what: &str,
@@ -186,7 +190,8 @@ impl Testbed {
         self.servers.ready().await
     }
 
-    /// Checks that every lock from `keep_lock_per_client` is still held, with the same fencing token.
+    /// Checks that every lock from `keep_lock_per_client` is still held, with the same
+    /// fencing token.
     pub(crate) async fn check_kept(&mut self) -> anyhow::Result<()> {
         for (name, token) in self.clients.kept() {
             let holder = self.servers.holder(&name).await?;
@@ -213,7 +218,8 @@ impl Testbed {
         self.keep_lock_per_client("over-death", KEPT_TTL).await?;
         self.kill_all().await?;
         self.check_kept().await?;
-        // Retry, because the cluster may still list a lock that its client has already lost: leases expire on the client first.
+        // Retry, because the cluster may still list a lock that its client has already lost: leases
+        // expire on the client first.
         match within(PATIENCE, async || self.check_durable().await.ok()).await {
             Some(()) => Ok(()),
             None => self.check_durable().await,

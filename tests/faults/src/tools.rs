@@ -1,5 +1,5 @@
-//! Fault injection with external tools: strace makes a process's system calls fail or stall, and libfaketime changes its clocks.
-//! `tests/faults/install` installs both.
+//! Fault injection with external tools: strace makes a process's system calls fail or stall, and
+//! libfaketime changes its clocks. `tests/faults/install` installs both.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -13,7 +13,8 @@ use super::servers::{signal_process, within};
 /// The timeout for strace to attach to a process.
 const ATTACH_LIMIT: Duration = Duration::from_secs(5);
 
-/// A fault to inject into fsync calls. SQLite may use either `fsync` or `fdatasync`, so both are affected.
+/// A fault to inject into fsync calls. SQLite may use either `fsync` or `fdatasync`, so both
+/// are affected.
 #[derive(Clone, Debug)]
 pub(crate) enum SyncFault {
     /// The next call fails.
@@ -54,7 +55,8 @@ impl Traced {
         strace.args(["-p", &pid.to_string(), "-o"]).arg(&log).stdin(Stdio::null());
         let child = strace.stdout(Stdio::null()).stderr(Stdio::null()).spawn().context("strace")?;
         let traced = Traced { child, log };
-        // The fault can make the process exit before the first poll, so an injected fault also counts as attached.
+        // The fault can make the process exit before the first poll, so an injected fault also
+        // counts as attached.
         let attached =
             within(ATTACH_LIMIT, async || (is_traced(pid) || traced.hits() > 0).then_some(()))
                 .await;
@@ -111,7 +113,8 @@ impl FakeTime {
         Ok(FakeTime { library, offset })
     }
 
-    /// The environment variables that put a process's wall clock, but no other clock, under the control of [`jump`](Self::jump).
+    /// The environment variables that put a process's wall clock, but no other clock, under the
+    /// control of [`jump`](Self::jump).
     pub(crate) fn wall(&self) -> [(&'static str, String); 4] {
         [
             ("LD_PRELOAD", self.library.display().to_string()),
@@ -132,7 +135,8 @@ impl FakeTime {
     }
 }
 
-/// A preloaded library that simulates *slewing*: a time daemon such as chrony corrects a clock by changing its rate.
+/// A preloaded library that simulates *slewing*: a time daemon such as chrony corrects a clock by
+/// changing its rate.
 pub(crate) struct Slewed(PathBuf);
 
 impl Slewed {

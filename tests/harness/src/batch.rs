@@ -54,8 +54,9 @@ pub async fn outcomes(
         .ok_or_else(|| Status::unavailable("the call ended early"))
 }
 
-/// Sends a `Lock` request in a batch. A follower would forward a batch of one to the leader as a plain unary call. To exercise
-/// batch forwarding, this adds a second operation that has no effect: the renewal of a lock that is not held.
+/// Sends a `Lock` request in a batch. A follower would forward a batch of one to the leader as a
+/// plain unary call. To exercise batch forwarding, this adds a second operation that has no effect:
+/// the renewal of a lock that is not held.
 pub async fn lock(
     client: &mut RaftLockClient<impl BatchTransport>,
     request: LockRequest,

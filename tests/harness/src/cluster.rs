@@ -1,5 +1,5 @@
-//! Extends the in-process cluster of `raftlock_testing` with helpers that only this repository's tests need, such as raw gRPC
-//! clients.
+//! Extends the in-process cluster of `raftlock_testing` with helpers that only this repository's
+//! tests need, such as raw gRPC clients.
 
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
@@ -13,7 +13,8 @@ pub use raftlock_testing::PATIENCE;
 pub use raftlock_testing::wait::{eventually, soon, until};
 use tonic::transport::Channel;
 
-/// Servers in the test's process. Their long election timeouts prevent unplanned elections on a busy machine: see [`calm`].
+/// Servers in the test's process. Their long election timeouts prevent unplanned elections on a
+/// busy machine: see [`calm`].
 pub struct TestCluster(Cluster);
 
 impl TestCluster {
@@ -27,8 +28,8 @@ impl TestCluster {
         TestCluster::start_on(count, change, |_, environment| environment).await
     }
 
-    /// Like [`TestCluster::start_with`], but `environment` replaces parts of each server, such as its clock or its free disk
-    /// space.
+    /// Like [`TestCluster::start_with`], but `environment` replaces parts of each server, such as
+    /// its clock or its free disk space.
     pub async fn start_on(
         count: usize,
         change: impl Fn(&mut Config),
@@ -40,8 +41,9 @@ impl TestCluster {
             change(config);
         };
         let cluster = Cluster::start_on(count, change, environment).await;
-        // The first leader reports ready just before it commits the cluster's settings. Until that commit, it rejects membership
-        // changes with UNAVAILABLE. A raw gRPC client would not retry, so wait here.
+        // The first leader reports ready just before it commits the cluster's settings. Until that
+        // commit, it rejects membership changes with UNAVAILABLE. A raw gRPC client would not
+        // retry, so wait here.
         eventually("the leader has applied the cluster's settings", async || {
             (!cluster.status(cluster.leader().await).limits.is_empty()).then_some(())
         })
@@ -49,8 +51,8 @@ impl TestCluster {
         TestCluster(cluster)
     }
 
-    /// Creates a cluster with these configurations, without starting any server. Start each one with `restart`. For tests of how
-    /// servers discover or reject each other.
+    /// Creates a cluster with these configurations, without starting any server. Start each one
+    /// with `restart`. For tests of how servers discover or reject each other.
     pub async fn of(
         configs: Vec<Config>,
         environment: impl Fn(usize, Environment) -> Environment + Send + Sync + 'static,
@@ -76,7 +78,8 @@ impl TestCluster {
             .expect("the server listens")
     }
 
-    /// Stops every server abruptly, as in a crash. A graceful shutdown would wait seconds for the streams that a test left open.
+    /// Stops every server abruptly, as in a crash. A graceful shutdown would wait seconds for the
+    /// streams that a test left open.
     pub async fn end(mut self) {
         for node in self.nodes.iter_mut().filter_map(Option::take) {
             node.abandon().await;
@@ -98,22 +101,24 @@ impl DerefMut for TestCluster {
     }
 }
 
-/// Sets long election timeouts, because heartbeats are delayed when many tests share two cores. An unplanned election would fail
-/// the calls of clients that do not retry.
+/// Sets long election timeouts, because heartbeats are delayed when many tests share two cores. An
+/// unplanned election would fail the calls of clients that do not retry.
 pub fn calm(config: &mut Config) {
     config.heartbeat = Duration::from_millis(200);
     config.election_min = Duration::from_secs(2);
     config.election_max = Duration::from_secs(3);
 }
 
-/// Restores the default election timeouts, for tests that wait for several elections and can tolerate an unplanned one.
+/// Restores the default election timeouts, for tests that wait for several elections and can
+/// tolerate an unplanned one.
 pub fn lively(config: &mut Config) {
     let usual = Config::new(&config.node_name, &config.data_dir);
     (config.heartbeat, config.election_min, config.election_max) =
         (usual.heartbeat, usual.election_min, usual.election_max);
 }
 
-/// The pause between two calls of a load-generating client. Without it, the clients would starve the servers of CPU time.
+/// The pause between two calls of a load-generating client. Without it, the clients would starve
+/// the servers of CPU time.
 pub const PAUSE: Duration = Duration::from_millis(5);
 
 /// Copies the files of one directory into another, like a backup of a data directory.

@@ -1,6 +1,8 @@
-//! Limits how many tests run servers concurrently, so that real timeouts still hold on a small or busy machine.
+//! Limits how many tests run servers concurrently, so that real timeouts still hold on a small or
+//! busy machine.
 //!
-//! Most tests wait for elections and leases, so `.cargo/config.toml` runs eight at a time. That takes two idle cores.
+//! Most tests wait for elections and leases, so `.cargo/config.toml` runs eight at a time. That
+//! takes two idle cores.
 
 use std::cell::OnceCell;
 use std::sync::{Condvar, LazyLock, Mutex};
@@ -21,7 +23,8 @@ static SLOTS: LazyLock<usize> =
 static USED_SLOTS: Mutex<usize> = Mutex::new(0);
 static SLOT_FREED: Condvar = Condvar::new();
 
-/// Blocks until the machine has room for the current test, which then keeps its slot until it ends. Call this before starting servers.
+/// Blocks until the machine has room for the current test, which then keeps its slot until it ends.
+/// Call this before starting servers.
 pub fn reserve() {
     reserve_slots(1);
 }
@@ -34,7 +37,8 @@ pub fn reserve_core() {
 fn reserve_slots(count: usize) {
     raise_descriptor_limit();
     thread_local!(static RESERVED: OnceCell<Reservation> = const { OnceCell::new() });
-    // The test runner names each test's thread after the test. Any other thread could deadlock with the test that waits for it.
+    // The test runner names each test's thread after the test. Any other thread could deadlock with
+    // the test that waits for it.
     if thread::current().name().is_some_and(|name| name.contains("::")) {
         RESERVED
             .with(|reserved| _ = reserved.get_or_init(|| Reservation::acquire(count.min(*SLOTS))));
@@ -56,7 +60,8 @@ struct Reservation(usize);
 
 impl Reservation {
     fn acquire(count: usize) -> Reservation {
-        // Only one test waits for slots at a time, so that small reservations cannot starve a large one.
+        // Only one test waits for slots at a time, so that small reservations cannot starve a
+        // large one.
         static QUEUE: Mutex<()> = Mutex::new(());
         let _first = QUEUE.lock().expect("no holder panics");
         let used = USED_SLOTS.lock().expect("no holder panics");
@@ -73,7 +78,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Measures how many cores this process gets. Unlike the number of cores, this accounts for other processes.
+/// Measures how many cores this process gets. Unlike the number of cores, this accounts for
+/// other processes.
 fn available_cores() -> f64 {
     let cpu_time =
         || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).expect("it is not negative");

@@ -1,5 +1,5 @@
-//! A test issuer that signs JWTs and publishes keys, like a Kubernetes API server or an OIDC provider. It is independent of the
-//! JWT library that RaftLock uses.
+//! A test issuer that signs JWTs and publishes keys, like a Kubernetes API server or an OIDC
+//! provider. It is independent of the JWT library that RaftLock uses.
 
 use std::path::Path;
 use std::time::Duration;
@@ -90,8 +90,8 @@ impl SigningKey {
         self.sign_with(&json!({ "alg": self.jwk()["alg"], "kid": self.id() }), claims)
     }
 
-    /// Signs with the algorithm in `header`. `HS256` uses the public key as its secret, to test that servers reject algorithm
-    /// confusion.
+    /// Signs with the algorithm in `header`. `HS256` uses the public key as its secret, to test
+    /// that servers reject algorithm confusion.
     pub fn sign_with(&self, header: &Value, claims: &Value) -> String {
         let signed = format!("{}.{}", encode(header.to_string()), encode(claims.to_string()));
         let (message, random) = (signed.as_bytes(), SystemRandom::new());

@@ -1,11 +1,12 @@
 //! Helpers that the Rust test suites share.
 //!
-//! - [`cluster`]: starts servers in the test's process, on real ports, and kills, restarts and partitions them. It wraps the
-//!   published test kit, `raftlock_testing`.
+//! - [`cluster`]: starts servers in the test's process, on real ports, and kills, restarts and
+//!   partitions them. It wraps the published test kit, `raftlock_testing`.
 //! - [`batch`]: sends unary operations through `Batch`.
 //! - [`cpu`]: limits how many tests run servers concurrently.
 //! - [`http`]: plain HTTP, for the port with probes and metrics.
-//! - [`http_proxy`]: a proxy that a test can reload, after which its open connections accept no new requests.
+//! - [`http_proxy`]: a proxy that a test can reload, after which its open connections accept no
+//!   new requests.
 //! - [`issuer`]: signs JWTs and publishes their keys.
 //! - [`proxy`]: a link between a client and a server that a test can cut.
 //! - [`raw`]: unary calls and session streams without the SDK.
@@ -28,7 +29,8 @@ pub mod released;
 
 pub use raftlock_testing::wires;
 
-/// The size of an expensive sweep: `full` if `FULL_SWEEPS` is set, as in `.ci/run`, and otherwise `quick`.
+/// The size of an expensive sweep: `full` if `FULL_SWEEPS` is set, as in `.ci/run`, and
+/// otherwise `quick`.
 pub fn sweep_size<T>(quick: T, full: T) -> T {
     if std::env::var_os("FULL_SWEEPS").is_some() { full } else { quick }
 }

@@ -1,4 +1,5 @@
-//! Reads the manual (the Markdown documentation) and the source files that it describes, for the tests that keep them in sync.
+//! Reads the manual (the Markdown documentation) and the source files that it describes, for the
+//! tests that keep them in sync.
 //!
 //! `UPDATE_MANUAL=1 cargo test --workspace manual` regenerates the pages in `docs/reference`.
 
@@ -110,8 +111,8 @@ pub fn anchor(heading: &str) -> String {
     heading.to_lowercase().chars().filter(is_kept).collect::<String>().replace(' ', "-")
 }
 
-/// Returns each line of code in `source`, trimmed, together with the comment above it, joined into one line. `marker` is the
-/// comment prefix: `//` or `///`.
+/// Returns each line of code in `source`, trimmed, together with the comment above it, joined into
+/// one line. `marker` is the comment prefix: `//` or `///`.
 pub fn commented_lines<'a>(source: &'a str, marker: &str) -> Vec<(&'a str, String)> {
     let (mut lines, mut comment) = (Vec::new(), Vec::new());
     for line in source.lines().map(str::trim).filter(|line| !line.starts_with("#[")) {
@@ -123,7 +124,8 @@ pub fn commented_lines<'a>(source: &'a str, marker: &str) -> Vec<(&'a str, Strin
     lines
 }
 
-/// The name and doc comment of each field of the struct `name` in a Rust file. Panics if a field has no doc comment.
+/// The name and doc comment of each field of the struct `name` in a Rust file. Panics if a field
+/// has no doc comment.
 pub fn documented_fields(path: &str, name: &str) -> Vec<(String, String)> {
     let source = read(path);
     let (_, rest) = source
@@ -159,7 +161,8 @@ pub fn escaped(text: &str) -> String {
     text.split('`').enumerate().map(escape).collect::<Vec<_>>().join("`")
 }
 
-/// Fails unless the page `name` in `docs/reference` has this content. With UPDATE_MANUAL, writes the page instead.
+/// Fails unless the page `name` in `docs/reference` has this content. With UPDATE_MANUAL, writes
+/// the page instead.
 pub fn keep_current(name: &str, generated_from: &str, content: &str) {
     const UPDATE: &str = "UPDATE_MANUAL=1 cargo test --workspace manual";
     let expected = format!(

@@ -1,5 +1,5 @@
-//! A TCP proxy that injects faults between clients and one server. For links between in-process servers, see
-//! [`wires`](crate::wires).
+//! A TCP proxy that injects faults between clients and one server. For links between in-process
+//! servers, see [`wires`](crate::wires).
 
 use std::io;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 /// The proxy runs on its own thread until it is dropped, so the test's thread may block.
 ///
-/// Faults are silent: connections stay open. A connection that has dropped data never recovers, as if a firewall had lost its
-/// state.
+/// Faults are silent: connections stay open. A connection that has dropped data never recovers, as
+/// if a firewall had lost its state.
 pub struct Proxy {
     /// Where clients connect.
     pub address: String,
@@ -79,7 +79,8 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // Dropping a runtime blocks, which tokio forbids in an async test. `shutdown_background` does not block.
+        // Dropping a runtime blocks, which tokio forbids in an async test. `shutdown_background`
+        // does not block.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -111,7 +112,8 @@ async fn copy(
         _ = link.wait_for(drops) => {}
         ended = copied => return ended,
     }
-    // Discard all further data, and ignore errors so that not even a connection reset reaches the receiver.
+    // Discard all further data, and ignore errors so that not even a connection reset reaches
+    // the receiver.
     let _ = tokio::io::copy(&mut from, &mut tokio::io::sink()).await;
     Ok(())
 }

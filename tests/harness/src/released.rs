@@ -1,6 +1,7 @@
-//! Checks backward compatibility with every release. `tests/compat/pinned/` lists the released interfaces, with one
-//! line for each field, flag or function, including its number, default or type. The tests generate the same lists from the
-//! current code. Every recorded line must still appear in them. Additions are allowed.
+//! Checks backward compatibility with every release. `tests/compat/pinned/` lists the released
+//! interfaces, with one line for each field, flag or function, including its number, default or
+//! type. The tests generate the same lists from the current code. Every recorded line must still
+//! appear in them. Additions are allowed.
 //!
 //! `CONTRIBUTING.md` explains how to record a new release.
 
@@ -15,25 +16,29 @@ pub fn commits() -> impl Iterator<Item = &'static str> {
     include_str!("../../compat/commits").lines()
 }
 
-/// `tests/compat`, which has a subdirectory for each of [`commits`], with the release's server data.
+/// `tests/compat`, which has a subdirectory for each of [`commits`], with the release's
+/// server data.
 pub fn compat_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("compat")
 }
 
-/// The release that `tests/compat/make` is recording, if any. Tests then write that release's files before checking them.
+/// The release that `tests/compat/make` is recording, if any. Tests then write that release's files
+/// before checking them.
 pub fn being_recorded() -> Option<String> {
     std::env::var("UPDATE_RELEASED").ok()
 }
 
-/// The path of an earlier release's binary. `.ci/run upgrade` sets it to each release in turn, and reruns the tests that use it.
+/// The path of an earlier release's binary. `.ci/run upgrade` sets it to each release in turn, and
+/// reruns the tests that use it.
 pub fn program() -> PathBuf {
     std::env::var_os("RELEASED_PROGRAM")
         .expect("RELEASED_PROGRAM has the path of a released binary")
         .into()
 }
 
-/// Asserts that an interface is backward compatible. `current` describes the interface as it is now, and must include every line
-/// of the file named `list`. Recording a release adds the new lines to that file.
+/// Asserts that an interface is backward compatible. `current` describes the interface as it is
+/// now, and must include every line of the file named `list`. Recording a release adds the new
+/// lines to that file.
 pub fn keeps(list: &str, current: impl IntoIterator<Item = impl Into<String>>) {
     let current: BTreeSet<String> = current.into_iter().map(Into::into).collect();
     let path = compat_dir().join("pinned").join(list);
@@ -66,7 +71,8 @@ mod tests {
                 .expect("a file")
         };
         let (fields, errors) = (read("gen/wire"), read("reason.rs"));
-        // Clients also depend on the error reasons, and both servers and clients depend on three gRPC metadata keys.
+        // Clients also depend on the error reasons, and both servers and clients depend on three
+        // gRPC metadata keys.
         let reasons = errors
             .lines()
             .filter_map(|line| Some(format!("reason {}", line.split_once("&str = ")?.1)));
@@ -82,7 +88,8 @@ mod tests {
     #[test]
     #[ignore = "needs what tests/compat/rustdoc-json writes: .ci/run rust-api"]
     fn the_rust_api_is_kept() {
-        // rustdoc names another crate's type by the module that defines it, but the SDK re-exports these modules at its root.
+        // rustdoc names another crate's type by the module that defines it, but the SDK re-exports
+        // these modules at its root.
         let public_path = |item: String| {
             item.replace("raftlock::system::", "raftlock::")
                 .replace("raftlock::net::", "raftlock::")
@@ -101,8 +108,8 @@ mod tests {
         let is_named = |item: &&String| {
             !["UnwindSafe", "Freeze", "Unpin"].iter().any(|name| item.contains(name))
         };
-        // A new variant breaks applications that match an enum exhaustively, unless the enum is `non_exhaustive`. So list all
-        // variants on one line, which any addition changes.
+        // A new variant breaks applications that match an enum exhaustively, unless the enum is
+        // `non_exhaustive`. So list all variants on one line, which any addition changes.
         let enums = items.iter().filter_map(|item| item.strip_prefix("pub enum ")).map(|name| {
             let start = format!("pub {name}::");
             let values: Vec<&str> =
@@ -126,8 +133,9 @@ mod tests {
         compat_dir().join(format!("../../target/doc/{crate_name}.json"))
     }
 
-    /// Returns a line for each struct that applications can construct with a literal. A new field, even a private one, would
-    /// break such a literal. The line therefore lists all fields, so that an addition fails the check.
+    /// Returns a line for each struct that applications can construct with a literal. A new field,
+    /// even a private one, would break such a literal. The line therefore lists all fields, so that
+    /// an addition fails the check.
     fn struct_literals(crate_name: &str, public: &BTreeSet<String>) -> Vec<String> {
         let text =
             std::fs::read(rustdoc_json(crate_name)).expect("rustdoc has described the crate");

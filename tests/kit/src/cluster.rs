@@ -41,8 +41,8 @@ impl Cluster {
         Cluster::start_on(count, change, |_, environment| environment).await
     }
 
-    /// Like [`start_with`](Cluster::start_with), but `environment` can replace each server's dependencies, such as its clock or
-    /// its free disk space check.
+    /// Like [`start_with`](Cluster::start_with), but `environment` can replace each server's
+    /// dependencies, such as its clock or its free disk space check.
     ///
     /// # Panics
     /// See [`start`](Cluster::start).
@@ -113,7 +113,8 @@ impl Cluster {
         self.nodes[at].take().expect("the server is not running").shutdown().await;
     }
 
-    /// Partitions two servers: their open connections stall, and new ones are refused. Client connections are unaffected.
+    /// Partitions two servers: their open connections stall, and new ones are refused. Client
+    /// connections are unaffected.
     pub fn cut(&self, one: usize, other: usize) {
         let (one, other) = (self.peer_address(one), self.peer_address(other));
         self.switchboard.cut(one, other);
@@ -130,7 +131,8 @@ impl Cluster {
         self.switchboard.heal();
     }
 
-    /// Waits until every running server is ready, meaning that it is the leader or can reach the leader.
+    /// Waits until every running server is ready, meaning that it is the leader or can reach
+    /// the leader.
     ///
     /// # Panics
     /// If this takes longer than [`PATIENCE`](crate::PATIENCE).

@@ -1,5 +1,5 @@
-//! RaftLock clusters for tests. The servers run inside the test process on their own ports, and can be killed, restarted and
-//! partitioned. No containers or installation required.
+//! RaftLock clusters for tests. The servers run inside the test process on their own ports, and can
+//! be killed, restarted and partitioned. No containers or installation required.
 //!
 //! ```
 //! use std::time::Duration;
@@ -24,16 +24,18 @@
 //! # }
 //! ```
 //!
-//! The servers run on their own threads, so a test can safely block. Their data lives in a temporary directory that is deleted
-//! with the cluster. If a server fails to start or an operation times out, this crate panics, like a failed assertion.
+//! The servers run on their own threads, so a test can safely block. Their data lives in a
+//! temporary directory that is deleted with the cluster. If a server fails to start or an operation
+//! times out, this crate panics, like a failed assertion.
 //!
-//! For unit tests, [`Stub`] needs no server at all. It is also available without the default features.
+//! For unit tests, [`Stub`] needs no server at all. It is also available without the
+//! default features.
 //!
 //! # SQLite version conflicts
 //!
-//! In-process servers link SQLite into the test, and a binary can only link one version. If Cargo cannot select a version of
-//! `libsqlite3-sys`, as with sqlx 0.8 or sea-orm 1, disable the default features and use [`Servers`], which runs the `raftlock`
-//! binary as child processes:
+//! In-process servers link SQLite into the test, and a binary can only link one version. If Cargo
+//! cannot select a version of `libsqlite3-sys`, as with sqlx 0.8 or sea-orm 1, disable the default
+//! features and use [`Servers`], which runs the `raftlock` binary as child processes:
 //!
 //! ```toml
 //! raftlock-testing = { git = "…", default-features = false }

@@ -6,9 +6,10 @@ use tokio::net::TcpSocket;
 
 /// Unused loopback addresses.
 ///
-/// On Linux, the ports stay reserved until this is dropped, even while a server is down. Each is bound by a non-listening socket,
-/// so connections are refused and the kernel does not reassign the port, but a server can still listen on it. On other systems,
-/// the ports were merely free when they were chosen.
+/// On Linux, the ports stay reserved until this is dropped, even while a server is down. Each is
+/// bound by a non-listening socket, so connections are refused and the kernel does not reassign the
+/// port, but a server can still listen on it. On other systems, the ports were merely free when
+/// they were chosen.
 #[derive(Debug)]
 pub struct FreePorts {
     /// The addresses, as `host:port`.
@@ -39,7 +40,8 @@ impl FreePorts {
 
 fn bound() -> io::Result<TcpSocket> {
     let socket = TcpSocket::new_v4()?;
-    // The server's listeners set `SO_REUSEADDR` too. It lets two sockets bind the same address as long as only one listens.
+    // The server's listeners set `SO_REUSEADDR` too. It lets two sockets bind the same address as
+    // long as only one listens.
     socket.set_reuseaddr(true)?;
     socket.bind(([127, 0, 0, 1], 0).into())?;
     Ok(socket)

@@ -15,8 +15,8 @@ use crate::wait;
 /// The timeout for a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A cluster of `raftlock` child processes that can be killed, paused and restarted. Dropping this kills the servers and deletes
-/// their data, so keep it in a local variable rather than a `static`.
+/// A cluster of `raftlock` child processes that can be killed, paused and restarted. Dropping this
+/// kills the servers and deletes their data, so keep it in a local variable rather than a `static`.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), raftlock::Error> {
@@ -42,7 +42,8 @@ impl Servers {
     /// Bootstraps a cluster of `count` servers and waits until all of them are ready.
     ///
     /// # Panics
-    /// If the binary is not found, a server exits, or no leader is elected within [`PATIENCE`](crate::PATIENCE).
+    /// If the binary is not found, a server exits, or no leader is elected within
+    /// [`PATIENCE`](crate::PATIENCE).
     pub async fn start(count: usize) -> Servers {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let children = (0..count).map(|_| None).collect();
@@ -69,7 +70,8 @@ impl Servers {
         let (listens, peers) = self.ports.addresses.split_at(self.children.len());
         let binary = std::env::var_os("RAFTLOCK_PROGRAM").unwrap_or_else(|| "raftlock".into());
         let mut command = Command::new(&binary);
-        // `RAFTLOCK_*` environment variables are meant for the test's clients, and must not configure the servers.
+        // `RAFTLOCK_*` environment variables are meant for the test's clients, and must not
+        // configure the servers.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("RAFTLOCK_") {
                 command.env_remove(name);
@@ -164,7 +166,8 @@ impl Servers {
         Client::connect(self.endpoints()).await.expect("failed to connect to the cluster")
     }
 
-    /// Returns all client addresses, in the format that [`Client::connect`] and `RAFTLOCK_ENDPOINTS` accept.
+    /// Returns all client addresses, in the format that [`Client::connect`] and
+    /// `RAFTLOCK_ENDPOINTS` accept.
     pub fn endpoints(&self) -> String {
         self.ports.addresses[..self.children.len()].join(",")
     }

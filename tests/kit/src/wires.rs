@@ -1,5 +1,6 @@
-//! Network fault injection for the TCP links between servers. A test can *cut* the connections that one server opens to another,
-//! *mute* one direction of the traffic between two servers, and count connections and bytes.
+//! Network fault injection for the TCP links between servers. A test can *cut* the connections that
+//! one server opens to another, *mute* one direction of the traffic between two servers, and count
+//! connections and bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,8 +18,8 @@ pub use crate::ports::FreePorts;
 /// Two peer addresses, `(from, to)`.
 type Pair = (String, String);
 
-/// Tracks which links are cut or muted, and counts their traffic. A link is identified by the peer addresses of the dialing
-/// server and its target.
+/// Tracks which links are cut or muted, and counts their traffic. A link is identified by the peer
+/// addresses of the dialing server and its target.
 #[derive(Debug, Default)]
 pub struct Switchboard {
     faults: watch::Sender<Faults>,
@@ -29,7 +30,8 @@ pub struct Switchboard {
 struct Faults {
     /// The cut links, as `(dialing server, target)`.
     cut: BTreeSet<Pair>,
-    /// The muted directions, as `(sender, receiver)`, regardless of which side opened the connection.
+    /// The muted directions, as `(sender, receiver)`, regardless of which side opened
+    /// the connection.
     muted: BTreeSet<Pair>,
 }
 
@@ -59,8 +61,9 @@ impl Switchboard {
         self.faults.borrow().cut.contains(&(from.to_owned(), to.to_owned()))
     }
 
-    /// Drops everything that `from` sends to `to`, on all connections between them. Traffic in the other direction still arrives,
-    /// and new connections are accepted. A connection that has dropped data stays muted even after [`heal`](Self::heal).
+    /// Drops everything that `from` sends to `to`, on all connections between them. Traffic in the
+    /// other direction still arrives, and new connections are accepted. A connection that has
+    /// dropped data stays muted even after [`heal`](Self::heal).
     pub fn mute(&self, from: &str, to: &str) {
         self.faults.send_modify(|faults| {
             faults.muted.insert((from.to_owned(), to.to_owned()));
@@ -177,7 +180,8 @@ impl FaultLatch {
     }
 }
 
-/// A connection that silently drops traffic when its link is cut or muted. Reads hang and writes are discarded, without an error.
+/// A connection that silently drops traffic when its link is cut or muted. Reads hang and writes
+/// are discarded, without an error.
 struct FaultyConnection {
     wire: Connection,
     switchboard: Arc<Switchboard>,

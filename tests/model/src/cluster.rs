@@ -1,5 +1,6 @@
-//! The cluster side of the lease model. One client (the holder) renews its lock, while another (the waiter) waits for it. The
-//! leader collects renewals into a batch, then *closes* the batch and proposes it. Committing it updates the replicated state.
+//! The cluster side of the lease model. One client (the holder) renews its lock, while another (the
+//! waiter) waits for it. The leader collects renewals into a batch, then *closes* the batch and
+//! proposes it. Committing it updates the replicated state.
 
 use crate::{CLAMP, Lease, Response, Rule, TTL};
 
@@ -32,10 +33,11 @@ pub struct Cluster {
     pub proposed: Vec<Batch>,
     /// Cluster time: the replicated clock that leases are measured against.
     time: u8,
-    /// The holder's lease as (deadline in cluster time, start in real time). `None` once it has expired.
+    /// The holder's lease as (deadline in cluster time, start in real time). `None` once it
+    /// has expired.
     lease: Option<(u8, u8)>,
-    /// The value of `lease` when the lock was revoked. The lock ends with that lease. Later renewals extend only the holder's
-    /// session, not the lock.
+    /// The value of `lease` when the lock was revoked. The lock ends with that lease. Later
+    /// renewals extend only the holder's session, not the lock.
     revoked: Option<(u8, u8)>,
     /// The highest renewal number that has been applied.
     covered: u8,
@@ -70,8 +72,8 @@ impl Cluster {
         self.revoked.is_some()
     }
 
-    /// Closes and proposes a batch. The clock is read after closing, so the batch contains every renewal that arrived before
-    /// `now`.
+    /// Closes and proposes a batch. The clock is read after closing, so the batch contains every
+    /// renewal that arrived before `now`.
     pub(crate) fn close(&mut self, protocol: Lease, now: u8, revokes: bool) {
         let renewals = std::mem::take(&mut self.arrived);
         let dt = match self.closed {
@@ -88,8 +90,8 @@ impl Cluster {
         self.proposed.push(Batch { closed: now, dt, renewals, revokes });
     }
 
-    /// Applies the oldest batch: first the elapsed time, then renewals, lease expiry, the revocation, and the grant to the
-    /// waiter. Returns the response to the batch's renewals.
+    /// Applies the oldest batch: first the elapsed time, then renewals, lease expiry, the
+    /// revocation, and the grant to the waiter. Returns the response to the batch's renewals.
     pub(crate) fn commit(&mut self, protocol: Lease, now: u8) -> Option<Response> {
         let Batch { closed, dt, renewals, revokes } = self.proposed.remove(0);
         self.time += dt;
@@ -112,8 +114,8 @@ impl Cluster {
         (!renewals.is_empty()).then_some(Response { number: self.covered, after_revocation })
     }
 
-    /// Elects a new leader, which has no pending renewals and whose first batch does not advance cluster time. `survives` says
-    /// whether the old leader's uncommitted batches stay in the log.
+    /// Elects a new leader, which has no pending renewals and whose first batch does not advance
+    /// cluster time. `survives` says whether the old leader's uncommitted batches stay in the log.
     pub(crate) fn elect(&mut self, protocol: Lease, now: u8, survives: bool) {
         self.elections -= 1;
         self.arrived.clear();

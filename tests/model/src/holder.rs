@@ -1,5 +1,6 @@
-//! The client side of the lease model: a holder that numbers its renewals, and decides by its own clock whether it holds the
-//! lock. The lease belongs to the holder's *session*, which can still be renewed after the lock is revoked.
+//! The client side of the lease model: a holder that numbers its renewals, and decides by its own
+//! clock whether it holds the lock. The lease belongs to the holder's *session*, which can still be
+//! renewed after the lock is revoked.
 
 use crate::{Lease, RENEWALS, Response, Rule, TTL};
 
@@ -12,7 +13,8 @@ pub struct Holder {
     covered: u8,
     /// When the lease expires, as computed by the client.
     deadline: u8,
-    /// When the lock ends, once the client knows of its revocation. The session may outlive the lock.
+    /// When the lock ends, once the client knows of its revocation. The session may outlive
+    /// the lock.
     revoked: Option<u8>,
 }
 
@@ -27,8 +29,8 @@ impl Holder {
         self.has_lease(now) && self.revoked.is_none_or(|end| now < end)
     }
 
-    /// Whether the client believes that its session is alive. A real client opens a new session after losing its lease, but the
-    /// model omits that.
+    /// Whether the client believes that its session is alive. A real client opens a new session
+    /// after losing its lease, but the model omits that.
     pub fn has_lease(&self, now: u8) -> bool {
         now < self.deadline
     }
@@ -47,7 +49,8 @@ impl Holder {
         self.has_lease(now) && self.revoked.is_none()
     }
 
-    /// Handles a revocation notice. The lock ends at the client's current deadline, regardless of later renewals.
+    /// Handles a revocation notice. The lock ends at the client's current deadline, regardless of
+    /// later renewals.
     pub(crate) fn notice(&mut self) {
         self.revoked.get_or_insert(self.deadline);
     }

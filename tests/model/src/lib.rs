@@ -1,30 +1,35 @@
 //! A model of the lease protocol, small enough to check every reachable state.
 //!
-//! The model has one lock, two clients, and a cluster whose leader can change. It assumes that Raft is correct: there is one
-//! committed log, and a proposal is either committed or lost in a leader change. It models what the lease protocol adds:
+//! The model has one lock, two clients, and a cluster whose leader can change. It assumes that Raft
+//! is correct: there is one committed log, and a proposal is either committed or lost in a leader
+//! change. It models what the lease protocol adds:
 //!
-//! - Real time advances in discrete ticks. Each log entry (*batch*) records the ticks since the previous one, up to [`CLAMP`].
+//! - Real time advances in discrete ticks. Each log entry (*batch*) records the ticks since the
+//!   previous one, up to [`CLAMP`].
 //! - The sum of the recorded ticks is *cluster time*. The cluster measures leases in it.
 //! - Renewals are numbered, and can be delayed or lost.
 //! - A client decides by its own clock when it no longer holds the lock.
 //!
-//! The first client (the holder) holds the lock, and renews the lease of its session. A revoked lock ends when the current lease
-//! would have expired: later renewals extend only the session. The second client (the waiter) has a lease that never expires. It
-//! counts as holding the lock from the moment of the grant, because only the first client's view is under test. These properties
+//! The first client (the holder) holds the lock, and renews the lease of its session. A revoked
+//! lock ends when the current lease would have expired: later renewals extend only the session. The
+//! second client (the waiter) has a lease that never expires. It counts as holding the lock from
+//! the moment of the grant, because only the first client's view is under test. These properties
 //! must hold in every state:
 //!
-//! - **mutual exclusion**: the holder never believes that it holds the lock once the waiter has been granted it.
-//! - **no lease ends early**: the waiter is not granted the lock until a full TTL of real time has elapsed since the leader
-//!   proposed the batch that last renewed the holder's lease.
+//! - **mutual exclusion**: the holder never believes that it holds the lock once the waiter has
+//!   been granted it.
+//! - **no lease ends early**: the waiter is not granted the lock until a full TTL of real time has
+//!   elapsed since the leader proposed the batch that last renewed the holder's lease.
 //!
-//! To show that these checks are not vacuous, the model must also reach states in which the waiter has the lock, a lease has
-//! survived a leader change, a response arrives after the lease has expired, and a revoked lock has passed to the waiter while
-//! the holder's session is still alive.
+//! To show that these checks are not vacuous, the model must also reach states in which the waiter
+//! has the lock, a lease has survived a leader change, a response arrives after the lease has
+//! expired, and a revoked lock has passed to the waiter while the holder's session is still alive.
 //!
-//! Process pauses need no step of their own. A paused client does nothing while its clock advances, and the model already
-//! includes every run in which a client is idle for a while.
+//! Process pauses need no step of their own. A paused client does nothing while its clock advances,
+//! and the model already includes every run in which a client is idle for a while.
 //!
-//! Each [`Rule`] of the protocol can be disabled. Disabling any one of them allows a run that violates mutual exclusion.
+//! Each [`Rule`] of the protocol can be disabled. Disabling any one of them allows a run that
+//! violates mutual exclusion.
 
 mod cluster;
 mod holder;
@@ -40,7 +45,8 @@ pub const TTL: u8 = 3;
 /// The most that one batch adds to cluster time.
 pub const CLAMP: u8 = 1;
 
-/// The length of a run, in ticks: enough for a lease, a leader stall that outlasts it, and a renewed lease.
+/// The length of a run, in ticks: enough for a lease, a leader stall that outlasts it, and a
+/// renewed lease.
 pub const END: u8 = 5;
 
 /// How many renewals the holder sends after its first one.
@@ -49,23 +55,26 @@ pub const RENEWALS: u8 = 2;
 /// A safety rule of the protocol, which a test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Rule {
-    /// After a leader stall, elapsed time beyond [`CLAMP`] is discarded. Without this rule, later batches add the remainder, so
-    /// cluster time briefly runs faster than real time.
+    /// After a leader stall, elapsed time beyond [`CLAMP`] is discarded. Without this rule, later
+    /// batches add the remainder, so cluster time briefly runs faster than real time.
     Reanchor,
-    /// A leader's first batch adds no time, and the leader measures time from that batch. Without this rule, the first batch adds
-    /// the time since the election.
+    /// A leader's first batch adds no time, and the leader measures time from that batch. Without
+    /// this rule, the first batch adds the time since the election.
     TimeFromBatches,
-    /// A response names the renewal that it confirms. Without this rule, the client assumes that it confirms the latest one sent.
+    /// A response names the renewal that it confirms. Without this rule, the client assumes that it
+    /// confirms the latest one sent.
     RenewalNumber,
-    /// The client measures its lease from before it sent the renewal. Without this rule, it measures from the response's arrival.
+    /// The client measures its lease from before it sent the renewal. Without this rule, it
+    /// measures from the response's arrival.
     BeforeSend,
-    /// Only one leader proposes a batch. Without this rule, a new leader proposes its predecessor's pending batches again, so
-    /// their ticks can count twice.
+    /// Only one leader proposes a batch. Without this rule, a new leader proposes its predecessor's
+    /// pending batches again, so their ticks can count twice.
     OneLeaderPerBatch,
-    /// The client learns of a revocation before any later renewal is confirmed. Without this rule, the client believes that the
-    /// renewal also extends the revoked lock.
+    /// The client learns of a revocation before any later renewal is confirmed. Without this rule,
+    /// the client believes that the renewal also extends the revoked lock.
     RevocationFirst,
-    /// A revoked lock lasts until its current lease expires. Without this rule, it ends immediately.
+    /// A revoked lock lasts until its current lease expires. Without this rule, it ends
+    /// immediately.
     RevokedKeepsLease,
 }
 
@@ -104,8 +113,8 @@ pub struct State {
 pub struct Response {
     /// The number of the confirmed renewal.
     pub number: u8,
-    /// Whether the lock was revoked before this renewal was applied. If so, the revocation notice precedes or accompanies this
-    /// response.
+    /// Whether the lock was revoked before this renewal was applied. If so, the revocation notice
+    /// precedes or accompanies this response.
     pub after_revocation: bool,
 }
 
@@ -132,7 +141,8 @@ pub enum Step {
     },
     /// A response reaches the holder.
     Response(Response),
-    /// A revocation notice reaches the holder on its own. This can happen at any time after the revocation, or never.
+    /// A revocation notice reaches the holder on its own. This can happen at any time after the
+    /// revocation, or never.
     Notice,
 }
 
@@ -231,7 +241,8 @@ impl Model for Lease {
     }
 }
 
-/// Inserts into a sorted set. Messages in transit are unordered, so sorting them makes equivalent states compare equal.
+/// Inserts into a sorted set. Messages in transit are unordered, so sorting them makes equivalent
+/// states compare equal.
 pub(crate) fn insert<T: Ord>(set: &mut Vec<T>, item: T) {
     if let Err(at) = set.binary_search(&item) {
         set.insert(at, item);

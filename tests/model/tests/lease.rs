@@ -1,4 +1,5 @@
-//! Checks that the lease protocol is safe in every state of the model, and unsafe if any one `Rule` is disabled.
+//! Checks that the lease protocol is safe in every state of the model, and unsafe if any one `Rule`
+//! is disabled.
 
 use raftlock_model::{Lease, Rule};
 use stateright::{Checker, HasDiscoveries, Model};

@@ -1,19 +1,23 @@
-//! Tests cluster bootstrap under random faults, on the simulated network and disks of [`crate::world`].
+//! Tests cluster bootstrap under random faults, on the simulated network and disks of
+//! [`crate::world`].
 //!
-//! Five servers start at random times, each with one of two overlapping lists of seed servers. To bootstrap, one server proposes
-//! a cluster and asks the others to *promise* to join it, until it has three members. During the chaos phase, links are cut or
-//! delayed, servers lose power or restart with empty disks, and one server may die permanently. A calm phase without faults
+//! Five servers start at random times, each with one of two overlapping lists of seed servers. To
+//! bootstrap, one server proposes a cluster and asks the others to *promise* to join it, until it
+//! has three members. During the chaos phase, links are cut or delayed, servers lose power or
+//! restart with empty disks, and one server may die permanently. A calm phase without faults
 //! follows. The checks are:
 //!
 //! - *Safety*: at most one cluster forms during the whole run.
-//! - *Liveness*: a cluster forms in the calm phase. The exception is when servers are bound by their promise to a proposer that
-//!   has since died or lost its disk. They then log instructions, and the cluster must form once an operator has followed them.
+//! - *Liveness*: a cluster forms in the calm phase. The exception is when servers are bound by
+//!   their promise to a proposer that has since died or lost its disk. They then log instructions,
+//!   and the cluster must form once an operator has followed them.
 //!
-//! A server whose disk is wiped forgets its promise, and could help to form a second cluster. No protocol can fully prevent that
-//! (see `server/src/cluster/bootstrap`). So the test wipes a disk only before it has observed a cluster. The server then stays
-//! down for longer than a round of promises takes, so that no proposer still counts its old promise. A wipe can still fall
-//! between the last promise and the test's first observation of the cluster. The cluster has then lost an initial member, and the
-//! run ends as inconclusive.
+//! A server whose disk is wiped forgets its promise, and could help to form a second cluster. No
+//! protocol can fully prevent that (see `server/src/cluster/bootstrap`). So the test wipes a disk
+//! only before it has observed a cluster. The server then stays down for longer than a round of
+//! promises takes, so that no proposer still counts its old promise. A wipe can still fall between
+//! the last promise and the test's first observation of the cluster. The cluster has then lost an
+//! initial member, and the run ends as inconclusive.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +41,8 @@ use crate::world::{align_task_ids, lock};
 /// The length of the chaos phase. It ends sooner if a cluster starts serving.
 const CHAOS: Duration = Duration::from_secs(6);
 
-/// The time limit for the calm phase. It allows for stuck bootstrap proposals, which time out after ten seconds.
+/// The time limit for the calm phase. It allows for stuck bootstrap proposals, which time out after
+/// ten seconds.
 const CALM: Duration = Duration::from_secs(40);
 
 /// How long each phase continues once a cluster is serving, to check that no second cluster forms.
@@ -60,9 +65,11 @@ pub struct Outcome {
     pub cuts: usize,
     /// Whether a server died permanently.
     pub death: bool,
-    /// Whether bootstrap was stuck until an operator wiped the servers that asked for it in their logs.
+    /// Whether bootstrap was stuck until an operator wiped the servers that asked for it in
+    /// their logs.
     pub blocked: bool,
-    /// Whether an initial member was wiped just as the cluster formed, which makes the run inconclusive.
+    /// Whether an initial member was wiped just as the cluster formed, which makes the run
+    /// inconclusive.
     pub too_late: bool,
 }
 
@@ -81,7 +88,8 @@ impl Outcome {
     }
 }
 
-/// Whether every kind of fault occurred often enough. Always true for fewer than 200 runs, which are too few to judge.
+/// Whether every kind of fault occurred often enough. Always true for fewer than 200 runs, which
+/// are too few to judge.
 pub fn has_enough_faults(all: &Tally) -> bool {
     let more = |name: &str, than: u64| all.get(name) > than;
     all.get("bootstrap schedules") < 200
@@ -160,7 +168,8 @@ impl Run<'_> {
             let seeds = fitting[rng.usize(0..fitting.len())];
             let mut config = config(name, disk_id(seed, host), seeds, EXPECT);
             config.peer_advertise = Some(format!("{host}:{PEER_PORT}"));
-            // Use slower Raft timers than the defaults: this test is about the time before there is a leader.
+            // Use slower Raft timers than the defaults: this test is about the time before there is
+            // a leader.
             config.heartbeat = Duration::from_millis(150);
             (config.election_min, config.election_max) =
                 (Duration::from_millis(750), Duration::from_millis(1_500));
@@ -284,8 +293,8 @@ impl Run<'_> {
         }
     }
 
-    /// Randomly decides whether to kill a server permanently. At most one dies, and only if each seed list still has enough
-    /// servers.
+    /// Randomly decides whether to kill a server permanently. At most one dies, and only if each
+    /// seed list still has enough servers.
     fn may_die(&mut self) -> bool {
         !self.outcome.death && self.lists[0].len() > EXPECT && self.rng.bool()
     }
@@ -395,8 +404,8 @@ impl Run<'_> {
             self.power_cut(host, true);
             self.down.insert(host, Some(until));
         }
-        // A cluster may have been initialized before bootstrap got stuck. It never served and never will, so its replacement does
-        // not count as a second cluster.
+        // A cluster may have been initialized before bootstrap got stuck. It never served and never
+        // will, so its replacement does not count as a second cluster.
         self.clusters.clear();
         // Servers that saw the stuck cluster keep waiting for it until they are restarted.
         let others = HOSTS.into_iter().filter(|host| !self.down.contains_key(host));

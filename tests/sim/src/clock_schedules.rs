@@ -1,6 +1,7 @@
-//! Tests the leader's clock with random leader changes and stalls. A leader records the elapsed time in each batch (log entry)
-//! that it proposes. The sum of these times is *cluster time*, in which leases are measured. Cluster time must not outrun real
-//! time over any interval, not just over the whole run.
+//! Tests the leader's clock with random leader changes and stalls. A leader records the elapsed
+//! time in each batch (log entry) that it proposes. The sum of these times is *cluster time*, in
+//! which leases are measured. Cluster time must not outrun real time over any interval, not just
+//! over the whole run.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -56,7 +57,8 @@ pub fn run(seed: u64) -> Result<Tally, String> {
                 return wrong("a stall added more than DT_MAX");
             }
             let (now, cluster) = (real_clock.monotonic(), before + dt);
-            // Allow 1 ms: rounding can carry a fraction of a millisecond from the preceding batch into the interval.
+            // Allow 1 ms: rounding can carry a fraction of a millisecond from the preceding batch
+            // into the interval.
             let faster = |(real, at): &(Duration, Duration)| {
                 cluster - *at > now - *real + Duration::from_millis(1)
             };

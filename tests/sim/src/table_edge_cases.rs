@@ -1,8 +1,8 @@
 //! Tests two edge cases of the lock table that the simulated clients do not reach:
 //!
 //! - An unlock with a stale fencing token.
-//! - A command from an expired session that is still in the table, because more sessions expired than one batch (log entry) can
-//!   remove.
+//! - A command from an expired session that is still in the table, because more sessions expired
+//!   than one batch (log entry) can remove.
 //!
 //! The lock table's other tests are in its own crate.
 
@@ -104,7 +104,8 @@ fn granted(outcomes: &[Outcome]) -> Result<Token, String> {
     }
 }
 
-/// The table must grant nothing to an expired session, even if the session has not been removed yet.
+/// The table must grant nothing to an expired session, even if the session has not been
+/// removed yet.
 fn overdue(rng: &mut fastrand::Rng) -> Result<(), String> {
     let mut table = Table::new();
     let open = |at: u64| Command::Open {

@@ -1,7 +1,7 @@
 //! Named event counts for a test suite, which can be summed over seeds, processes and runs.
 //!
-//! A child process reports its tally as one line of JSON. A tally holds only values that can be summed, so it has no timestamps
-//! or rates.
+//! A child process reports its tally as one line of JSON. A tally holds only values that can be
+//! summed, so it has no timestamps or rates.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 pub struct Tally(BTreeMap<String, u64>);
 
 impl Tally {
-    /// Adds `more` to the count of `name`. Adding zero creates the entry, so that the output also lists events that never
-    /// happened.
+    /// Adds `more` to the count of `name`. Adding zero creates the entry, so that the output also
+    /// lists events that never happened.
     pub fn add(&mut self, name: &str, more: u64) {
         *self.0.entry(name.to_owned()).or_default() += more;
     }

@@ -8,7 +8,8 @@ use super::{TlsDirectory, TlsFiles, over, over_with};
 use crate::error::Error;
 use crate::system::environment::Dial;
 
-/// The TLS settings of a client builder. The application sets all fields explicitly, except for `from_environment`.
+/// The TLS settings of a client builder. The application sets all fields explicitly, except for
+/// `from_environment`.
 #[derive(Clone, Default)]
 pub(crate) struct TlsSettings {
     /// The directory in `RAFTLOCK_TLS`, which is used only if nothing else is set.
@@ -61,7 +62,8 @@ impl TlsSettings {
     }
 }
 
-/// Loads the system's root certificates. Like other TLS clients, ignores unreadable files as long as some roots are found.
+/// Loads the system's root certificates. Like other TLS clients, ignores unreadable files as long
+/// as some roots are found.
 fn system_roots() -> io::Result<Vec<super::CertificateDer<'static>>> {
     let found = rustls_native_certs::load_native_certs();
     if found.certs.is_empty() {

@@ -1,5 +1,5 @@
-//! Visits every state that a hold can reach with up to two pieces of work at a time. `World` tracks what the application and the
-//! keeper have done, independently of the state machine's flags.
+//! Visits every state that a hold can reach with up to two pieces of work at a time. `World` tracks
+//! what the application and the keeper have done, independently of the state machine's flags.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,5 @@
-//! The state of one granted lock: the deadlines that apply in addition to its lease, and why it was lost or released.
+//! The state of one granted lock: the deadlines that apply in addition to its lease, and why it was
+//! lost or released.
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
@@ -13,8 +14,8 @@ use crate::info::{FencingToken, Revocation};
 use crate::net::wire::LockArguments;
 use crate::session::hold::{HoldEffects, HoldEvent, HoldState};
 
-/// The state of one grant, shared by the guard, the keeper (the client's background thread) and any futures that wait for the
-/// lock to be lost or released.
+/// The state of one grant, shared by the guard, the keeper (the client's background thread) and any
+/// futures that wait for the lock to be lost or released.
 #[derive(Debug)]
 pub(crate) struct GuardCell {
     pub lock: Arc<LockArguments>,
@@ -25,14 +26,16 @@ pub(crate) struct GuardCell {
     hold: AtomicU64,
     /// When the maximum hold time expires.
     hold_limit: Deadline,
-    /// A grant to a waiter is provisional, because the waiter may have died. The grant expires at this *confirmation deadline*
-    /// unless the client first proves that it is alive, with a renewal that the cluster applies after the grant.
+    /// A grant to a waiter is provisional, because the waiter may have died. The grant expires at
+    /// this *confirmation deadline* unless the client first proves that it is alive, with a renewal
+    /// that the cluster applies after the grant.
     unconfirmed: Deadline,
     /// Created lazily, when the lock is revoked or a caller first waits for a revocation.
     revoked: OnceLock<Box<SetOnce<RevokedLock>>>,
     /// The keeper's explanation of a loss.
     detail: OnceLock<Box<str>>,
-    /// Created lazily, when a caller first waits for the grant to end. Most guards are released without needing it.
+    /// Created lazily, when a caller first waits for the grant to end. Most guards are released
+    /// without needing it.
     over: OnceLock<CancellationToken>,
 }
 
@@ -44,8 +47,8 @@ struct RevokedLock {
 }
 
 impl GuardCell {
-    /// Creates a grant that lasts as long as `lease`, but expires at `unconfirmed` unless [`confirm`](Self::confirm) is called
-    /// first.
+    /// Creates a grant that lasts as long as `lease`, but expires at `unconfirmed` unless
+    /// [`confirm`](Self::confirm) is called first.
     pub(crate) fn new(
         lock: Arc<LockArguments>,
         token: FencingToken,
@@ -77,7 +80,8 @@ impl GuardCell {
         self.unconfirmed.set(None)
     }
 
-    /// Makes the lock expire at `ends`, regardless of later renewals. Only the first call has an effect.
+    /// Makes the lock expire at `ends`, regardless of later renewals. Only the first call has
+    /// an effect.
     pub(crate) fn revoke(&self, ends: BootTime, why: Revocation) {
         let _ = self
             .revoked
@@ -109,12 +113,14 @@ impl GuardCell {
         self.detail.get().map(AsRef::as_ref)
     }
 
-    /// Applies an event, and signals the work if it must stop. Returns the new state, and the effects for the caller to execute.
+    /// Applies an event, and signals the work if it must stop. Returns the new state, and the
+    /// effects for the caller to execute.
     pub(crate) fn apply(&self, event: HoldEvent) -> (HoldState, HoldEffects) {
         self.apply_explained(event, |_| None)
     }
 
-    /// Like [`apply`](Self::apply). If the event produces the report, its explanation is recorded before the work is signaled.
+    /// Like [`apply`](Self::apply). If the event produces the report, its explanation is recorded
+    /// before the work is signaled.
     pub(crate) fn apply_explained(
         &self,
         event: HoldEvent,
@@ -131,7 +137,8 @@ impl GuardCell {
         }
         // A forked child must not take the cancellation token's mutex.
         if effects.signal && !self.lease.is_inherited() {
-            // Pairs with the fence in `over`: either this call sees the cancellation token, or `over` sees the new state.
+            // Pairs with the fence in `over`: either this call sees the cancellation token, or
+            // `over` sees the new state.
             fence(Ordering::SeqCst);
             self.over.get().inspect(|over| over.cancel());
         }
@@ -148,7 +155,8 @@ impl GuardCell {
         over
     }
 
-    /// The time for which the lock stays held, or why the grant has ended. Closing the client does not shorten the time.
+    /// The time for which the lock stays held, or why the grant has ended. Closing the client does
+    /// not shorten the time.
     pub(crate) fn remaining(&self) -> Result<Duration, LostReason> {
         let leased = self.leased()?;
         Ok(leased

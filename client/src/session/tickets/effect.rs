@@ -9,10 +9,11 @@ use crate::session::lease::BootTime;
 /// What happened to a request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Effect {
-    // If `unconfirmed` is set, the grant is provisional: the lock expires at that time unless `Confirmed` arrives first.
+    // If `unconfirmed` is set, the grant is provisional: the lock expires at that time unless
+    // `Confirmed` arrives first.
     Granted { token: FencingToken, attempts: u32, unconfirmed: Option<BootTime> },
-    // A renewal has confirmed the provisional grant, by showing that the client is alive. The lock now lasts as long as the
-    // session.
+    // A renewal has confirmed the provisional grant, by showing that the client is alive. The lock
+    // now lasts as long as the session.
     Confirmed,
     Queued { position: u32 },
     NotAcquired(LockContention),

@@ -1,7 +1,8 @@
-//! Tracks the locks that can expire before their session does: revoked locks and unconfirmed grants.
+//! Tracks the locks that can expire before their session does: revoked locks and
+//! unconfirmed grants.
 //!
-//! A waiter may have died by the time it is granted a lock. Its grant is therefore provisional, and expires at a *confirmation
-//! deadline* unless a later renewal *confirms* it.
+//! A waiter may have died by the time it is granted a lock. Its grant is therefore provisional, and
+//! expires at a *confirmation deadline* unless a later renewal *confirms* it.
 
 use std::time::Duration;
 
@@ -15,19 +16,22 @@ use crate::session::lease::{BootTime, margin};
 pub(crate) struct LockEnd {
     /// When the holder must consider the lock lost.
     pub held_until: BootTime,
-    /// The later time at which the cluster may grant the lock to others. Until then, the holder's work may still be stopping.
+    /// The later time at which the cluster may grant the lock to others. Until then, the holder's
+    /// work may still be stopping.
     pub free_at: BootTime,
 }
 
-/// The minimum time that must remain until the confirmation deadline for the client to rely on a renewal. With less, the renewal
-/// may be too late on a busy machine. Normally about seven seconds or more remain: the client counts the ten-second deadline from
-/// its last renewal, and renews every three seconds while it waits.
+/// The minimum time that must remain until the confirmation deadline for the client to rely on a
+/// renewal. With less, the renewal may be too late on a busy machine. Normally about seven seconds
+/// or more remain: the client counts the ten-second deadline from its last renewal, and renews
+/// every three seconds while it waits.
 const CONFIRM_MIN: Duration = Duration::from_secs(5);
 
 impl Tickets {
-    /// Handles a grant to a waiter. The cluster counts the confirmation deadline from the grant, whose time the client does not
-    /// know. The client therefore counts from the later of two times known to precede the grant: when it made the request, and
-    /// when it queued the last renewal that was applied before the grant (`renewed`).
+    /// Handles a grant to a waiter. The cluster counts the confirmation deadline from the grant,
+    /// whose time the client does not know. The client therefore counts from the later of two times
+    /// known to precede the grant: when it made the request, and when it queued the last renewal
+    /// that was applied before the grant (`renewed`).
     pub(super) fn granted_unconfirmed(
         &mut self,
         ticket: Ticket,
@@ -41,7 +45,8 @@ impl Tickets {
         let since = renewed.max(entry.asked).expect("a waiter has a request time");
         let end =
             LockEnd { held_until: since.plus(lasts - margin(lasts)), free_at: since.plus(lasts) };
-        // If too little time is left, retry the acquire. If the lock is still held, the response grants it for the full lease.
+        // If too little time is left, retry the acquire. If the lock is still held, the response
+        // grants it for the full lease.
         if now.until(end.held_until) < CONFIRM_MIN {
             return self.enter(ticket, Phase::Asking);
         }
@@ -66,12 +71,13 @@ impl Tickets {
         });
     }
 
-    /// Marks a lock as revoked, where `end` is the expiry of the session's current lease. If the lock is held, returns its
-    /// request and the holder's deadline.
+    /// Marks a lock as revoked, where `end` is the expiry of the session's current lease. If the
+    /// lock is held, returns its request and the holder's deadline.
     pub(crate) fn revoke(&mut self, ticket: Ticket, end: LockEnd) -> Option<(AcquireId, BootTime)> {
         let entry =
             self.entries.get(&ticket).filter(|entry| matches!(entry.phase, Phase::Held(_)))?;
-        // An unconfirmed grant may expire earlier. Once the lock is revoked, no renewal can lift that earlier deadline.
+        // An unconfirmed grant may expire earlier. Once the lock is revoked, no renewal can lift
+        // that earlier deadline.
         let end = entry.unconfirmed.map_or(end, |(_, own)| own.min(end));
         self.revoked.insert((end, ticket));
         Some((entry.request?, end.held_until))
@@ -94,8 +100,8 @@ impl Tickets {
         held.chain(self.lost.first().map(|(free_at, _)| *free_at)).min()
     }
 
-    /// Reports unconfirmed and revoked locks as lost once their deadlines pass, and releases them once they would have expired on
-    /// the cluster too.
+    /// Reports unconfirmed and revoked locks as lost once their deadlines pass, and releases them
+    /// once they would have expired on the cluster too.
     pub(crate) fn end_overdue(&mut self, now: BootTime, effects: &mut Effects) {
         while let Some(&(end, ticket)) =
             self.unconfirmed.first().filter(|(end, _)| end.held_until <= now)

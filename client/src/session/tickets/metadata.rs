@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{AcquireId, Tickets};
 
-/// Updates that queue up behind an unconfirmed one are merged, so many callers can wait for the same update. Beyond this many,
-/// the oldest caller gets no response and times out.
+/// Updates that queue up behind an unconfirmed one are merged, so many callers can wait for the
+/// same update. Beyond this many, the oldest caller gets no response and times out.
 const ANNOTATORS_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]

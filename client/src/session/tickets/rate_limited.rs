@@ -1,5 +1,5 @@
-//! Paces the retries of rate-limited requests. They are retried one at a time, because if they were retried together, all but one
-//! would be rejected again.
+//! Paces the retries of rate-limited requests. They are retried one at a time, because if they were
+//! retried together, all but one would be rejected again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +23,8 @@ impl RateLimitedTickets {
         self.next.get_or_insert(now + pause);
     }
 
-    /// Removes a request that was abandoned or has received a response, so that it does not delay the other requests.
+    /// Removes a request that was abandoned or has received a response, so that it does not delay
+    /// the other requests.
     pub(super) fn remove(&mut self, ticket: Ticket) {
         self.tickets.remove(&ticket);
     }

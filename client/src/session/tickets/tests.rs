@@ -1,6 +1,7 @@
 //! Tests how responses and session resumes change the state of a session's requests (tickets).
 //!
-//! A grant to a waiter is provisional: it expires at a *confirmation deadline* unless a later renewal confirms it.
+//! A grant to a waiter is provisional: it expires at a *confirmation deadline* unless a later
+//! renewal confirms it.
 
 use super::*;
 use crate::info::LockContention;
@@ -45,8 +46,8 @@ impl Rig {
         self.tickets.abandon(AcquireId(request));
     }
 
-    /// Returns the operations that are due, abbreviated. `A3/1` is an acquire of ticket 3 with `acked` 1, `C3/1` is its
-    /// cancellation, and `R3=5/1` is its release with fencing token 5.
+    /// Returns the operations that are due, abbreviated. `A3/1` is an acquire of ticket 3 with
+    /// `acked` 1, `C3/1` is its cancellation, and `R3=5/1` is its release with fencing token 5.
     fn sent(&mut self) -> String {
         let mut ops = Vec::new();
         self.tickets.take_ops(SESSION, self.now, &mut ops);
@@ -152,7 +153,8 @@ fn each_response_to_an_acquire_produces_its_effect_once() {
                 [(request(101), effect.clone())],
                 "{outcome:?}"
             );
-            // The cluster rejected a retry but still has the original request queued, so the client must cancel it.
+            // The cluster rejected a retry but still has the original request queued, so the client
+            // must cancel it.
             let is_left = queued_first && matches!(outcome, TicketResponse::Error(_));
             assert_eq!(rig.sent(), if is_left { "C1/2" } else { "" });
             assert_eq!(rig.receive(1, outcome.clone()), [], "duplicate response: {outcome:?}");
@@ -167,7 +169,8 @@ fn an_abandoned_request_is_canceled_released_or_forgotten() {
     rig.abandon(101);
     assert!(rig.tickets.is_empty());
     assert_eq!(rig.sent(), "");
-    // A request in flight is canceled. The cancellation also undoes a grant that arrives in the meantime.
+    // A request in flight is canceled. The cancellation also undoes a grant that arrives in
+    // the meantime.
     let mut rig = Rig::asking(1);
     rig.sent();
     rig.abandon(101);
@@ -187,7 +190,8 @@ fn an_abandoned_request_is_canceled_released_or_forgotten() {
     assert!(rig.tickets.is_empty());
 }
 
-/// The first attempt may have been granted, in which case the session would keep renewing a lock that has no guard.
+/// The first attempt may have been granted, in which case the session would keep renewing a lock
+/// that has no guard.
 #[test]
 fn a_request_whose_retry_is_rejected_is_canceled() {
     let mut rig = Rig::asking(1);
@@ -204,7 +208,8 @@ fn a_request_whose_retry_is_rejected_is_canceled() {
 
 #[test]
 fn the_rejection_of_an_acquire_does_not_complete_a_later_cancel_or_release() {
-    // The caller abandons the request, and the rejection arrives either before or after the cancellation is sent.
+    // The caller abandons the request, and the rejection arrives either before or after the
+    // cancellation is sent.
     for is_sent in [false, true] {
         let mut rig = Rig::asking(1);
         rig.sent();
@@ -296,11 +301,13 @@ fn tickets_beyond_the_send_window_are_held_back() {
 
 #[test]
 fn a_resume_response_reconciles_requests_in_every_state() {
-    // Each case has the initial state; `held`, `queued`, `finished` and `acked` of the resume response; the expected effect; and
-    // the expected operation. All cases use ticket 1 and fencing token 5.
+    // Each case has the initial state; `held`, `queued`, `finished` and `acked` of the resume
+    // response; the expected effect; and the expected operation. All cases use ticket 1 and
+    // fencing token 5.
     type Case<'a> = (&'a str, &'a [(u64, u64)], &'a [(u64, u32)], &'a [u64], u64, &'a str, &'a str);
     let cases: &[Case<'_>] = &[
-        // The grant may be provisional, with an unknown deadline, so the client retries the acquire to confirm it.
+        // The grant may be provisional, with an unknown deadline, so the client retries the acquire
+        // to confirm it.
         ("asking", &[(1, 5)], &[], &[], 1, "", "A1/1"),
         ("asking", &[], &[(1, 2)], &[], 1, "queued", ""),
         ("asking", &[], &[], &[1], 1, "over", ""),
@@ -317,7 +324,8 @@ fn a_resume_response_reconciles_requests_in_every_state() {
         ("canceling", &[], &[(1, 2)], &[], 1, "", "C1/1"),
         ("canceling", &[(1, 5)], &[], &[], 1, "", "C1/1"),
         ("canceling", &[], &[], &[1], 1, "", ""),
-        // The acquire may still be in flight, so the client resends the cancellation to keep it from taking effect.
+        // The acquire may still be in flight, so the client resends the cancellation to keep it
+        // from taking effect.
         ("canceling", &[], &[], &[], 1, "", "C1/1"),
         ("unsent", &[], &[], &[], 1, "", "A1/1"),
     ];
@@ -380,7 +388,8 @@ fn a_lock_granted_during_a_resume_may_be_missing_from_the_resume_response() {
     rig.grant(2, 6);
     rig.abandon(102);
     assert_eq!(rig.resumed(&[], &[(1, 1)], &[], 1), []);
-    // The held lock stays held. The abandoned lock is released, even though the response does not list it.
+    // The held lock stays held. The abandoned lock is released, even though the response does not
+    // list it.
     assert_eq!((rig.tickets.held(), rig.sent().as_str()), (1, "R2=6/3"));
 }
 
@@ -409,7 +418,8 @@ fn the_response_timeout_grows_with_each_retry() {
     assert_eq!(rig.tickets.response_by(), Some(rig.now + s(2)));
     rig.receive(3, TicketResponse::NotAcquired(LockContention::default()));
     assert_eq!(rig.tickets.response_by(), None);
-    // A response to the acquire does not complete the cancellation. Releases have a response deadline too.
+    // A response to the acquire does not complete the cancellation. Releases have a response
+    // deadline too.
     rig.abandon(101);
     rig.abandon(102);
     assert_eq!(rig.sent(), "C1/4 R2=5/4");
@@ -468,7 +478,8 @@ fn unconfirmed(token: u64, renewal: u64) -> TicketResponse {
     })
 }
 
-/// Returns a rig whose request has been waiting since time 0. `renewed` lists the seconds at which renewals 1, 2, … were queued.
+/// Returns a rig whose request has been waiting since time 0. `renewed` lists the seconds at which
+/// renewals 1, 2, … were queued.
 fn waiting(renewed: &[u64]) -> Rig {
     let mut rig = Rig::asking(1);
     rig.sent();
@@ -483,8 +494,9 @@ fn waiting(renewed: &[u64]) -> Rig {
 #[test]
 fn a_grant_to_a_waiter_expires_at_its_confirmation_deadline() {
     let s = Duration::from_secs;
-    // The deadline counts from the request or the last applied renewal, whichever is later. Each case is (renewal times, current
-    // time, renewal number in the grant, expected expiry), with times in seconds. `None` expects a retry of the acquire instead.
+    // The deadline counts from the request or the last applied renewal, whichever is later. Each
+    // case is (renewal times, current time, renewal number in the grant, expected expiry), with
+    // times in seconds. `None` expects a retry of the acquire instead.
     let cases: [(&[u64], u64, u64, Option<u64>); 6] = [
         (&[], 2, 0, Some(10)),
         (&[0, 3, 6], 7, 3, Some(16)),
@@ -510,7 +522,8 @@ fn a_grant_to_a_waiter_expires_at_its_confirmation_deadline() {
     }
 }
 
-/// A session that has not renewed recently gets only one second to confirm a grant, and its next renewal may be too late.
+/// A session that has not renewed recently gets only one second to confirm a grant, and its next
+/// renewal may be too late.
 #[test]
 fn a_grant_that_is_too_short_to_confirm_causes_a_retry() {
     let mut rig = waiting(&[]);

@@ -1,15 +1,18 @@
-//! Tracks the tickets (request numbers) of the acquires that are still awaiting their first response.
+//! Tracks the tickets (request numbers) of the acquires that are still awaiting their
+//! first response.
 
 use std::collections::VecDeque;
 
 use crate::net::wire::Ticket;
 
-/// A set of tickets that are added in ascending order and removed in any order. Only the lowest ticket is ever read.
+/// A set of tickets that are added in ascending order and removed in any order. Only the lowest
+/// ticket is ever read.
 #[derive(Debug, Default)]
 pub(super) struct UnackedTickets {
     lowest: u64,
-    /// Whether each ticket from `lowest` to the newest is in the set. The first entry is always `true`. The length is usually the
-    /// number of callers, but can reach [`WINDOW`](super::WINDOW) if the response to the lowest ticket is late.
+    /// Whether each ticket from `lowest` to the newest is in the set. The first entry is always
+    /// `true`. The length is usually the number of callers, but can reach [`WINDOW`](super::WINDOW)
+    /// if the response to the lowest ticket is late.
     is_pending: VecDeque<bool>,
 }
 

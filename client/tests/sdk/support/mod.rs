@@ -1,7 +1,8 @@
 //! An in-memory network and scripted servers for the tests of the SDK.
 //!
-//! A [`Net`] maps addresses to servers. A test accepts each stream that a client opens, reads its operations, and decides how to
-//! respond. Tests run in tokio's paused time, which also drives the lease clock.
+//! A [`Net`] maps addresses to servers. A test accepts each stream that a client opens, reads its
+//! operations, and decides how to respond. Tests run in tokio's paused time, which also drives the
+//! lease clock.
 
 pub mod health;
 pub mod table;
@@ -86,7 +87,8 @@ impl Net {
                 return Err(io::Error::new(io::ErrorKind::NotFound, "no such host"));
             };
             port.dials += 1;
-            // Paused time advances only while all tasks are idle, so a client that dials in a busy loop would hang the test.
+            // Paused time advances only while all tasks are idle, so a client that dials in a busy
+            // loop would hang the test.
             assert!(port.dials < 10_000, "the client dials in a busy loop");
             match port.state {
                 State::Up | State::Slow(_) => {
@@ -148,7 +150,8 @@ impl Net {
         }
     }
 
-    /// A client environment for this network, on the caller's runtime. The second value receives the client's background task.
+    /// A client environment for this network, on the caller's runtime. The second value receives
+    /// the client's background task.
     pub fn environment(&self) -> (ClientEnvironment, Arc<Mutex<Option<JoinHandle<()>>>>) {
         let keeper = Arc::new(Mutex::new(None));
         let started = Instant::now();
@@ -167,7 +170,8 @@ impl Net {
         (environment, keeper)
     }
 
-    /// The production environment, with its real clock and background thread, but connected to this network.
+    /// The production environment, with its real clock and background thread, but connected to
+    /// this network.
     pub fn threaded_environment(&self) -> ClientEnvironment {
         let net = self.clone();
         ClientEnvironment {
@@ -473,7 +477,8 @@ impl Script {
         }
     }
 
-    /// Expects a resume and responds with the last applied renewal `number`, (ticket, token) and (ticket, position) pairs.
+    /// Expects a resume and responds with the last applied renewal `number`, (ticket, token) and
+    /// (ticket, position) pairs.
     pub async fn resumed(
         &mut self,
         number: u64,
@@ -567,7 +572,8 @@ impl Script {
         self.send(Event::Lost(v1::SessionLost { session, key: 0, reason: reason.into() })).await;
     }
 
-    /// Makes `client` acquire a lock, which this server grants in a new session 1 with fencing token `token`.
+    /// Makes `client` acquire a lock, which this server grants in a new session 1 with fencing
+    /// token `token`.
     pub async fn grant(
         &mut self,
         client: &Client,
@@ -608,8 +614,9 @@ pub struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
     pub fn collect() -> (Warnings, tracing::subscriber::DefaultGuard) {
-        // tracing caches, for all threads, whether each log statement is enabled. While only one subscriber exists, it asks only
-        // the first thread to reach the statement, which may be another test's. A second subscriber makes it ask all subscribers.
+        // tracing caches, for all threads, whether each log statement is enabled. While only one
+        // subscriber exists, it asks only the first thread to reach the statement, which may be
+        // another test's. A second subscriber makes it ask all subscribers.
         static SECOND: std::sync::OnceLock<tracing::Dispatch> = std::sync::OnceLock::new();
         SECOND.get_or_init(|| tracing::Dispatch::new(Warnings::default()));
         let warnings = Warnings::default();

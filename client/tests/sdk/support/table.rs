@@ -1,5 +1,6 @@
-//! A fake server with a minimal lock table, which responds without a script. Locks are exclusive and granted in FIFO order, and
-//! sessions never expire. It is used by the threading tests, which do not inspect messages.
+//! A fake server with a minimal lock table, which responds without a script. Locks are exclusive
+//! and granted in FIFO order, and sessions never expire. It is used by the threading tests, which
+//! do not inspect messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};

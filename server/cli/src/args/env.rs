@@ -1,4 +1,5 @@
-//! Environment variables for flags: RAFTLOCK_PEER_LISTEN sets `--peer-listen`. Only the flags in [`FLAG_ONLY`] have none.
+//! Environment variables for flags: RAFTLOCK_PEER_LISTEN sets `--peer-listen`. Only the flags in
+//! [`FLAG_ONLY`] have none.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -12,7 +13,8 @@ use crate::output::logging;
 
 const PREFIX: &str = "RAFTLOCK_";
 
-/// The variables in which `run` passes the owner, the lock name and the fencing token to the child command.
+/// The variables in which `run` passes the owner, the lock name and the fencing token to the
+/// child command.
 pub const OWNER: &str = "RAFTLOCK_ID";
 pub const NAME: &str = "RAFTLOCK_NAME";
 pub const TOKEN: &str = "RAFTLOCK_FENCING_TOKEN";
@@ -25,7 +27,8 @@ pub fn with_variables(command: Command) -> Command {
     with_own.mut_subcommands(with_variables)
 }
 
-/// The (command, flag) pairs that have no variable, because a value left over in the environment would be dangerous.
+/// The (command, flag) pairs that have no variable, because a value left over in the environment
+/// would be dangerous.
 const FLAG_ONLY: [(&str, &str); 8] = [
     ("backup", "stopped"),
     ("run", "conflict-exit-code"),
@@ -48,10 +51,11 @@ fn with_variable(command: &str, arg: Arg) -> Arg {
         ArgAction::SetTrue => arg.value_parser(BoolishValueParser::new()),
         _ => arg,
     };
-    // An empty variable counts as not set, because Docker Compose files often turn unset variables into empty ones.
+    // An empty variable counts as not set, because Docker Compose files often turn unset variables
+    // into empty ones.
     let is_empty = std::env::var_os(&name).is_some_and(|value| value.is_empty());
-    // `revoke --holder` and `--prefix` are exceptions: ignoring such a filter would revoke more locks than intended. Their empty
-    // values are passed on, and `revoke` rejects them.
+    // `revoke --holder` and `--prefix` are exceptions: ignoring such a filter would revoke more
+    // locks than intended. Their empty values are passed on, and `revoke` rejects them.
     let is_selector = command == "revoke" && matches!(arg.get_long(), Some("holder" | "prefix"));
     if is_empty && !is_selector { arg } else { arg.env(name).hide_env_values(true) }
 }
@@ -73,7 +77,8 @@ pub fn source(flag: &str) -> Option<String> {
         .filter(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))
 }
 
-/// If `message` starts with a flag whose value came from elsewhere, such as a variable, replaces the flag with that source.
+/// If `message` starts with a flag whose value came from elsewhere, such as a variable, replaces
+/// the flag with that source.
 pub fn with_source(message: &str, source: impl Fn(&str) -> Option<String>) -> String {
     let Some(text) = message.strip_prefix("--") else { return message.to_owned() };
     let end = text.find(|c: char| !c.is_ascii_lowercase() && c != '-').unwrap_or(text.len());
@@ -81,8 +86,8 @@ pub fn with_source(message: &str, source: impl Fn(&str) -> Option<String>) -> St
     source(flag).map_or_else(|| message.to_owned(), |source| source + rest)
 }
 
-/// Applies [`with_source`] to a clap error. Also hides the value of `--token`: that flag takes a fencing token, but users pass
-/// their secret auth token by mistake.
+/// Applies [`with_source`] to a clap error. Also hides the value of `--token`: that flag takes a
+/// fencing token, but users pass their secret auth token by mistake.
 pub fn explain(error: &mut clap::Error) {
     let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg).cloned() else {
         return;
@@ -119,9 +124,9 @@ fn add_flags(command: &Command, known: &mut BTreeSet<String>) {
     command.get_subcommands().for_each(|command| add_flags(command, known));
 }
 
-/// Kubernetes sets variables for each service in a namespace. For a service named `raftlock-peers` they include
-/// RAFTLOCK_PEERS_SERVICE_HOST, RAFTLOCK_PEERS_SERVICE_PORT, RAFTLOCK_PEERS_PORT=tcp://ADDRESS:PORT and
-/// RAFTLOCK_PEERS_PORT_50052_TCP.
+/// Kubernetes sets variables for each service in a namespace. For a service named `raftlock-peers`
+/// they include RAFTLOCK_PEERS_SERVICE_HOST, RAFTLOCK_PEERS_SERVICE_PORT,
+/// RAFTLOCK_PEERS_PORT=tcp://ADDRESS:PORT and RAFTLOCK_PEERS_PORT_50052_TCP.
 fn is_from_kubernetes(name: &str, value: &str) -> bool {
     let is_port_with_number = || {
         let (_, rest) = name.split_once("_PORT_")?;

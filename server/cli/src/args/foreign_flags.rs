@@ -1,11 +1,13 @@
-//! Suggests the RaftLock equivalent when a command line uses a command or flag of another tool, such as flock, Consul or etcd.
+//! Suggests the RaftLock equivalent when a command line uses a command or flag of another tool,
+//! such as flock, Consul or etcd.
 
 use std::ffi::OsString;
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Replaces clap's suggestion, which is based on spelling, if the unexpected argument in `error` belongs to another tool.
+/// Replaces clap's suggestion, which is based on spelling, if the unexpected argument in `error`
+/// belongs to another tool.
 pub fn explain(error: &mut clap::Error, program: &Command, line: &[OsString]) {
     let unknown = error.get(ContextKind::InvalidArg).or(error.get(ContextKind::InvalidSubcommand));
     let Some(ContextValue::String(argument)) = unknown else { return };

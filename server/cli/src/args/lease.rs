@@ -12,8 +12,9 @@ pub struct LeaseArgs {
     pub resource: String,
     /// Lease duration, from 1s to 24h, such as 30s or 5m. A bare number is in seconds.
     ///
-    /// Use at least 5s, or the lock may be lost during a leader failover. Without this flag, `run`, `once` and `elect` use 30s, `lock` uses
-    /// the server's default TTL, and `renew` keeps the current TTL.
+    /// Use at least 5s, or the lock may be lost during a leader failover. Without this flag, `run`,
+    /// `once` and `elect` use 30s, `lock` uses the server's default TTL, and `renew` keeps the
+    /// current TTL.
     #[arg(long, value_name = "TIME", value_parser = values::ttl, allow_negative_numbers = true)]
     pub ttl: Option<Duration>,
 }

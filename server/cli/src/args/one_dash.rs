@@ -1,6 +1,8 @@
-//! Accepts `-host NAME` for `--host NAME`, as programs written in Go do. clap would parse it as `-h`, and print the help.
+//! Accepts `-host NAME` for `--host NAME`, as programs written in Go do. clap would parse it as
+//! `-h`, and print the help.
 //!
-//! Arguments after `--` are left unchanged, and so is the child command of `run`, `once` and `elect`.
+//! Arguments after `--` are left unchanged, and so is the child command of `run`, `once`
+//! and `elect`.
 
 use std::ffi::OsString;
 
@@ -48,7 +50,8 @@ pub fn with_two_dashes(
     read
 }
 
-/// Whether the next word is the value of this flag. False for `--flag=value`, which matches no flag name.
+/// Whether the next word is the value of this flag. False for `--flag=value`, which matches no
+/// flag name.
 fn takes_a_value(command: &Command, flag: &OsString) -> bool {
     let name = flag.to_str().and_then(|flag| flag.strip_prefix("--"));
     let mut known =

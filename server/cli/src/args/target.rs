@@ -1,4 +1,5 @@
-//! The global flags that select the servers and identify the caller. They can go before or after the subcommand.
+//! The global flags that select the servers and identify the caller. They can go before or after
+//! the subcommand.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -14,7 +15,8 @@ use raftlock_server::host;
 
 use crate::output::failure::Failure;
 
-/// The variable that contains an auth token. It has no flag, because other users could see the value in the process list.
+/// The variable that contains an auth token. It has no flag, because other users could see the
+/// value in the process list.
 pub const AUTH_TOKEN: &str = "RAFTLOCK_AUTH_TOKEN";
 
 /// The servers to connect to, and the caller's identity.
@@ -23,8 +25,8 @@ pub const AUTH_TOKEN: &str = "RAFTLOCK_AUTH_TOKEN";
 pub struct Target {
     /// Comma-separated server addresses, each as HOST:PORT.
     ///
-    /// The servers are tried in order. List all of them, or use a DNS name that resolves to all of them, so that the command still works
-    /// when one is down.
+    /// The servers are tried in order. List all of them, or use a DNS name that resolves to all of
+    /// them, so that the command still works when one is down.
     #[arg(long, global = true, value_name = "A,B,C", value_delimiter = ',')]
     pub endpoints: Vec<String>,
     /// Server host, used when --endpoints is not set.
@@ -35,19 +37,23 @@ pub struct Target {
     port: u16,
     /// Connect over TLS, using this certificate directory.
     ///
-    /// DIR contains ca.crt, the CA that signed the server certificates. For mTLS, it also contains your client certificate and key, tls.crt
-    /// and tls.key. `raftlock cert` creates such directories.
+    /// DIR contains ca.crt, the CA that signed the server certificates. For mTLS, it also contains
+    /// your client certificate and key, tls.crt and tls.key. `raftlock cert` creates such
+    /// directories.
     #[arg(long, global = true, value_name = "DIR")]
     pub tls: Option<PathBuf>,
     /// Authenticate with the auth token in this file.
     ///
-    /// `raftlock token` generates auth tokens. Instead of using a file, you can set RAFTLOCK_AUTH_TOKEN to the auth token itself.
+    /// `raftlock token` generates auth tokens. Instead of using a file, you can set
+    /// RAFTLOCK_AUTH_TOKEN to the auth token itself.
     #[arg(long, global = true, value_name = "FILE")]
     auth_token_file: Option<PathBuf>,
-    /// Owner name, which other clients see as the lock's holder. Default: HOST:PID for `run`, `once`, `elect` and `hold`, $USER@HOST for
-    /// `revoke` and `dashboard` if $USER is set, and otherwise cli-client.
+    /// Owner name, which other clients see as the lock's holder. Default: HOST:PID for `run`,
+    /// `once`, `elect` and `hold`, $USER@HOST for `revoke` and `dashboard` if $USER is set, and
+    /// otherwise cli-client.
     ///
-    /// Anyone who uses the same owner name can renew and release the locks that you acquired with `lock`.
+    /// Anyone who uses the same owner name can renew and release the locks that you acquired
+    /// with `lock`.
     ///
     /// `run`, `once` and `elect` pass the owner name to their command in RAFTLOCK_ID.
     #[arg(
@@ -76,8 +82,8 @@ pub fn hidden_from_serve(program: Command) -> Command {
     program.mut_subcommand("serve", |serve| serve.args(hidden))
 }
 
-/// Parses a port number. Also accepts `tcp://ADDRESS:PORT`, because Kubernetes sets RAFTLOCK_PORT to such a value in every
-/// container of a namespace that has a service named `raftlock`.
+/// Parses a port number. Also accepts `tcp://ADDRESS:PORT`, because Kubernetes sets RAFTLOCK_PORT
+/// to such a value in every container of a namespace that has a service named `raftlock`.
 fn port(text: &str) -> Result<u16, String> {
     let number = match text.strip_prefix("tcp://") {
         Some(address) => address.rsplit_once(':').map_or("", |(_, port)| port),
@@ -90,8 +96,9 @@ fn port(text: &str) -> Result<u16, String> {
 }
 
 impl Target {
-    /// Determines the servers, at least one, as `host:port`. The command line overrides the environment. On the command line,
-    /// `--endpoints` cannot be combined with `--host` or `--port`.
+    /// Determines the servers, at least one, as `host:port`. The command line overrides the
+    /// environment. On the command line, `--endpoints` cannot be combined with `--host`
+    /// or `--port`.
     pub fn settled(self, matches: &ArgMatches) -> Result<Target, Failure> {
         let is_given = |flag| matches.value_source(flag) == Some(ValueSource::CommandLine);
         let one = is_given("host") || is_given("port");
@@ -136,7 +143,8 @@ impl Target {
         })
     }
 
-    /// The auth token to send. A token file is validated here, because a missing file would later look like unreachable servers.
+    /// The auth token to send. A token file is validated here, because a missing file would later
+    /// look like unreachable servers.
     fn token(&self) -> Result<Option<TokenSource>, Failure> {
         if let Some(file) = &self.auth_token_file {
             let wrong = |why: String| Failure::Usage(format!("--auth-token-file: {why}"));
@@ -155,7 +163,8 @@ impl Target {
                     _ => wrong(format!("cannot read the file: {error}")),
                 })?;
             check_token(&token).map_err(|why| wrong(format!("{path}: {why}")))?;
-            // The SDK rereads a file for each connection, to pick up a rotated auth token. A pipe can be read only once.
+            // The SDK rereads a file for each connection, to pick up a rotated auth token. A pipe
+            // can be read only once.
             let is_read_again = file.is_file();
             return Ok(Some(if is_read_again {
                 TokenSource::File(file.clone())
@@ -210,7 +219,8 @@ fn check_token(token: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Parses an endpoint as the SDK does, so that an invalid endpoint is reported before any request is sent.
+/// Parses an endpoint as the SDK does, so that an invalid endpoint is reported before any request
+/// is sent.
 fn address(endpoint: &str, has_tls: bool) -> Result<String, Failure> {
     raftlock::address(endpoint, has_tls).map_err(|error| Failure::Usage(error.to_string()))
 }

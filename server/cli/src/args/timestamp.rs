@@ -7,7 +7,8 @@ use crate::output::durations::unix_ms;
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
-/// A date, a date and time, a time of day, or a duration before now. Returns Unix time in milliseconds.
+/// A date, a date and time, a time of day, or a duration before now. Returns Unix time in
+/// milliseconds.
 pub fn parse(text: &str) -> Result<i64, String> {
     parse_at(text.trim(), unix_ms())
 }

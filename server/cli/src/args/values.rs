@@ -9,14 +9,16 @@ use raftlock_proto::limits::{TTL_MAX, TTL_MIN};
 pub use raftlock_server::bytes;
 use serde::de::{self, Deserializer, Visitor};
 
-/// The shortest period of `once --every`. A finished job is marked done so that it does not run again, and that mark can last as
-/// little as a twelfth of the period. The servers require it to last at least one second.
+/// The shortest period of `once --every`. A finished job is marked done so that it does not run
+/// again, and that mark can last as little as a twelfth of the period. The servers require it to
+/// last at least one second.
 pub const EVERY_MIN: Duration = Duration::from_secs(12);
 
 /// Parses a duration such as `300ms`, `30s` or `1h 30m`. A bare number (`30`, `1.5`) is in seconds.
 ///
-/// `5M` means five months, which is rarely intended, so it causes a warning. The warning goes straight to stderr. The usual
-/// helper, `print::aside`, would start a thread, and `raftlock run` must stay single-threaded until it has forked.
+/// `5M` means five months, which is rarely intended, so it causes a warning. The warning goes
+/// straight to stderr. The usual helper, `print::aside`, would start a thread, and `raftlock run`
+/// must stay single-threaded until it has forked.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let read = match text.trim().parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
@@ -30,7 +32,8 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// Parses a TTL. The server checks the range too, but would treat anything below a millisecond as a request for its default TTL.
+/// Parses a TTL. The server checks the range too, but would treat anything below a millisecond as a
+/// request for its default TTL.
 pub fn ttl(text: &str) -> Result<Duration, String> {
     let ttl = duration(text)?;
     match (TTL_MIN..=TTL_MAX).contains(&ttl) {

@@ -1,4 +1,5 @@
-//! The command list of `raftlock --help`. clap lists subcommands under a single heading, so the groups go into its help template.
+//! The command list of `raftlock --help`. clap lists subcommands under a single heading, so the
+//! groups go into its help template.
 
 use clap::Command;
 

@@ -1,7 +1,8 @@
-//! `raftlock hold NAME…`: holds locks for the parent process, until stdin is closed or receives input.
+//! `raftlock hold NAME…`: holds locks for the parent process, until stdin is closed or
+//! receives input.
 //!
-//! This is for applications in a language without an SDK. They only need to start a child process with two pipes, and read JSON
-//! lines.
+//! This is for applications in a language without an SDK. They only need to start a child process
+//! with two pipes, and read JSON lines.
 
 use std::future::Future;
 use std::io::{ErrorKind, IsTerminal, Read};
@@ -20,7 +21,8 @@ use crate::os::signals::{self, Signals};
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// How long closing the client may take after the lock was released or lost. Short, because the servers may be unreachable.
+/// How long closing the client may take after the lock was released or lost. Short, because the
+/// servers may be unreachable.
 const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
@@ -32,19 +34,25 @@ Examples:
 
 /// Hold locks for another program until stdin closes.
 ///
-/// Use this command from languages that have no RaftLock client. Start `raftlock hold` as a child process, keep its stdin open, and read
-/// JSON lines from its stdout. It renews the locks automatically.
+/// Use this command from languages that have no RaftLock client. Start `raftlock hold` as a child
+/// process, keep its stdin open, and read JSON lines from its stdout. It renews the locks
+/// automatically.
 ///
-/// Once the locks are acquired, it prints a line such as `{"names":["job"],"token":"1884848070328321"}` with the fencing token. To release
-/// the locks, close its stdin or write a line to it. If your program dies, the operating system closes the pipe, which also releases them.
+/// Once the locks are acquired, it prints a line such as
+/// `{"names":["job"],"token":"1884848070328321"}` with the fencing token. To release the locks,
+/// close its stdin or write a line to it. If your program dies, the operating system closes the
+/// pipe, which also releases them.
 ///
-/// If the locks are lost, it prints `{"lost":"…"}` and exits with 76. Treat the locks as lost too if it exits without printing that line.
-/// If they are revoked, it prints `{"remaining_ms":…,"revoked":"…"}`: finish your work within that time, then close stdin.
+/// If the locks are lost, it prints `{"lost":"…"}` and exits with 76. Treat the locks as lost too
+/// if it exits without printing that line. If they are revoked, it prints
+/// `{"remaining_ms":…,"revoked":"…"}`: finish your work within that time, then close stdin.
 ///
-/// Processes that your program forks without calling exec inherit the pipe, which then stays open until the last of them exits.
+/// Processes that your program forks without calling exec inherit the pipe, which then stays open
+/// until the last of them exits.
 ///
-/// Terminals and systemd send signals to all of a program's processes, and your program may keep working after a signal. `hold` therefore
-/// ignores SIGINT, SIGTERM and SIGHUP, unless its stdin is a terminal or it runs as PID 1 in a container.
+/// Terminals and systemd send signals to all of a program's processes, and your program may keep
+/// working after a signal. `hold` therefore ignores SIGINT, SIGTERM and SIGHUP, unless its stdin is
+/// a terminal or it runs as PID 1 in a container.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -53,7 +61,8 @@ pub struct Args {
     resources: Vec<String>,
     /// Lease duration, from 1s to 24h.
     ///
-    /// This is how long the locks stay held if this machine fails. Use at least 5s, or the locks may be lost during a leader failover.
+    /// This is how long the locks stay held if this machine fails. Use at least 5s, or the locks
+    /// may be lost during a leader failover.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = values::ttl, allow_negative_numbers = true)]
     ttl: Duration,
     /// How long to wait for the locks. Default: until they are acquired or stdin closes.
@@ -82,8 +91,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
     let acquired = tokio::select! {
         acquired = acquiring.clone() => acquired,
-        // Stdin closed or received input before the grant, as with `</dev/null`. Try once more without waiting, so that the
-        // command still succeeds if the locks are free.
+        // Stdin closed or received input before the grant, as with `</dev/null`. Try once more
+        // without waiting, so that the command still succeeds if the locks are free.
         () = asked_to_end.clone() => acquiring.wait(Duration::ZERO).await,
     };
     let outcome = match acquired {
@@ -94,8 +103,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     outcome
 }
 
-/// Prints the grant, and any later revocation or loss. Releases the locks when `asked_to_end` completes. A closed stdout needs no
-/// handling: if the parent has exited, stdin is closed too.
+/// Prints the grant, and any later revocation or loss. Releases the locks when `asked_to_end`
+/// completes. A closed stdout needs no handling: if the parent has exited, stdin is closed too.
 async fn hold(
     guard: LockGuard,
     asked_to_end: impl Future<Output = ()> + Clone,
@@ -143,11 +152,12 @@ pub async fn close(client: &Client) {
 
 /// Returns a future that completes when stdin is closed or receives input.
 ///
-/// Signals are normally ignored. The parent application often gets the same signal, and still needs the locks while it shuts
-/// down.
+/// Signals are normally ignored. The parent application often gets the same signal, and still needs
+/// the locks while it shuts down.
 fn asked_to_end() -> Result<impl Future<Output = ()>, Failure> {
     let mut signals = Signals::listen()?;
-    // On a terminal, or as PID 1 of a container, there is no parent application, so a signal does release the locks.
+    // On a terminal, or as PID 1 of a container, there is no parent application, so a signal does
+    // release the locks.
     let ends_on_signals = std::io::stdin().is_terminal() || signals::is_pid_1();
     let (sender, ended) = oneshot::channel();
     std::thread::spawn(move || {

@@ -1,4 +1,5 @@
-//! The subcommands, grouped as in `raftlock --help`. Each has an `Args` type and an `execute` function.
+//! The subcommands, grouped as in `raftlock --help`. Each has an `Args` type and an
+//! `execute` function.
 
 pub mod auth;
 #[cfg(unix)]

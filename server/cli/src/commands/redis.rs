@@ -1,4 +1,5 @@
-//! `raftlock redis`: runs the Redis protocol gateway (the `raftlock-redis` crate) until a signal stops it.
+//! `raftlock redis`: runs the Redis protocol gateway (the `raftlock-redis` crate) until a signal
+//! stops it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,8 +15,9 @@ use crate::os::signals::Stops;
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// How long to retry at startup if no server responds, since the servers may be starting too. Only a gateway on a non-loopback
-/// address needs the servers at startup, to check that they have an ACL file.
+/// How long to retry at startup if no server responds, since the servers may be starting too. Only
+/// a gateway on a non-loopback address needs the servers at startup, to check that they have an
+/// ACL file.
 const SERVER_WAIT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -27,19 +29,23 @@ const EXAMPLES: &str = "Examples:
   # Serve other machines, whose clients send their auth token as the Redis password
   raftlock redis --listen 0.0.0.0:6380 --listen-tls gateway-certs/locks.internal --tls cluster-ca";
 
-/// File descriptors that are reserved for server connections, DNS and certificate files, rather than for Redis clients.
+/// File descriptors that are reserved for server connections, DNS and certificate files, rather
+/// than for Redis clients.
 const DESCRIPTORS_RESERVED: usize = 64;
 
 /// Run a gateway for Redis lock libraries.
 ///
-/// Speaks the lock subset of the Redis protocol, so most Redis lock libraries can use RaftLock. A key is
-/// a lock, and its time to live is the lease. The gateway stores nothing, so any number of gateways can serve the same locks.
+/// Speaks the lock subset of the Redis protocol, so most Redis lock libraries can use RaftLock. A
+/// key is a lock, and its time to live is the lease. The gateway stores nothing, so any number of
+/// gateways can serve the same locks.
 ///
-/// Supports SET with NX, XX or IFEQ and a TTL in EX or PX; EXPIRE and PEXPIRE without options; PERSIST, DEL, GET and PTTL; and Lua scripts that use
-/// these commands. Commands that store data are rejected, so give your locks their own connection, separate from the cache.
+/// Supports SET with NX, XX or IFEQ and a TTL in EX or PX; EXPIRE and PEXPIRE without options;
+/// PERSIST, DEL, GET and PTTL; and Lua scripts that use these commands. Commands that store data
+/// are rejected, so give your locks their own connection, separate from the cache.
 ///
-/// On a loopback address or a Unix socket, clients act with the gateway's credentials unless they send a password. On any other address,
-/// each client must send an auth token as its password, and the servers must have an ACL file.
+/// On a loopback address or a Unix socket, clients act with the gateway's credentials unless they
+/// send a password. On any other address, each client must send an auth token as its password, and
+/// the servers must have an ACL file.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -53,7 +59,8 @@ pub struct Args {
     /// DIR contains ca.crt, tls.crt and tls.key, as created by `raftlock cert --node`.
     #[arg(long, value_name = "DIR")]
     listen_tls: Option<PathBuf>,
-    /// Allow a non-loopback address without --listen-tls. Clients still need a password, which crosses the network unencrypted.
+    /// Allow a non-loopback address without --listen-tls. Clients still need a password, which
+    /// crosses the network unencrypted.
     #[arg(long)]
     insecure: bool,
     /// TTL for locks that have none, from 1s to 24h. Without this option, such locks are rejected.
@@ -66,8 +73,9 @@ pub async fn execute(args: Args, target: Target) -> Result<(), Failure> {
     let mut settings = Settings::new(target.endpoints);
     (settings.listen, settings.listen_tls) = (args.listen, args.listen_tls);
     (settings.insecure, settings.ttl_if_missing) = (args.insecure, args.ttl_if_missing);
-    // Keep the gateway's own `dial`, because the CLI's always presents the client certificate. On a non-loopback address, the
-    // gateway must connect without that certificate, so that remote Redis clients cannot act with its permissions.
+    // Keep the gateway's own `dial`, because the CLI's always presents the client certificate. On a
+    // non-loopback address, the gateway must connect without that certificate, so that remote Redis
+    // clients cannot act with its permissions.
     settings.environment =
         ClientEnvironment { dial: settings.environment.dial, ..target.environment };
     settings.tls = target.tls;

@@ -6,7 +6,8 @@ use raftlock_testing::wires::FreePorts;
 
 use crate::output::failure::Failure;
 
-/// A temporary directory that only this process uses, and only this user can read. Deleted when dropped.
+/// A temporary directory that only this process uses, and only this user can read. Deleted
+/// when dropped.
 #[derive(Debug)]
 pub struct ScratchDir(PathBuf);
 
@@ -38,7 +39,8 @@ impl Drop for ScratchDir {
     }
 }
 
-/// Reserves free ports. Servers must know each other's addresses before they listen, and need the same ports after a restart.
+/// Reserves free ports. Servers must know each other's addresses before they listen, and need the
+/// same ports after a restart.
 pub fn free_ports(count: usize) -> Result<FreePorts, Failure> {
     FreePorts::find(count)
         .map_err(|error| Failure::Other(format!("cannot find free ports: {error}")))

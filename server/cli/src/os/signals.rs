@@ -1,6 +1,8 @@
-//! Signal handling on Unix: shutdown, job control, and the signals that `raftlock run` forwards to the user's command.
+//! Signal handling on Unix: shutdown, job control, and the signals that `raftlock run` forwards to
+//! the user's command.
 //!
-//! In a container, this process may be PID 1, to which the kernel delivers only the signals that have a handler.
+//! In a container, this process may be PID 1, to which the kernel delivers only the signals that
+//! have a handler.
 
 use std::future::poll_fn;
 use std::io::{self, IsTerminal};
@@ -11,8 +13,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::output::failure::Failure;
 
-/// Signals that `run` forwards to its command. Without a handler, each would terminate `run`, and the lock would stay held until
-/// its lease expires. All other signals cannot be caught, or report a fault in this process.
+/// Signals that `run` forwards to its command. Without a handler, each would terminate `run`, and
+/// the lock would stay held until its lease expires. All other signals cannot be caught, or report
+/// a fault in this process.
 const FORWARDED: [i32; 11] = [
     libc::SIGTERM,
     libc::SIGINT,
@@ -27,7 +30,8 @@ const FORWARDED: [i32; 11] = [
     libc::SIGXCPU,
 ];
 
-/// Signals that always request termination. In contrast, SIGHUP often requests a reload, and SIGQUIT a thread dump.
+/// Signals that always request termination. In contrast, SIGHUP often requests a reload, and
+/// SIGQUIT a thread dump.
 const TERMINATING: [i32; 2] = [libc::SIGTERM, libc::SIGINT];
 
 /// Signals that ask a service to reload its configuration or reopen its logs.
@@ -49,8 +53,8 @@ pub enum SignalRequest {
     ReturnTerminal,
 }
 
-/// The signals that this process handles. Signals that were ignored at its start, as with `nohup`, stay ignored, here and in the
-/// command.
+/// The signals that this process handles. Signals that were ignored at its start, as with `nohup`,
+/// stay ignored, here and in the command.
 pub struct Signals {
     streams: Vec<(SignalRequest, Signal)>,
     /// The last signal in [`TERMINATING`] that was received.
@@ -109,8 +113,8 @@ impl Signals {
         .await
     }
 
-    /// Waits for the next signal in [`FORWARDED`]. Use this while no command is running, when such a signal should terminate this
-    /// process instead of being forwarded. Cancel safe.
+    /// Waits for the next signal in [`FORWARDED`]. Use this while no command is running, when such
+    /// a signal should terminate this process instead of being forwarded. Cancel safe.
     pub async fn next_to_end(&mut self) -> i32 {
         loop {
             if let SignalRequest::Forward(signal) = self.next().await {
@@ -119,8 +123,8 @@ impl Signals {
         }
     }
 
-    /// Like [`next_to_end`](Self::next_to_end), but skips reload signals: a command that has not started has nothing to reload.
-    /// Cancel safe.
+    /// Like [`next_to_end`](Self::next_to_end), but skips reload signals: a command that has not
+    /// started has nothing to reload. Cancel safe.
     pub async fn next_to_stop_service(&mut self) -> i32 {
         loop {
             let signal = self.next_to_end().await;
@@ -147,14 +151,16 @@ impl Signals {
         self.ending = Some(libc::SIGINT);
     }
 
-    /// The last termination signal received. Waits briefly first: a service manager signals all processes of a service together,
-    /// so this process may notice its command's exit before its own signal.
+    /// The last termination signal received. Waits briefly first: a service manager signals all
+    /// processes of a service together, so this process may notice its command's exit before its
+    /// own signal.
     pub async fn asked_to_end(&mut self) -> Option<i32> {
         self.pending().await;
         self.ending
     }
 
-    /// Makes termination signals terminate this process again. Returns the last such signal that was already received.
+    /// Makes termination signals terminate this process again. Returns the last such signal that
+    /// was already received.
     pub async fn end_by_default(&mut self) -> Option<i32> {
         for (request, _) in &self.streams {
             if let SignalRequest::Forward(signal) = *request
@@ -167,8 +173,9 @@ impl Signals {
     }
 }
 
-/// The signals that shut down a server: SIGTERM, SIGINT, and SIGHUP from a closed terminal. Without a terminal, SIGHUP is
-/// ignored: tools send it after renewing certificates, which the server reloads automatically.
+/// The signals that shut down a server: SIGTERM, SIGINT, and SIGHUP from a closed terminal. Without
+/// a terminal, SIGHUP is ignored: tools send it after renewing certificates, which the server
+/// reloads automatically.
 pub struct Stops {
     terminate: Signal,
     interrupt: Signal,
@@ -200,8 +207,8 @@ impl Stops {
     }
 }
 
-/// Blocks the signals in [`RELOADING`], so that they cannot terminate this process before [`Signals::listen`] has installed their
-/// handlers. They stay blocked across an `exec`.
+/// Blocks the signals in [`RELOADING`], so that they cannot terminate this process before
+/// [`Signals::listen`] has installed their handlers. They stay blocked across an `exec`.
 pub fn defer_reloads() {
     mask_reloads(libc::SIG_BLOCK);
 }
@@ -231,7 +238,8 @@ pub fn is_pid_1() -> bool {
     std::process::id() == 1
 }
 
-/// Makes the usual signals terminate this process even if it is PID 1. For subcommands that install no signal handlers.
+/// Makes the usual signals terminate this process even if it is PID 1. For subcommands that install
+/// no signal handlers.
 pub fn end_on_signals() {
     if is_pid_1() {
         for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT] {
@@ -266,9 +274,11 @@ pub fn is_ignored(number: i32) -> io::Result<bool> {
     if number == libc::SIGCHLD {
         return Ok(false);
     }
-    // SAFETY: all zeros is a valid `sigaction`, a struct of integers and an optional function pointer.
+    // SAFETY: all zeros is a valid `sigaction`, a struct of integers and an optional
+    // function pointer.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
-    // SAFETY: with a null second argument, the call only reads the current action. `action` outlives the call.
+    // SAFETY: with a null second argument, the call only reads the current action. `action`
+    // outlives the call.
     match unsafe { libc::sigaction(number, std::ptr::null(), &raw mut action) } {
         0 => Ok(action.sa_sigaction == libc::SIG_IGN),
         _ => Err(io::Error::last_os_error()),
@@ -277,23 +287,25 @@ pub fn is_ignored(number: i32) -> io::Result<bool> {
 
 /// Suspends this process, including the thread that renews its lease. Returns after SIGCONT.
 pub fn stop_this_process() {
-    // SAFETY: `raise` takes no pointers. The signal is delivered before the call returns, and stops all threads.
+    // SAFETY: `raise` takes no pointers. The signal is delivered before the call returns, and stops
+    // all threads.
     unsafe { libc::raise(libc::SIGSTOP) };
 }
 
-/// Stops this process's whole job with `signal`. Returns after SIGCONT. Returns immediately if no shell could resume the job,
-/// because the kernel does not stop an orphaned process group.
+/// Stops this process's whole job with `signal`. Returns after SIGCONT. Returns immediately if no
+/// shell could resume the job, because the kernel does not stop an orphaned process group.
 pub fn suspend_job(signal: i32) {
     // SAFETY: as in `is_ignored`.
     let (mut default, mut before): (libc::sigaction, libc::sigaction) =
         unsafe { std::mem::zeroed() };
     default.sa_sigaction = libc::SIG_DFL;
-    // SAFETY: both structs outlive the calls. The signal has its default action between the two calls of `sigaction`, and the old
-    // handler afterwards.
+    // SAFETY: both structs outlive the calls. The signal has its default action between the two
+    // calls of `sigaction`, and the old handler afterwards.
     unsafe {
         libc::sigaction(signal, &raw const default, &raw mut before);
         libc::kill(0, signal);
-        // Keep the default action until the signal has taken effect, which takes a moment if another thread receives it.
+        // Keep the default action until the signal has taken effect, which takes a moment if
+        // another thread receives it.
         std::thread::sleep(Duration::from_millis(10));
         libc::sigaction(signal, &raw const before, std::ptr::null_mut());
     }

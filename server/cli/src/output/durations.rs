@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-/// Formats a duration for display: in tenths of a second below a minute, otherwise in whole seconds.
+/// Formats a duration for display: in tenths of a second below a minute, otherwise in
+/// whole seconds.
 pub fn brief(duration: Duration) -> String {
     if duration < Duration::from_secs(60) {
         let tenths = duration.as_millis() / 100;
@@ -35,7 +36,8 @@ pub fn brief_word(time: Duration) -> String {
     brief(Duration::from_secs(time.as_millis().div_ceil(1_000).max(1) as u64)).replace(' ', "")
 }
 
-/// This machine's wall clock in Unix milliseconds. Only for user input and output, never for leases.
+/// This machine's wall clock in Unix milliseconds. Only for user input and output, never
+/// for leases.
 pub fn unix_ms() -> i64 {
     #[allow(clippy::disallowed_methods, reason = "for people")]
     let now = SystemTime::now();

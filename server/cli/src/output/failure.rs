@@ -7,23 +7,28 @@ use crate::output::durations::brief;
 /// The exit code for an invalid command line, which clap uses too.
 pub const USAGE: u8 = 2;
 
-/// Why a command failed, classified by what the user can do about it. The string is the complete message.
+/// Why a command failed, classified by what the user can do about it. The string is the
+/// complete message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub enum Failure {
     /// The command line, a setting or the request is invalid.
     Usage(String),
-    /// No leader responded. Retry later, or use other servers. The message says whether the call may have been executed.
+    /// No leader responded. Retry later, or use other servers. The message says whether the call
+    /// may have been executed.
     NoLeader(String),
-    /// The disk failed, or the data may be corrupt. Do not simply restart the server. The message says what to do.
+    /// The disk failed, or the data may be corrupt. Do not simply restart the server. The message
+    /// says what to do.
     Disk(String),
-    /// Authentication failed, or permission was denied. For `serve`, this server was removed from the cluster.
+    /// Authentication failed, or permission was denied. For `serve`, this server was removed from
+    /// the cluster.
     NotAllowed(String),
     /// Another client holds the lock, or the caller does not hold it.
     NotAcquired(String),
     /// The lock was lost while the command was running, and the command was terminated.
     Lost(String),
-    /// The command's processes may still be running, so the lock was left to expire. The user must check for those processes.
+    /// The command's processes may still be running, so the lock was left to expire. The user must
+    /// check for those processes.
     NotReleased(String),
     /// The command of `run` was not found.
     CommandNotFound(String),

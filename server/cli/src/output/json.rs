@@ -15,8 +15,8 @@ pub fn about(name: &str, kind: &str, response: &impl Message) -> Value {
     json
 }
 
-/// Shortens `resource_id` to `name`, and modes to one lowercase word. Turns server IDs into strings, because they use all 64 bits
-/// and many JSON parsers would round them.
+/// Shortens `resource_id` to `name`, and modes to one lowercase word. Turns server IDs into
+/// strings, because they use all 64 bits and many JSON parsers would round them.
 fn for_scripts(value: Value) -> Value {
     let field = |(key, value): (String, Value)| match (&*key, value) {
         ("resource_id", value) => ("name".to_owned(), value),

@@ -1,4 +1,5 @@
-//! Sets up logging, and lets a server change its log level at run time. Logs go to stderr, because stdout is for results.
+//! Sets up logging, and lets a server change its log level at run time. Logs go to stderr, because
+//! stdout is for results.
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -18,13 +19,13 @@ use crate::output::stderr::Stderr;
 /// Environment variable with a filter such as `debug` or `raftlock_server=debug,openraft=info`.
 pub const FILTER_ENV: &str = "RAFTLOCK_LOG";
 
-/// The default filter of `serve`. RaftLock logs its state changes, and other crates only warnings. openraft is silenced, because
-/// it logs every planned shutdown as an error, and warns about every heartbeat to a dead peer. RaftLock itself logs why Raft
-/// stopped, and logs a dead peer once.
+/// The default filter of `serve`. RaftLock logs its state changes, and other crates only warnings.
+/// openraft is silenced, because it logs every planned shutdown as an error, and warns about every
+/// heartbeat to a dead peer. RaftLock itself logs why Raft stopped, and logs a dead peer once.
 pub const SERVER_FILTER: &str = "warn,openraft=off,raftlock_server=info,raftlock=info,audit=info";
 
-/// The default filter of commands that hold a lock. It hides the SDK's warnings about the lock, because these commands print
-/// their own.
+/// The default filter of commands that hold a lock. It hides the SDK's warnings about the lock,
+/// because these commands print their own.
 pub const HOLDER_FILTER: &str = "warn,raftlock::keeper::locks=error";
 
 /// How a log line is written.
@@ -77,8 +78,9 @@ impl LogControl for AdjustableFilter {
     }
 }
 
-/// Applies `level` to RaftLock's own targets. `debug` also enables openraft's messages about votes and elections. All other
-/// targets are unchanged: libraries could log request headers with auth tokens, and the audit log must not be silenced remotely.
+/// Applies `level` to RaftLock's own targets. `debug` also enables openraft's messages about votes
+/// and elections. All other targets are unchanged: libraries could log request headers with auth
+/// tokens, and the audit log must not be silenced remotely.
 fn with_level(configured: &Targets, level: Level) -> Targets {
     let others: Targets =
         configured.iter().filter(|(target, _)| !target.starts_with(OWN_TARGETS)).collect();

@@ -2,8 +2,8 @@
 //!
 //! It is not an error if the reader closes stdout early (`raftlock list | head`).
 //!
-//! Names, metadata and messages come from other users. Control characters in them could manipulate the terminal, so they are
-//! escaped: see [`visible`].
+//! Names, metadata and messages come from other users. Control characters in them could manipulate
+//! the terminal, so they are escaped: see [`visible`].
 
 use std::fmt::Display;
 use std::io::{ErrorKind, IsTerminal, Write};
@@ -29,7 +29,8 @@ pub fn line(text: impl Display) -> Result<(), Failure> {
     one_of_many(text).map(drop)
 }
 
-/// Like [`line()`], but returns whether stdout still has a reader, so that a long output can stop early.
+/// Like [`line()`], but returns whether stdout still has a reader, so that a long output can
+/// stop early.
 pub fn one_of_many(text: impl Display) -> Result<Reader, Failure> {
     lines(cell(text.to_string()))
 }
@@ -43,7 +44,8 @@ pub fn lines(text: impl Display) -> Result<Reader, Failure> {
     }
 }
 
-/// Completes when the reader closes stdout, as in `raftlock watch NAME | head -1`. Never completes if stdout is not a pipe.
+/// Completes when the reader closes stdout, as in `raftlock watch NAME | head -1`. Never completes
+/// if stdout is not a pipe.
 #[cfg(unix)]
 pub async fn reader_leaves() {
     use rustix::event::{PollFd, PollFlags, poll};
@@ -70,8 +72,8 @@ pub fn aside(text: impl Display) {
     let _never_fails = Stderr.write_all(text.as_bytes());
 }
 
-/// Redacts auth tokens. Error messages quote invalid input, and a user may mistakenly pass an auth token as a file name or as a
-/// fencing token (RAFTLOCK_TOKEN).
+/// Redacts auth tokens. Error messages quote invalid input, and a user may mistakenly pass an auth
+/// token as a file name or as a fencing token (RAFTLOCK_TOKEN).
 pub fn without_tokens(text: &str) -> String {
     let mut parts = text.split(TOKEN_PREFIX);
     let first = parts.next().unwrap_or_default().to_owned();
@@ -83,8 +85,8 @@ pub fn without_tokens(text: &str) -> String {
     })
 }
 
-/// Formats a lock name for display. On a terminal, invisible characters are shown as code points, because `nightly[U+00A0]` and
-/// `nightly` are different locks.
+/// Formats a lock name for display. On a terminal, invisible characters are shown as code points,
+/// because `nightly[U+00A0]` and `nightly` are different locks.
 pub fn name(name: &str) -> String {
     if std::io::stdout().is_terminal() { with_unseen(name) } else { name.to_owned() }
 }
@@ -95,7 +97,8 @@ fn with_unseen(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
         let is_at_edge = c == ' ' && !(from..from + inner.len()).contains(&at);
-        // Unusual spaces, and the zero-width characters that get copied from web pages (Unicode's Default_Ignorable_Code_Point).
+        // Unusual spaces, and the zero-width characters that get copied from web pages (Unicode's
+        // Default_Ignorable_Code_Point).
         let is_unseen = (c.is_whitespace() && c != ' ' && !c.is_control())
             || matches!(
                 c,
@@ -112,8 +115,9 @@ fn with_unseen(text: &str) -> String {
     shown
 }
 
-/// Escapes control characters, except newlines, as JSON does: `\u001b`. Also escapes the characters that change the writing
-/// direction, because they could make a name look like another one (Unicode UAX #9).
+/// Escapes control characters, except newlines, as JSON does: `\u001b`. Also escapes the characters
+/// that change the writing direction, because they could make a name look like another one
+/// (Unicode UAX #9).
 fn visible(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
@@ -138,7 +142,8 @@ pub fn table<const N: usize>(
     Rows::new(headings).print(rows).map(drop)
 }
 
-/// A table that is printed incrementally, as its rows arrive. A column can grow between calls, but never shrinks.
+/// A table that is printed incrementally, as its rows arrive. A column can grow between calls, but
+/// never shrinks.
 pub struct Rows<const N: usize> {
     headings: Option<[&'static str; N]>,
     widths: [u16; N],
@@ -189,7 +194,8 @@ pub fn json(value: &Value) -> Result<(), Failure> {
 /// A JSON array that is printed incrementally, in the same format as [`json`].
 #[derive(Default)]
 pub struct JsonArray {
-    /// The last value. It is printed later, because a comma must follow it if there is another value.
+    /// The last value. It is printed later, because a comma must follow it if there is
+    /// another value.
     last: Option<String>,
 }
 

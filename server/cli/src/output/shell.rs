@@ -1,10 +1,10 @@
-//! Quotes text for the commands that we suggest or generate. Names and metadata come from other users, so a POSIX shell must
-//! never interpret them.
+//! Quotes text for the commands that we suggest or generate. Names and metadata come from other
+//! users, so a POSIX shell must never interpret them.
 
 use super::print;
 
-/// Quotes `text` as a single shell word. The result has no control characters except newlines, which the caller must print
-/// unescaped.
+/// Quotes `text` as a single shell word. The result has no control characters except newlines,
+/// which the caller must print unescaped.
 pub fn word(text: &str) -> String {
     if !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.:/@,+".contains(c))
     {
@@ -13,8 +13,8 @@ pub fn word(text: &str) -> String {
     let mut quoted = String::from('\'');
     for c in text.chars() {
         match c {
-            // Escape these outside the quotes. That includes the backslash, which the fish shell interprets even in single
-            // quotes.
+            // Escape these outside the quotes. That includes the backslash, which the fish shell
+            // interprets even in single quotes.
             '\'' | '\\' => quoted += &format!("'\\{c}'"),
             _ if print::is_escaped(c) => {
                 let octal: String =
@@ -27,7 +27,8 @@ pub fn word(text: &str) -> String {
     quoted + "'"
 }
 
-/// Builds a `raftlock` command line for the lock `name`, such that the name cannot be parsed as a flag.
+/// Builds a `raftlock` command line for the lock `name`, such that the name cannot be parsed as
+/// a flag.
 pub fn command(subcommand: &str, name: &str, flags: &str) -> String {
     let words = match name.starts_with('-') {
         true => ["raftlock", subcommand, flags, "--", &word(name)].map(str::to_owned),

@@ -1,5 +1,5 @@
-//! Writes to stderr from a separate thread. If stderr is closed or its pipe stays full, messages are dropped, but no other thread
-//! blocks or fails.
+//! Writes to stderr from a separate thread. If stderr is closed or its pipe stays full, messages
+//! are dropped, but no other thread blocks or fails.
 
 use std::io::{self, Write};
 use std::sync::LazyLock;
@@ -29,7 +29,8 @@ enum StderrJob {
 /// The number of messages dropped since a message was last queued.
 static LOST: AtomicU64 = AtomicU64::new(0);
 
-/// The writer thread's queue. The thread starts lazily, so that `run` can fork while it is still single-threaded.
+/// The writer thread's queue. The thread starts lazily, so that `run` can fork while it is still
+/// single-threaded.
 static JOBS: LazyLock<SyncSender<StderrJob>> = LazyLock::new(|| {
     let (jobs, waiting) = sync_channel(WAITING_MAX);
     // If the thread cannot start, the channel has no receiver, and all messages are dropped.
@@ -38,7 +39,8 @@ static JOBS: LazyLock<SyncSender<StderrJob>> = LazyLock::new(|| {
 });
 
 fn write_all(waiting: &Receiver<StderrJob>) {
-    // `run` handles SIGTTOU. With `stty tostop`, a write from the background would raise that signal and be retried forever.
+    // `run` handles SIGTTOU. With `stty tostop`, a write from the background would raise that
+    // signal and be retried forever.
     #[cfg(unix)]
     // SAFETY: all zeros is an empty set, which outlives the calls.
     unsafe {

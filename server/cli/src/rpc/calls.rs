@@ -1,12 +1,14 @@
 //! Unary calls with failover: tries the endpoints in turn for a few seconds, until one responds.
 //!
-//! If there was no connection, or the server responded UNAVAILABLE with a RaftLock error reason, the call was certainly not
-//! executed, and the next server is tried. After a timeout or a broken connection, the call may have been executed. Its outcome
-//! is then *unknown*, and it is retried only if it is idempotent.
+//! If there was no connection, or the server responded UNAVAILABLE with a RaftLock error reason,
+//! the call was certainly not executed, and the next server is tried. After a timeout or a broken
+//! connection, the call may have been executed. Its outcome is then *unknown*, and it is retried
+//! only if it is idempotent.
 //!
-//! While an idempotent call waits for its response, the server is health-checked. If a check fails, the call is retried on
-//! another server. The old attempt stays open, because the leader could take its cancellation to mean that the caller has given
-//! up. It would then drop the caller from the lock's queue, or release a lock that it has just granted.
+//! While an idempotent call waits for its response, the server is health-checked. If a check fails,
+//! the call is retried on another server. The old attempt stays open, because the leader could take
+//! its cancellation to mean that the caller has given up. It would then drop the caller from the
+//! lock's queue, or release a lock that it has just granted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -28,19 +30,24 @@ use crate::output::failure::{Failure, chain};
 use crate::output::print::brief;
 use crate::rpc::dial::{self, Dialed, Dials};
 
-/// How long servers are tried, in addition to the first DNS lookup and to the time that the call waits for a lock.
+/// How long servers are tried, in addition to the first DNS lookup and to the time that the call
+/// waits for a lock.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long one server may take to respond to a call that it handles without the leader, such as a status request.
+/// How long one server may take to respond to a call that it handles without the leader, such as a
+/// status request.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 
-/// No attempt starts with less time left than this, because it could time out with an unknown outcome.
+/// No attempt starts with less time left than this, because it could time out with an
+/// unknown outcome.
 const LAST_MOMENT: Duration = Duration::from_millis(500);
 
-/// Pause between two rounds over all endpoints. After the leader's process dies, electing a new leader takes about this long.
+/// Pause between two rounds over all endpoints. After the leader's process dies, electing a new
+/// leader takes about this long.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
-/// How many attempts stay open after their health checks failed. Older ones are canceled, because retries have superseded them.
+/// How many attempts stay open after their health checks failed. Older ones are canceled, because
+/// retries have superseded them.
 const ABANDONED_MAX: usize = 4;
 
 /// The maximum response size: enough for a lock with a thousand holders and all their metadata.
@@ -86,8 +93,9 @@ pub enum NoResponse {
 }
 
 impl NoResponse {
-    /// Converts this error to the failure of a command. `unknown` tells the user what an unknown outcome means. Reads pass an
-    /// empty string, because it does not matter whether they were executed.
+    /// Converts this error to the failure of a command. `unknown` tells the user what an unknown
+    /// outcome means. Reads pass an empty string, because it does not matter whether they
+    /// were executed.
     pub fn into_failure(self, unknown: &str) -> Failure {
         match self {
             NoResponse::Rejected(status) => rejected(&status),
@@ -150,7 +158,8 @@ pub fn failed(status: Status) -> Failure {
     }
 }
 
-/// Makes an idempotent call, and retries it even after an unknown outcome. `wait` is how long the call may wait for a lock.
+/// Makes an idempotent call, and retries it even after an unknown outcome. `wait` is how long the
+/// call may wait for a lock.
 pub async fn idempotent<A>(
     target: &Target,
     wait: Duration,
@@ -159,7 +168,8 @@ pub async fn idempotent<A>(
     Rounds { wait, ..Rounds::of(target) }.run(call).await
 }
 
-/// Like [`idempotent`], for a slow operation: long attempts may take `lasts` in total, in addition to [`PATIENCE`].
+/// Like [`idempotent`], for a slow operation: long attempts may take `lasts` in total, in addition
+/// to [`PATIENCE`].
 pub async fn lasting<A>(
     target: &Target,
     lasts: Duration,
@@ -176,7 +186,8 @@ pub async fn once<A>(
     Rounds { is_idempotent: false, ..Rounds::of(target) }.run(call).await
 }
 
-/// Requests the status of each server behind one DNS name, without retries. The result includes servers that do not respond.
+/// Requests the status of each server behind one DNS name, without retries. The result includes
+/// servers that do not respond.
 pub async fn statuses(
     target: &Target,
     name: &str,
@@ -210,7 +221,8 @@ pub async fn each<A>(
     concurrently(target, &target.endpoints, limited).await
 }
 
-/// Calls every address of `names` as soon as it connects, so that a slow response does not delay the other calls.
+/// Calls every address of `names` as soon as it connects, so that a slow response does not delay
+/// the other calls.
 async fn concurrently<A>(
     target: &Target,
     names: &[String],
@@ -291,8 +303,8 @@ struct Rounds<'a> {
     lasts: Duration,
     /// Whether the call can be retried after an unknown outcome.
     is_idempotent: bool,
-    /// The last failure of each endpoint. Each round looks up DNS names again, so this may contain addresses that are no longer
-    /// used.
+    /// The last failure of each endpoint. Each round looks up DNS names again, so this may contain
+    /// addresses that are no longer used.
     misses: BTreeMap<String, String>,
     any_unknown: bool,
     /// Whether an endpoint failed in this round with an error that may be transient.
@@ -371,7 +383,8 @@ impl Rounds<'_> {
         Err(self.given_up(is_late.then_some(limit)))
     }
 
-    /// The next dial result, from this round or a later round. `None` at the time limit, or if no further round can help.
+    /// The next dial result, from this round or a later round. `None` at the time limit, or if no
+    /// further round can help.
     async fn next_connection(&mut self, dials: &mut Dials) -> Option<Dialed> {
         loop {
             let has_time =
@@ -389,7 +402,8 @@ impl Rounds<'_> {
         }
     }
 
-    /// An attempt gets all the time that is `left`, which a commit on slow disks may need. Health checks detect a failed server.
+    /// An attempt gets all the time that is `left`, which a commit on slow disks may need. Health
+    /// checks detect a failed server.
     fn attempt(&self, channel: ServerChannel, left: Duration) -> Attempt {
         Attempt {
             admin: AdminClient::new(channel.clone()),
@@ -400,8 +414,9 @@ impl Rounds<'_> {
         }
     }
 
-    /// How far a failed attempt of this `duration` extends the time limit. A leader can work on a slow operation for a long time, and
-    /// then hand it over to its successor. Quick failures extend nothing, so a cluster without a leader is still reported promptly.
+    /// How far a failed attempt of this `duration` extends the time limit. A leader can work on a
+    /// slow operation for a long time, and then hand it over to its successor. Quick failures
+    /// extend nothing, so a cluster without a leader is still reported promptly.
     fn take_extension(&mut self, duration: Duration) -> Duration {
         if duration <= RESPONSE_LIMIT {
             return Duration::ZERO;
@@ -422,7 +437,8 @@ impl Rounds<'_> {
 async fn until_unhealthy(channel: ServerChannel) {
     loop {
         sleep(PROBE_DELAY).await;
-        // Wait longer than the SDK's health check does, so that an attempt on a distant but healthy server is not abandoned.
+        // Wait longer than the SDK's health check does, so that an attempt on a distant but healthy
+        // server is not abandoned.
         if timeout(PROBE_DELAY + PROBE_DELAY / 2, raftlock::is_serving(channel.clone())).await
             != Ok(true)
         {
@@ -462,7 +478,8 @@ fn classify(status: Status) -> AttemptError {
     }
 }
 
-/// Describes a status by its underlying cause, which is more informative: "connection refused" rather than "transport error".
+/// Describes a status by its underlying cause, which is more informative: "connection refused"
+/// rather than "transport error".
 fn in_words(status: &Status) -> String {
     // This is how tonic reports a body that is not gRPC.
     if let Some((_, http_status)) =
@@ -519,7 +536,8 @@ mod tests {
         );
     }
 
-    /// A target with two endpoints whose DNS lookups take `lookup`. `a:1` is black-holed, and connecting to `b:1` takes `dial`.
+    /// A target with two endpoints whose DNS lookups take `lookup`. `a:1` is black-holed, and
+    /// connecting to `b:1` takes `dial`.
     fn distant(lookup: Duration, dial: Duration) -> Target {
         #[derive(clap::Parser)]
         struct Line {
@@ -575,7 +593,8 @@ mod tests {
         }
     }
 
-    /// Behind a load balancer, every dial may reach a dead server. A lookup delays each dial by a different time.
+    /// Behind a load balancer, every dial may reach a dead server. A lookup delays each dial by a
+    /// different time.
     #[tokio::test(start_paused = true)]
     async fn an_address_that_does_not_respond_is_redialed_in_every_round() {
         let mut target = distant(Duration::ZERO, Duration::ZERO);
@@ -615,7 +634,8 @@ mod tests {
         Err(Status::with_error_details(Code::Unavailable, "not the leader", details))
     }
 
-    /// In `members replace`, the leader waits for the new server to catch up, and then transfers its leadership.
+    /// In `members replace`, the leader waits for the new server to catch up, and then transfers
+    /// its leadership.
     #[tokio::test(start_paused = true)]
     async fn a_slow_operation_is_retried_after_a_long_attempt() {
         let target = distant(Duration::ZERO, Duration::ZERO);

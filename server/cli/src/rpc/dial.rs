@@ -1,8 +1,9 @@
-//! Connects to every address of every endpoint. Dials the next address when the previous attempt has completed, or has been
-//! pending for [`HEAD_START`], so an unresponsive address delays the others only briefly.
+//! Connects to every address of every endpoint. Dials the next address when the previous attempt
+//! has completed, or has been pending for [`HEAD_START`], so an unresponsive address delays the
+//! others only briefly.
 //!
-//! A connection counts as open when the server has sent its first HTTP/2 frame. So no call goes to a frozen server, or to a
-//! server that speaks another protocol.
+//! A connection counts as open when the server has sent its first HTTP/2 frame. So no call goes to
+//! a frozen server, or to a server that speaks another protocol.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -21,7 +22,8 @@ use crate::output::print::brief;
 /// Time limit of [`connect`], after the DNS lookup. TCP, TLS and HTTP/2 take three round trips.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-/// The interval and timeout of HTTP/2 pings. They detect a dead connection while a call is silently waiting for a lock.
+/// The interval and timeout of HTTP/2 pings. They detect a dead connection while a call is silently
+/// waiting for a lock.
 const PING: Duration = Duration::from_secs(2);
 
 /// An endpoint's display name, and the result of connecting to it.
@@ -30,7 +32,8 @@ pub type Dialed = (String, io::Result<ServerChannel>);
 /// A host name, and the result of its DNS lookup.
 type LookedUp = (String, io::Result<Vec<String>>);
 
-/// Resolves and dials a list of names. Makes one round over all of them, and further rounds on request.
+/// Resolves and dials a list of names. Makes one round over all of them, and further rounds
+/// on request.
 pub struct Dials {
     environment: ClientEnvironment,
     names: Vec<String>,
@@ -42,7 +45,8 @@ pub struct Dials {
     /// Addresses that have not been dialed yet. The resolver bounds their number for each name.
     waiting: VecDeque<ConnectTarget>,
     dialing: FuturesUnordered<BoxFuture<'static, Dialed>>,
-    /// The endpoints that have been dialed, each with the start time of its attempt if that is still in progress.
+    /// The endpoints that have been dialed, each with the start time of its attempt if that is
+    /// still in progress.
     dialed: BTreeMap<String, Option<Instant>>,
     next_at: Instant,
     limit: Duration,
@@ -51,7 +55,8 @@ pub struct Dials {
 }
 
 impl Dials {
-    /// Starts the first round. `limit` is the time for connecting, and counts from when the addresses are resolved.
+    /// Starts the first round. `limit` is the time for connecting, and counts from when the
+    /// addresses are resolved.
     pub fn new(environment: &ClientEnvironment, names: &[String], limit: Duration) -> Dials {
         let now = Instant::now();
         let mut dials = Dials {
@@ -72,7 +77,8 @@ impl Dials {
         dials
     }
 
-    /// Starts another round, without waiting for the current round's slow lookups and connection attempts.
+    /// Starts another round, without waiting for the current round's slow lookups and
+    /// connection attempts.
     pub fn start_round(&mut self) {
         for name in self.names.iter().filter(|&name| self.looked_up.remove(name)).cloned() {
             let lookup = match &self.environment.resolve {
@@ -93,7 +99,8 @@ impl Dials {
         self.until += time;
     }
 
-    /// The next result: a connection, or why there is none. `None` when all addresses were tried. Cancel safe.
+    /// The next result: a connection, or why there is none. `None` when all addresses were tried.
+    /// Cancel safe.
     pub async fn next(&mut self) -> Option<Dialed> {
         loop {
             tokio::select! {
@@ -124,7 +131,8 @@ impl Dials {
         for address in addresses {
             let target = ConnectTarget { name: name.to_owned(), address };
             let started = self.dialed.get(&endpoint(&target)).copied().flatten();
-            // Rounds start `REDIAL_DELAY` apart, or much sooner after a failure, and a dial starts a little after its round.
+            // Rounds start `REDIAL_DELAY` apart, or much sooner after a failure, and a dial starts
+            // a little after its round.
             if started.is_none_or(|at| at.elapsed() >= REDIAL_DELAY / 2)
                 && !self.waiting.contains(&target)
             {

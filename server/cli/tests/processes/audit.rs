@@ -1,5 +1,5 @@
-//! The audit log: how servers log revocations, cluster changes, and done marks that are cleared early. A done mark records that a
-//! job has run, and keeps it from running again for a while.
+//! The audit log: how servers log revocations, cluster changes, and done marks that are cleared
+//! early. A done mark records that a job has run, and keeps it from running again for a while.
 
 use raftlock_harness::cluster::eventually;
 
@@ -75,7 +75,8 @@ async fn clearing_a_done_mark_early_with_a_shorter_period_is_logged() {
         let line = format!("once --endpoints {} {flags} -- echo ran", cluster.endpoints());
         assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
     };
-    // The first run of `due` is backdated by 21 hours, so its second run is on schedule and must not be logged.
+    // The first run of `due` is backdated by 21 hours, so its second run is on schedule and must
+    // not be logged.
     once("due --every 1d --started-at 21h");
     once("due --every 1d");
     once("early --every 1d --started-at 2h --id ann");

@@ -1,4 +1,5 @@
-//! Authorization on real servers: a client with valid credentials must not be able to access other principals' locks or sessions.
+//! Authorization on real servers: a client with valid credentials must not be able to access other
+//! principals' locks or sessions.
 
 mod waiters;
 
@@ -24,10 +25,12 @@ use tonic::{Code, Status, Streaming};
 use crate::cli_support::{finish, raftlock, sh};
 use crate::support::{CALM, Processes};
 
-/// Starts three servers with TLS and this ACL file, and creates certificates for the principals `billing` and `reports`.
+/// Starts three servers with TLS and this ACL file, and creates certificates for the principals
+/// `billing` and `reports`.
 async fn start(acl: &str) -> (Processes, AclFile) {
     let file = AclFile::new(acl);
-    // `CALM` sets long election timeouts, because an election would fail the calls of a client that does not retry.
+    // `CALM` sets long election timeouts, because an election would fail the calls of a client that
+    // does not retry.
     let cluster = Processes::start_with_tls(3, &[CALM, &[&file.flag()]].concat()).await;
     certify(&cluster, "billing,reports");
     (cluster, file)
@@ -218,8 +221,9 @@ async fn a_principal_can_access_only_its_own_locks_on_every_server_and_after_a_f
             denied(reports.admin.status(v1::StatusRequest {}).await);
             denied(reports.admin.change_members(v1::ChangeMembersRequest::default()).await);
 
-            // Resuming a session requires its secret, which the servers store in a form that is bound to the principal. Neither
-            // the original nor the stored form may let another principal resume the session.
+            // Resuming a session requires its secret, which the servers store in a form that is
+            // bound to the principal. Neither the original nor the stored form may let another
+            // principal resume the session.
             for stolen in [&secret[..], &on_disk] {
                 let response = reports.resume(session, stolen).await;
                 assert!(
@@ -480,7 +484,8 @@ async fn enabling_authorization_on_a_running_cluster_loses_no_lock() {
             })
             .await;
         }
-        // Force the client to reconnect to another server, which must resume a session that predates the ACL file.
+        // Force the client to reconnect to another server, which must resume a session that
+        // predates the ACL file.
         let leader = cluster.leader().await;
         cluster.kill(leader);
         cluster.leader().await;
@@ -507,7 +512,8 @@ async fn a_follower_without_an_acl_file_cannot_forward_requests() {
         cluster.use_tls(at, &[&file.flag()]);
         cluster.spawn(at);
     }
-    // If the server without an ACL file has become the leader, restart it so that another server takes over.
+    // If the server without an ACL file has become the leader, restart it so that another server
+    // takes over.
     if cluster.leader().await == open {
         cluster.kill(open);
         cluster.leader().await;
@@ -556,7 +562,8 @@ async fn a_rate_limited_principal_keeps_its_locks_and_does_not_delay_others() {
     guard.release().await.expect("releases are free");
 }
 
-/// A client retries an acquire whose response was lost. If the retry were rejected, the client would hold a lock without knowing.
+/// A client retries an acquire whose response was lost. If the retry were rejected, the client
+/// would hold a lock without knowing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_holder_can_retry_renew_and_release_whatever_its_rate_and_permissions() {
     let oncall = "[billing]\nread = [\"*\"]\n";

@@ -19,7 +19,8 @@ fn lines(stdout: &str) -> Vec<Value> {
 fn the_pairs_workload_starts_its_own_servers_and_removes_their_data() {
     let dir = tempdir_on_disk();
     let mut command = raftlock(["bench", "pairs", "--clients", "1,8", "--secs", "1", "--json"]);
-    // These variables are meant for some other server. The servers that `bench` starts must ignore them.
+    // These variables are meant for some other server. The servers that `bench` starts must
+    // ignore them.
     command.current_dir(dir.path()).env("RAFTLOCK_BOOTSTRAP_EXPECT", "5").env("NODE_ID", "7");
     let done = finish(command).exits(0);
     let is_debug_build = cfg!(debug_assertions) && std::env::var_os("PACKAGED_PROGRAM").is_none();
@@ -63,8 +64,8 @@ fn the_failover_workload_measures_the_gap_between_grants() {
 #[test]
 fn the_mixed_workload_runs_every_kind_of_operation() {
     let dir = tempdir_on_disk();
-    // The mix is a cycle of 100 operations, and each client starts at a different offset, so even a short run includes every
-    // kind.
+    // The mix is a cycle of 100 operations, and each client starts at a different offset, so even a
+    // short run includes every kind.
     let mut command =
         raftlock(["bench", "mixed", "--clients", "100", "--secs", "1", "--local", "1", "--json"]);
     command.current_dir(dir.path());

@@ -8,7 +8,8 @@ use std::time::Instant;
 
 use crate::cli_support::{Done, Server, dead_endpoint, finish, raftlock};
 
-/// A port that imitates a frozen server: the kernel accepts connections, but no process reads from them.
+/// A port that imitates a frozen server: the kernel accepts connections, but no process reads
+/// from them.
 struct FrozenPort(TcpListener);
 
 impl FrozenPort {
@@ -271,8 +272,8 @@ fn every_flag_can_be_set_by_the_environment() {
         "me"
     );
     with(&["unlock", "a", "--id", "me"], "RAFTLOCK_TOKEN", "1").exits(75);
-    // Kubernetes sets this variable in every container if the namespace has a service named raftlock. It must not be taken for
-    // `--port`.
+    // Kubernetes sets this variable in every container if the namespace has a service named
+    // raftlock. It must not be taken for `--port`.
     with(&["get", "a"], "RAFTLOCK_PORT", "tcp://10.0.0.1:50051").exits(0);
 }
 
@@ -299,7 +300,8 @@ fn without_a_server_lock_exits_with_69_and_says_nothing_was_done() {
     ]);
 }
 
-/// A membership change may wait a minute for a learner to catch up. Without a leader, it must fail as quickly as any other call.
+/// A membership change may wait a minute for a learner to catch up. Without a leader, it must fail
+/// as quickly as any other call.
 #[test]
 fn a_membership_change_without_a_leader_exits_with_69_within_seconds() {
     finish(raftlock(["members", "voters", "1", "--endpoints", &dead_endpoint()]))
@@ -331,8 +333,8 @@ fn accepted(port: &TcpListener, server: &str) -> (TcpStream, TcpStream) {
     (server, client)
 }
 
-/// Proxies to `address`, but closes the first connection when its response (an HTTP/2 HEADERS frame) arrives. Later connections
-/// are forwarded in full.
+/// Proxies to `address`, but closes the first connection when its response (an HTTP/2 HEADERS
+/// frame) arrives. Later connections are forwarded in full.
 fn drop_first_response(port: &TcpListener, address: &str) {
     let (mut server, mut client) = accepted(port, address);
     loop {

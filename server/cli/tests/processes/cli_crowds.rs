@@ -1,4 +1,5 @@
-//! Commands and the dashboard see every holder and waiter of a lock, although a response has at most 1,000 of each.
+//! Commands and the dashboard see every holder and waiter of a lock, although a response has at
+//! most 1,000 of each.
 
 use std::ops::Range;
 
@@ -66,7 +67,8 @@ async fn for_readers(
     successes
 }
 
-/// Asserts that `why`, `why NAME` and the dashboard report one deadlock, and suggest revoking `revoked`. Returns the text of `why`.
+/// Asserts that `why`, `why NAME` and the dashboard report one deadlock, and suggest revoking
+/// `revoked`. Returns the text of `why`.
 fn assert_deadlock(server: &Server, name: &str, revoked: &str) -> String {
     let [named, all] =
         [&format!("why {name}"), "why"].map(|command| run(server, command).exits(0).stdout);

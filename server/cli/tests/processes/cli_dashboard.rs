@@ -1,4 +1,5 @@
-//! `raftlock dashboard`: its access control and its API. `tests/external/dashboard` tests the dashboard in a browser.
+//! `raftlock dashboard`: its access control and its API. `tests/external/dashboard` tests the
+//! dashboard in a browser.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,7 +13,8 @@ fn start(server: &Server, flags: &[&str]) -> (Running, String, String) {
     start_dashboard(server.command([&["dashboard"], flags].concat()))
 }
 
-/// Starts any command that serves the dashboard. Returns the process, the dashboard's address, and its access key.
+/// Starts any command that serves the dashboard. Returns the process, the dashboard's address, and
+/// its access key.
 pub fn start_dashboard(command: Command) -> (Running, String, String) {
     let dashboard = Running::printing(command);
     let address = dashboard.line(|line| {
@@ -22,8 +24,8 @@ pub fn start_dashboard(command: Command) -> (Running, String, String) {
     (dashboard, address.0, address.1)
 }
 
-/// Calls the dashboard's API, and returns the HTTP status and the body. The request has valid headers by default, which `other`
-/// extends or overrides.
+/// Calls the dashboard's API, and returns the HTTP status and the body. The request has valid
+/// headers by default, which `other` extends or overrides.
 pub fn call(
     address: &str,
     key: &str,
@@ -100,7 +102,8 @@ fn the_dashboard_can_revoke_unless_it_is_read_only() {
     );
     let (_reader, address, key) = start(&server, &["--read-only"]);
     assert_eq!(call(&address, &key, "/api/revoke", &revoke, &[]).0, "403");
-    // The response to the first attempt is lost. The retry finds the lock free, and must still report success.
+    // The response to the first attempt is lost. The retry finds the lock free, and must still
+    // report success.
     let (_dashboard, address, key) =
         start(&server, &["--endpoints", &dropping_first_response(&server)]);
     let (status, response) = call(&address, &key, "/api/revoke", &revoke, &[]);

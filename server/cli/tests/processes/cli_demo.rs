@@ -1,4 +1,5 @@
-//! `raftlock demo` succeeds, both in the terminal and in the dashboard, and removes its data afterwards.
+//! `raftlock demo` succeeds, both in the terminal and in the dashboard, and removes its
+//! data afterwards.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! `raftlock elect`: one of many hosts becomes the leader and runs the command. A leader that loses the lock campaigns again.
+//! `raftlock elect`: one of many hosts becomes the leader and runs the command. A leader that loses
+//! the lock campaigns again.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
@@ -41,8 +42,8 @@ fn the_next_host_takes_over_immediately_when_the_leaders_command_dies() {
     kill_the_command();
 }
 
-/// Kills the leader's command, and returns how long the next leader's command took to start. The lease is longer than the test,
-/// so only a release can free the lock.
+/// Kills the leader's command, and returns how long the next leader's command took to start. The
+/// lease is longer than the test, so only a release can free the lock.
 pub fn kill_the_command() -> Duration {
     let server = Server::start();
     let mut first = Held::start(elect(&server, &["--ttl", "1h"], RUN_FOREVER));
@@ -96,7 +97,8 @@ async fn a_leader_is_reelected_after_an_outage_longer_than_its_lease() {
     outlast_an_outage().await;
 }
 
-/// Keeps the server down for longer than the TTL of 6 s. Returns how long the command took to restart once the server was ready.
+/// Keeps the server down for longer than the TTL of 6 s. Returns how long the command took to
+/// restart once the server was ready.
 pub async fn outlast_an_outage() -> Duration {
     const TTL: Duration = Duration::from_secs(6);
     let mut processes = Processes::start(1, &[]).await;
@@ -108,8 +110,8 @@ pub async fn outlast_an_outage() -> Duration {
     processes.kill(0);
     leader.run.line(|line| line.contains("waiting for the lock again").then_some(()));
     fs::remove_file(leader.dir.path().join("child")).expect("it is there");
-    // Wait until the client considers its lease expired. The server does not count downtime against leases, so after its restart
-    // it still considers the lock held.
+    // Wait until the client considers its lease expired. The server does not count downtime against
+    // leases, so after its restart it still considers the lock held.
     tokio::time::sleep(TTL).await;
     processes.spawn(0);
     processes.ready().await;

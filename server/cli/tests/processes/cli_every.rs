@@ -1,7 +1,8 @@
-//! `raftlock once --every` runs a job that is due, even after an outage or a restore, and warns about unexpected skips.
+//! `raftlock once --every` runs a job that is due, even after an outage or a restore, and warns
+//! about unexpected skips.
 //!
-//! A successful run leaves a done mark on its lock, which makes later runs skip the job until it is due again. `--started-at`
-//! backdates a run, so that no test has to wait for a whole period.
+//! A successful run leaves a done mark on its lock, which makes later runs skip the job until it is
+//! due again. `--started-at` backdates a run, so that no test has to wait for a whole period.
 
 #![cfg(target_os = "linux")]
 
@@ -26,8 +27,9 @@ async fn an_outage_between_two_runs_skips_neither() {
     );
     assert_eq!(finish(raftlock(line.split(' '))).exits(0).stdout, "ran\n");
     let due = Instant::now() + Duration::from_secs(3);
-    // The server is down until the job is due. Downtime does not count toward the expiry of a done mark, so the mark still exists
-    // after the restart. The job must run anyway, because it is due by the wall clock.
+    // The server is down until the job is due. Downtime does not count toward the expiry of a done
+    // mark, so the mark still exists after the restart. The job must run anyway, because it is due
+    // by the wall clock.
     processes.kill(0);
     tokio::time::sleep_until(due).await;
     processes.spawn(0);

@@ -1,4 +1,5 @@
-//! Runs the client commands against each server of a cluster. The leader and the followers must give the same responses.
+//! Runs the client commands against each server of a cluster. The leader and the followers must
+//! give the same responses.
 
 use std::time::Duration;
 
@@ -53,8 +54,8 @@ async fn health_succeeds_but_warns_if_a_voter_is_down() {
     eventually("it warns", async || health().contains(&warning).then_some(())).await;
 }
 
-/// Acquires a lock, checks that neither another client nor the holder can acquire it again, and then renews, reads and releases
-/// it. Returns its fencing token.
+/// Acquires a lock, checks that neither another client nor the holder can acquire it again, and
+/// then renews, reads and releases it. Returns its fencing token.
 fn check_lock_lifecycle(at: &Target<'_>) -> u64 {
     let taken = at.run(&["lock", "job", "--ttl", "60"]).exits(0).stdout;
     let token = taken.strip_prefix("Lock acquired: job by cli-client, token ").expect("a grant");
@@ -116,8 +117,9 @@ fn check_status_commands(at: &Target<'_>, name: &str, leader: &str) {
     assert!(health.ends_with(&format!(" is healthy; the leader is {leader}\n")), "{health}");
 }
 
-/// The simplest command lines, with the server selected by host and port. A test in `server/cli/src/args/target.rs` checks the
-/// defaults of `--host` and `--port`, which are `localhost` and 50051.
+/// The simplest command lines, with the server selected by host and port. A test in
+/// `server/cli/src/args/target.rs` checks the defaults of `--host` and `--port`, which are
+/// `localhost` and 50051.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn basic_commands_with_host_and_port_work_on_every_server() {
     let processes = Processes::start(3, CALM).await;

@@ -1,5 +1,5 @@
-//! `raftlock history` accurately reports each hold (who held a lock, and when), and says so when its data is incomplete. Also
-//! covers a `history.db` that has reached its size limit.
+//! `raftlock history` accurately reports each hold (who held a lock, and when), and says so when
+//! its data is incomplete. Also covers a `history.db` that has reached its size limit.
 
 #![cfg(target_os = "linux")]
 
@@ -95,13 +95,15 @@ async fn a_file_that_cannot_be_opened_is_reported() {
 /// SQLite accepts this as its temporary directory, but cannot create files in it, even as root.
 const NO_TEMP_FILES: &str = "/proc/self/fd";
 
-/// The history is split into tables called parts, and a full history drops its oldest part. This is the size of a part with
-/// `--history=1GiB`. The tests need parts this large, because SQLite may want a temporary file only when it drops a large table.
+/// The history is split into tables called parts, and a full history drops its oldest part. This is
+/// the size of a part with `--history=1GiB`. The tests need parts this large, because SQLite may
+/// want a temporary file only when it drops a large table.
 const PART_BYTES: i64 = 64 << 20;
 
-/// Fills a new history file with 15 parts that are recorded as full, so that the next hold makes the server drop the oldest part.
-/// Only `filled` parts really contain rows: the oldest part and the newest ones. There is one hold per millisecond, up to the
-/// present. Returns the time at which the first hold ended.
+/// Fills a new history file with 15 parts that are recorded as full, so that the next hold makes
+/// the server drop the oldest part. Only `filled` parts really contain rows: the oldest part and
+/// the newest ones. There is one hold per millisecond, up to the present. Returns the time at which
+/// the first hold ended.
 fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
     let db = Connection::open(file).expect("a SQLite file");
     let number = |sql: &str| -> i64 { db.query_row(sql, [], |row| row.get(0)).expect("a number") };
@@ -142,8 +144,8 @@ fn fill(file: &Path, filled: i64, owner_bytes: usize) -> i64 {
     first_ms
 }
 
-/// Starts a server with a full history and no usable temporary directory. Waits until it has dropped the oldest part and recorded
-/// another hold. Also returns the result of [`fill`].
+/// Starts a server with a full history and no usable temporary directory. Waits until it has
+/// dropped the oldest part and recorded another hold. Also returns the result of [`fill`].
 pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64) {
     let mut server = Server::with(|serve| {
         serve.arg("--history=1GiB");
@@ -166,8 +168,8 @@ pub fn server_with_full_history(filled: i64, owner_bytes: usize) -> (Server, i64
     (server, first_ms)
 }
 
-/// The threads that write the history and the Raft log share SQLite's global mutexes. A low-priority history writer could be
-/// starved while it holds one, and stall commits.
+/// The threads that write the history and the Raft log share SQLite's global mutexes. A
+/// low-priority history writer could be starved while it holds one, and stall commits.
 #[tokio::test]
 async fn the_history_writer_has_the_priority_of_the_log_writer() {
     let cluster = Processes::start(1, &["--history=64MiB"]).await;
@@ -199,7 +201,8 @@ async fn successive_holds_do_not_overlap_after_idle_periods() {
     let cluster = Processes::start_binary(1, &["--history=16MiB"], chosen_binary()).await;
     let mut client = RaftLockClient::new(cluster.channel(0).await.expect("it serves"));
     for hold in 0..1_000 {
-        // A batch adds at most 400 ms, so cluster time falls slightly behind in each of these idle periods.
+        // A batch adds at most 400 ms, so cluster time falls slightly behind in each of these
+        // idle periods.
         if hold % 200 == 100 {
             tokio::time::sleep(Duration::from_millis(450 + hold / 10)).await;
         }

@@ -1,5 +1,5 @@
-//! `raftlock hold`: an application in any language starts this command as a child process, which holds a lock until its stdin
-//! closes.
+//! `raftlock hold`: an application in any language starts this command as a child process, which
+//! holds a lock until its stdin closes.
 
 #![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
 
@@ -52,7 +52,8 @@ fn the_locks_are_held_until_stdin_closes() {
         assert_eq!(lock(&server, name)["holders"][0]["owner"], "me");
         assert_eq!(lock(&server, name)["holders"][0]["metadata"]["addr"], "n1");
     }
-    // These signals often go to the whole process group. `hold` must keep the lock while its application shuts down gracefully.
+    // These signals often go to the whole process group. `hold` must keep the lock while its
+    // application shuts down gracefully.
     [libc::SIGINT, libc::SIGTERM, libc::SIGHUP].into_iter().for_each(|signal| held.signal(signal));
     let mut waiting = hold(&server, &["b"]);
     until("it waits", || lock(&server, "b")["queue_length"] == 1);
@@ -64,7 +65,8 @@ fn the_locks_are_held_until_stdin_closes() {
     assert_eq!(lock(&server, "b")["free"], true);
 }
 
-/// Closing stdin is not always enough, because a process that the application has forked can keep the pipe open.
+/// Closing stdin is not always enough, because a process that the application has forked can keep
+/// the pipe open.
 #[test]
 fn a_line_on_stdin_releases_the_lock_too() {
     let server = Server::start();
@@ -115,8 +117,8 @@ fn hold_reports_a_loss_before_the_next_holder_acquires_the_lock() {
     assert_eq!(held.wait().code(), Some(76));
 }
 
-/// On resuming, `hold` sees both the expired lease and the closed stdin, and may handle either first. The test runs ten
-/// processes, so that both orders are likely to occur.
+/// On resuming, `hold` sees both the expired lease and the closed stdin, and may handle either
+/// first. The test runs ten processes, so that both orders are likely to occur.
 #[test]
 fn a_holder_frozen_for_longer_than_its_lease_reports_the_loss() {
     let server = Server::start();
@@ -138,7 +140,8 @@ fn a_holder_frozen_for_longer_than_its_lease_reports_the_loss() {
     }
 }
 
-/// The lower fencing token lets the protected resource reject the frozen holder's writes after it resumes.
+/// The lower fencing token lets the protected resource reject the frozen holder's writes after
+/// it resumes.
 #[test]
 fn a_frozen_holder_has_a_lower_fencing_token_than_the_next_holder() {
     let server = Server::start();

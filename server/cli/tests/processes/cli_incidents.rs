@@ -1,6 +1,7 @@
-//! Operator commands during an incident: empty shell variables, lock names with shell syntax, a missing leader, and a lost
-//! cluster. For a lost cluster, `list --stopped --commands` prints a restore script. It recreates the limits and the done marks,
-//! which keep finished jobs from running again.
+//! Operator commands during an incident: empty shell variables, lock names with shell syntax, a
+//! missing leader, and a lost cluster. For a lost cluster, `list --stopped --commands` prints a
+//! restore script. It recreates the limits and the done marks, which keep finished jobs from
+//! running again.
 
 #![cfg(target_os = "linux")]
 
@@ -91,8 +92,9 @@ fn the_longest_queue_comes_first_whatever_the_limit() {
     for name in ["a", "b"] {
         server.run(["lock", name, "--ttl=1h"]).exits(0);
     }
-    // Servers sort locks by queue length only roughly, in power-of-two buckets. Queues of two and three waiters share a bucket,
-    // so the command has to finish the sorting before it applies `--limit`.
+    // Servers sort locks by queue length only roughly, in power-of-two buckets. Queues of two and
+    // three waiters share a bucket, so the command has to finish the sorting before it
+    // applies `--limit`.
     let _waiting = ["a", "a", "b", "b", "b"]
         .map(|name| Running::start(server.command(["lock", name, "--wait=10m"])));
     let waiters =
@@ -148,8 +150,9 @@ fn the_restore_script_keeps_done_marks_under_any_limits() {
 
     let commands = list_stopped(&old, &["--commands", "--json"]).json();
     assert_eq!(commands[0], "raftlock limits table_bytes_max 2147483648");
-    // `--grant-after` delays a new cluster until the old cluster's leases have expired. The data contains no lease from which to
-    // derive that delay, so the only safe suggestion is the maximum TTL.
+    // `--grant-after` delays a new cluster until the old cluster's leases have expired. The data
+    // contains no lease from which to derive that delay, so the only safe suggestion is the
+    // maximum TTL.
     list_stopped(&old, &[]).complains(&["--grant-after 10s "]);
 }
 

@@ -1,4 +1,5 @@
-//! What `run`, `once` and `elect` do, and say, when a job hangs, is skipped, or cannot reach the cluster.
+//! What `run`, `once` and `elect` do, and say, when a job hangs, is skipped, or cannot reach
+//! the cluster.
 
 #![cfg(target_os = "linux")]
 
@@ -168,7 +169,8 @@ fn run_says_why_it_lost_its_lock() {
 #[test]
 fn a_pause_just_as_the_command_starts_is_not_blamed_on_the_servers() {
     let server = Server::start();
-    // The command stops its grandparent. With this many, some have not yet learned that their command has started.
+    // The command stops its grandparent. With this many, some have not yet learned that their
+    // command has started.
     let script = format!("read -r _ _ _ run _ < /proc/$PPID/stat; kill -STOP $run; {RUN_FOREVER}");
     let start = |number| Held::start(shell(&server, &format!("run k{number} --ttl 10s"), &script));
     for held in Vec::from_iter((0..24).map(start)) {

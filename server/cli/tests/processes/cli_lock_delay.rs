@@ -1,4 +1,5 @@
-//! `--lock-delay` applies when a signal terminates the command, whose requests may still be in flight.
+//! `--lock-delay` applies when a signal terminates the command, whose requests may still be
+//! in flight.
 
 #![cfg(unix)]
 

@@ -13,8 +13,8 @@ async fn a_waiting_lock_command_leaves_a_frozen_follower_and_keeps_its_queue_pos
     wait_through_a_frozen_follower().await;
 }
 
-/// Freezes the follower through which the first waiter is connected, and releases the lock. Returns how long the waiter then took
-/// to report its grant.
+/// Freezes the follower through which the first waiter is connected, and releases the lock. Returns
+/// how long the waiter then took to report its grant.
 pub async fn wait_through_a_frozen_follower() -> Duration {
     let cluster = Processes::start(3, CALM).await;
     let leader = cluster.leader().await;

@@ -1,4 +1,5 @@
-//! `raftlock once`: one of many hosts runs the command. If it succeeds, the lock is marked done, so that no host runs it again.
+//! `raftlock once`: one of many hosts runs the command. If it succeeds, the lock is marked done, so
+//! that no host runs it again.
 
 #![cfg(target_os = "linux")]
 
@@ -14,7 +15,8 @@ use crate::cli_run_support::{Held, PRINT_ALIVE, RUN_FOREVER, STUBBORN, is_dead, 
 use crate::cli_support::{Running, Server, finish, raftlock, sh, until};
 use crate::support::Processes;
 
-/// A command that appends a line to the file `started`, and exits when the test creates the file `end`.
+/// A command that appends a line to the file `started`, and exits when the test creates the
+/// file `end`.
 const WORK: &str = "echo $$ >> started; while ! [ -e end ]; do sleep 0.01; done";
 
 fn once(server: &Server, flags: &[&str], script: &str) -> Command {
@@ -106,8 +108,8 @@ fn a_command_stopped_by_sigterm_is_not_marked_done() {
     assert_eq!(finish(once(&server, &[], "echo ran")).exits(0).stdout, "ran\n");
 }
 
-/// A service manager signals all processes of a service, so `once` may see its command exit before it sees its own signal. The
-/// test runs ten processes, so that both orders are likely to occur.
+/// A service manager signals all processes of a service, so `once` may see its command exit before
+/// it sees its own signal. The test runs ten processes, so that both orders are likely to occur.
 #[test]
 fn a_command_is_not_marked_done_if_all_processes_get_sigterm_together() {
     let server = Server::start();

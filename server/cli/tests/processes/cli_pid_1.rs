@@ -1,5 +1,5 @@
-//! Commands that run as PID 1 of a PID namespace, as in a container. The kernel delivers a signal to PID 1 only if it has a
-//! handler.
+//! Commands that run as PID 1 of a PID namespace, as in a container. The kernel delivers a signal
+//! to PID 1 only if it has a handler.
 
 #![cfg(target_os = "linux")]
 
@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 
 use crate::cli_support::{Running, Server, until, with_default_signals};
 
-/// A command in its own PID namespace. `start` returns `None` if the user may not create one. `.ci/run test` checks that its user may.
+/// A command in its own PID namespace. `start` returns `None` if the user may not create one.
+/// `.ci/run test` checks that its user may.
 struct Container {
     unshare: Running,
     /// The command's PID in the test's namespace.
@@ -51,7 +52,8 @@ impl Container {
 
     /// Sends a signal, and returns the exit code.
     fn ends_on(mut self, signal: i32) -> Option<i32> {
-        // SAFETY: sends a signal to a child of our child, which is not reaped yet, and touches no memory.
+        // SAFETY: sends a signal to a child of our child, which is not reaped yet, and touches
+        // no memory.
         assert_eq!(unsafe { libc::kill(self.first, signal) }, 0);
         self.unshare.wait().code()
     }

@@ -1,4 +1,5 @@
-//! Commands for a cluster that many principals share: quotas, usage per principal (`raftlock teams`), stuck locks, and history.
+//! Commands for a cluster that many principals share: quotas, usage per principal
+//! (`raftlock teams`), stuck locks, and history.
 
 #![cfg(target_os = "linux")]
 
@@ -23,7 +24,8 @@ struct AclServer {
 }
 
 impl AclServer {
-    /// `principals` has the name of each principal, and additional lines for its section of the ACL file.
+    /// `principals` has the name of each principal, and additional lines for its section of the
+    /// ACL file.
     fn start(principals: &[(&str, &str)], flags: &[&str]) -> AclServer {
         let tokens = tempfile::tempdir().expect("a directory");
         let mut file = "[anonymous]\nlock = [\"*\"]\nforce = [\"*\"]\noperate = true\n".to_owned();
@@ -104,7 +106,8 @@ fn a_principal_at_its_quota_keeps_its_locks_but_gets_no_more() {
         .exits(1)
         .complains(&["wild has reached its lock quota: 3 in use, limit 3"]);
     fixture.run("wild", &["run", "d", "--", "true"]).exits(1).complains(&["in use, limit 3"]);
-    // The quota does not affect requests that add no lock: a renewal, or a try-lock of a lock that is already held.
+    // The quota does not affect requests that add no lock: a renewal, or a try-lock of a lock that
+    // is already held.
     fixture.run("wild", &["renew", "a"]).exits(0);
     fixture
         .run("wild", &["lock", "a", "--id", "another"])
@@ -152,8 +155,9 @@ fn memory_and_stream_quotas_are_enforced() {
     until("their quota slots are free", || fixture.principal("wild")["streams"] == 0);
 }
 
-/// The `streams` quota limits a principal's session streams, watches and waiting calls. A client that was rejected for this quota
-/// stays connected, but must not occupy a slot. The retry of a waiting call must not need a second slot.
+/// The `streams` quota limits a principal's session streams, watches and waiting calls. A client
+/// that was rejected for this quota stays connected, but must not occupy a slot. The retry of a
+/// waiting call must not need a second slot.
 #[tokio::test]
 async fn rejected_clients_and_retries_do_not_count_against_the_stream_quota() {
     let fixture = AclServer::start(&[("wild", "streams = 1")], &[]);

@@ -36,7 +36,8 @@ impl Host {
             server: Server::start(),
             dir: tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory"),
         };
-        // A file that this process wrote could still be open in another test's fork, and so could not be executed.
+        // A file that this process wrote could still be open in another test's fork, and so could
+        // not be executed.
         for (name, body) in scripts {
             host.run(&format!("cat > {name} <<'END'\n#!/bin/sh\n{body}\nEND\nchmod +x {name}"))
                 .exits(0);

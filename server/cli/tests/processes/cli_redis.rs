@@ -1,5 +1,6 @@
-//! `raftlock redis`, the gateway for Redis clients: flags, startup checks, signals, TLS, and how its locks appear in other
-//! commands. A gateway is *public* if it listens on a non-loopback address. The gateway crate's own tests are in `gateway/tests`.
+//! `raftlock redis`, the gateway for Redis clients: flags, startup checks, signals, TLS, and how
+//! its locks appear in other commands. A gateway is *public* if it listens on a non-loopback
+//! address. The gateway crate's own tests are in `gateway/tests`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -142,11 +143,13 @@ fn a_public_gateway_never_uses_its_own_certificate_on_behalf_of_clients() {
         serve.args(["--tls", &path("n1"), "--auth", &path("auth.toml")]);
     });
 
-    // A gateway on loopback does use its own certificate. Here that is a server's certificate, which has every permission.
+    // A gateway on loopback does use its own certificate. Here that is a server's certificate,
+    // which has every permission.
     let (_local, address) = gateway(server.command(["redis", "--listen=127.0.0.1:0"]));
     assert_eq!(ask(&mut connect(&address), "SET shop:1 v NX EX 600"), "+OK");
 
-    // Give the public gateway a certificate from another CA. If the gateway presented it, the server would reject every call.
+    // Give the public gateway a certificate from another CA. If the gateway presented it, the
+    // server would reject every call.
     finish(raftlock(["cert", &path("foreign"), "--client=gateway"])).exits(0);
     std::fs::copy(path("n1/ca.crt"), path("foreign/gateway/ca.crt")).expect("copied");
     let (_public, address) = gateway(server.command([
@@ -231,8 +234,8 @@ async fn a_clients_expired_jwt_does_not_close_the_shared_connection() {
     let exp = unix_now();
     let reply = ask(&mut expired, &format!("AUTH {}", key.sign(&claims(ISSUER, exp))));
     assert!(reply.starts_with("-NOAUTH") && reply.contains("expired"), "{reply}");
-    // A server normally closes a connection whose JWT has expired, but not within a second of its first request. Wait longer than
-    // that, to show that the gateway's connection is exempt.
+    // A server normally closes a connection whose JWT has expired, but not within a second of its
+    // first request. Wait longer than that, to show that the gateway's connection is exempt.
     sleep_until_unix(exp + 3).await;
     assert_eq!(ask(&mut other, "DEL job"), ":1");
     assert_eq!(proxy.connections(), 1);
@@ -261,7 +264,8 @@ fn concurrent_lua_scripts_share_one_memory_limit() {
     assert!(peak_kib() < before + (40 << 10), "from {before} to {} KiB", peak_kib());
 }
 
-/// A NAT forgets an idle connection after a few minutes. The client's next command, such as a release, is then lost.
+/// A NAT forgets an idle connection after a few minutes. The client's next command, such as a
+/// release, is then lost.
 #[cfg(target_os = "linux")]
 #[test]
 fn an_idle_connection_gets_a_keepalive_within_a_minute() {
@@ -271,7 +275,8 @@ fn an_idle_connection_gets_a_keepalive_within_a_minute() {
     assert_eq!(ask(&mut redis, "PING"), "+PONG");
     let ports =
         [redis.peer_addr(), redis.local_addr()].map(|end| format!(":{:04X}", end.unwrap().port()));
-    // The sixth column has the kind of the pending timer, which is 2 for a keepalive, and its delay in hundredths of a second.
+    // The sixth column has the kind of the pending timer, which is 2 for a keepalive, and its delay
+    // in hundredths of a second.
     let keepalive_delay = || {
         std::fs::read_to_string("/proc/net/tcp").unwrap().lines().find_map(|line| {
             let columns = Vec::from_iter(line.split_whitespace());

@@ -1,4 +1,5 @@
-//! `raftlock revoke` takes a lock away from its holder. The holder is notified, and there are never two holders.
+//! `raftlock revoke` takes a lock away from its holder. The holder is notified, and there are never
+//! two holders.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
@@ -43,8 +44,8 @@ fn a_command_that_exits_on_sigterm_frees_the_lock_immediately() {
     revoke_a_cooperative_command();
 }
 
-/// Revokes the lock of a command that exits on SIGTERM. Returns the time until the next holder's command has run. The lease is
-/// longer than the test, so only a release can free the lock.
+/// Revokes the lock of a command that exits on SIGTERM. Returns the time until the next holder's
+/// command has run. The lease is longer than the test, so only a release can free the lock.
 pub fn revoke_a_cooperative_command() -> Duration {
     let server = Server::start();
     let first = Held::start(run(&server, &["--ttl", "1h", "--id", "a"], RUN_FOREVER));

@@ -1,6 +1,8 @@
-//! `raftlock run`: exit codes, signals, and the guarantee that the command is dead before another client can get the lock.
+//! `raftlock run`: exit codes, signals, and the guarantee that the command is dead before another
+//! client can get the lock.
 //!
-//! The watchdog is a helper process between `run` and the command. It kills the command if `run` dies or freezes.
+//! The watchdog is a helper process between `run` and the command. It kills the command if `run`
+//! dies or freezes.
 
 #![cfg(target_os = "linux")]
 
@@ -29,13 +31,15 @@ fn hold(server: &Server, flags: &[&str], script: &str) -> Held {
     Held::start(run_shell(server, flags, script))
 }
 
-/// Prevents the command and all its children from sending signals, as if the receivers belonged to another user.
+/// Prevents the command and all its children from sending signals, as if the receivers belonged to
+/// another user.
 fn with_signals_denied(command: &mut Command) {
     use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JUMP, BPF_K, BPF_LD, BPF_RET, BPF_STMT, BPF_W};
     let load = (BPF_LD | BPF_W | BPF_ABS) as u16;
     let (if_equal, give) = ((BPF_JMP | BPF_JEQ | BPF_K) as u16, (BPF_RET | BPF_K) as u16);
-    // A seccomp filter that fails kill(2), except for signal 0, which only tests whether a process exists. The two loads read the
-    // system call number and the second argument from `seccomp_data`.
+    // A seccomp filter that fails kill(2), except for signal 0, which only tests whether a process
+    // exists. The two loads read the system call number and the second argument from
+    // `seccomp_data`.
     // SAFETY: these functions only build structs from integers.
     let mut filter = unsafe {
         [
@@ -47,7 +51,8 @@ fn with_signals_denied(command: &mut Command) {
             BPF_STMT(give, libc::SECCOMP_RET_ALLOW),
         ]
     };
-    // SAFETY: between fork and exec the closure makes system calls only. The kernel copies the filter, which the closure owns.
+    // SAFETY: between fork and exec the closure makes system calls only. The kernel copies the
+    // filter, which the closure owns.
     unsafe {
         command.pre_exec(move || {
             // On a terminal, the filter would also keep the watchdog from dismissing its listener.
@@ -119,8 +124,9 @@ fn run_exits_with_75_if_the_lock_stays_held() {
     finish(run_shell(&server, &["--wait", "0"], "echo ran")).exits(75);
 }
 
-/// `run` sends SIGTERM early enough to leave its command time (`--kill-after`) to exit before the lease expires. A lock that is
-/// granted after a wait has a lease of only 10 s until its first renewal. `run` must not mistake that for an expiring lease.
+/// `run` sends SIGTERM early enough to leave its command time (`--kill-after`) to exit before the
+/// lease expires. A lock that is granted after a wait has a lease of only 10 s until its first
+/// renewal. `run` must not mistake that for an expiring lease.
 #[test]
 fn a_waiter_with_a_long_kill_after_runs_its_command() {
     let server = Server::start();
@@ -138,8 +144,8 @@ fn a_waiter_with_a_long_kill_after_runs_its_command() {
     assert_eq!(waiting.wait().code(), Some(3));
 }
 
-/// `flock` detects any overlap: the kernel grants a file lock exclusively, and releases it when the last process that inherited
-/// it exits.
+/// `flock` detects any overlap: the kernel grants a file lock exclusively, and releases it when the
+/// last process that inherited it exits.
 #[test]
 fn commands_under_the_same_lock_never_overlap() {
     const OVERLAP: i32 = 99;
@@ -268,7 +274,8 @@ fn a_blocked_stderr_does_not_delay_the_release() {
     assert_eq!(server.run(["get", "k"]).exits(0).stdout, "k is free\n");
 }
 
-/// The grace period exists because the last process of a shell pipeline may still have output to write.
+/// The grace period exists because the last process of a shell pipeline may still have output
+/// to write.
 #[test]
 fn leftover_processes_get_one_second_to_exit() {
     let server = Server::start();
@@ -308,8 +315,8 @@ fn a_process_that_keeps_respawning_is_still_killed() {
     output.read_exact(&mut [0; 5 * "alive\n".len()]).expect("five processes ran");
     run.signal(libc::SIGTERM);
     assert_eq!(run.wait().code(), Some(143));
-    // The pipe reaches EOF when its last writer exits. If a writer were still alive, the non-blocking read would fail.
-    // SAFETY: this `fcntl` takes and returns only integers.
+    // The pipe reaches EOF when its last writer exits. If a writer were still alive, the
+    // non-blocking read would fail. SAFETY: this `fcntl` takes and returns only integers.
     assert_eq!(unsafe { libc::fcntl(output.as_raw_fd(), libc::F_SETFL, libc::O_NONBLOCK) }, 0);
     output.read_to_end(&mut Vec::new()).expect("all writers have exited");
 }
@@ -409,8 +416,8 @@ fn if_the_watchdog_is_killed_the_lock_is_left_to_expire() {
     assert_eq!(held.run.wait().code(), Some(76));
     until("the command and its group are dead", || is_dead(child) && is_dead(grandchild));
     assert_eq!(server.run(["get", "k", "--json"]).exits(0).json()["free"], false);
-    // `STUBBORN` also started a daemon, which has survived. It keeps the stderr of `run` open, so kill it before reading to the
-    // end.
+    // `STUBBORN` also started a daemon, which has survived. It keeps the stderr of `run` open, so
+    // kill it before reading to the end.
     kill(daemon);
     assert!(held.run.rest().contains("the lock k is not released"));
 }
@@ -430,8 +437,8 @@ fn a_watchdog_that_was_killed_during_the_wait_leaves_the_lock_free() {
     assert_eq!(server.run(["get", "k", "--json"]).exits(0).json()["free"], true);
 }
 
-/// A frozen `run` resumes to find both a dead watchdog and a SIGTERM, and may handle either first. The test runs twenty
-/// processes, so that both orders are likely to occur.
+/// A frozen `run` resumes to find both a dead watchdog and a SIGTERM, and may handle either first.
+/// The test runs twenty processes, so that both orders are likely to occur.
 #[test]
 fn if_the_watchdog_is_killed_a_simultaneous_signal_does_not_free_the_lock() {
     let server = Server::start();
@@ -467,7 +474,8 @@ fn killing_run_kills_the_command_and_its_descendants() {
     until("all are dead", || all.into_iter().all(is_dead));
 }
 
-/// Waits for the lock, and returns which of `processes` were still alive when the next holder's command started.
+/// Waits for the lock, and returns which of `processes` were still alive when the next holder's
+/// command started.
 fn alive_for_the_next_holder(server: &Server, processes: [i32; 3]) -> String {
     let mut next = run_shell(server, &["--wait", "60s"], PRINT_ALIVE);
     next.arg("sh").args(processes.map(|process| process.to_string()));
@@ -505,7 +513,8 @@ fn all_are_dead_before_the_next_holder_starts_though_run_is_frozen() {
 #[test]
 fn run_suspends_and_resumes_together_with_its_command() {
     let server = Server::start();
-    // `exec` replaces the shell. A shell can be blocked in vfork on a stopped child, and would then not appear as stopped itself.
+    // `exec` replaces the shell. A shell can be blocked in vfork on a stopped child, and would then
+    // not appear as stopped itself.
     let mut held =
         hold(&server, &["--ttl", "30s"], "echo $$ > child.new; mv child.new child; exec sleep 600");
     let (run, child) = (held.run.id(), held.process("child"));

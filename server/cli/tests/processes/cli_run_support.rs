@@ -1,5 +1,5 @@
-//! Helpers for the tests of `raftlock run`, `once` and `elect`: shell scripts to run under a lock, and ways to inspect their
-//! processes.
+//! Helpers for the tests of `raftlock run`, `once` and `elect`: shell scripts to run under a lock,
+//! and ways to inspect their processes.
 
 #![cfg(target_os = "linux")]
 
@@ -10,8 +10,8 @@ use std::process::Command;
 use crate::cli_support::{Running, until};
 use tempfile::TempDir;
 
-/// A command that ignores SIGTERM, with a child process and a daemon that ignore it too. The daemon has its own session, and
-/// its parent has exited. All write their process ids into files.
+/// A command that ignores SIGTERM, with a child process and a daemon that ignore it too. The daemon
+/// has its own session, and its parent has exited. All write their process ids into files.
 pub const STUBBORN: &str = r#"
     trap "" TERM
     sh -c 'echo $$ > grandchild.new; mv grandchild.new grandchild; while [ -e grandchild ]; do sleep 0.05; done' &
@@ -28,8 +28,9 @@ pub const RUN_FOREVER: &str =
 pub const PRINT_ALIVE: &str =
     r#"for process; do grep -Hs "^State:.[^ZX]" /proc/$process/status; done; exit 0"#;
 
-/// With these flags, `raftlock` kills [`STUBBORN`] only when the lease is about to expire. It sends SIGKILL 1 s before the
-/// expiry. If `raftlock` is frozen, its watchdog process does so 0.5 s before. A shorter TTL would shrink these margins.
+/// With these flags, `raftlock` kills [`STUBBORN`] only when the lease is about to expire. It sends
+/// SIGKILL 1 s before the expiry. If `raftlock` is frozen, its watchdog process does so 0.5 s
+/// before. A shorter TTL would shrink these margins.
 pub const KILLED_BY_LEASE: &[&str] = &["--ttl=20s", "--kill-after=1h"];
 
 /// A `raftlock` process that runs a script under a lock, in its own working directory.

@@ -1,4 +1,5 @@
-//! `raftlock run` at a terminal: the command controls the terminal while it runs, and a suspend stops the whole job.
+//! `raftlock run` at a terminal: the command controls the terminal while it runs, and a suspend
+//! stops the whole job.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests measure how long things take")]
@@ -78,7 +79,8 @@ impl Script {
         assert_eq!(self.shell.wait().expect("it has ended").signal(), Some(libc::SIGINT));
     }
 
-    /// Presses Ctrl-C, and waits until `run` has noticed it. The command must survive, and have its PID in the file `child`.
+    /// Presses Ctrl-C, and waits until `run` has noticed it. The command must survive, and have its
+    /// PID in the file `child`.
     fn interrupts_command(&mut self) {
         let child = self.process("child");
         until_idle(child);
@@ -178,8 +180,8 @@ fn a_command_that_cannot_be_started_leaves_the_terminal_to_the_script() {
 #[test]
 fn a_resumed_job_gets_the_terminal_back() {
     let server = Server::start();
-    // `set -m` enables job control, as in an interactive shell: the script continues when the job is suspended, and `fg` resumes
-    // it.
+    // `set -m` enables job control, as in an interactive shell: the script continues when the job
+    // is suspended, and `fg` resumes it.
     const JOB: &str = r#"
         set -m
         raftlock run k -- sh -c 'echo $$ > child.new; mv child.new child; read x; echo "the command read <$x>"'
@@ -195,12 +197,13 @@ fn a_resumed_job_gets_the_terminal_back() {
         } else {
             // The command's parent is the watchdog process, whose parent is `run`.
             let run = parent(child).and_then(parent).expect("it runs");
-            // SAFETY: `kill` touches no memory. The PID is still valid, because `run` waits for its command, which waits for
-            // input.
+            // SAFETY: `kill` touches no memory. The PID is still valid, because `run` waits for its
+            // command, which waits for input.
             assert_eq!(unsafe { libc::kill(run, libc::SIGTSTP) }, 0);
         }
         script.shows("suspended");
-        // Wait before typing: the command would read earlier input even if it were not in the foreground.
+        // Wait before typing: the command would read earlier input even if it were not in
+        // the foreground.
         until("the command has the terminal again", || in_the_foreground(child) == Some(child));
         script.types("one\n");
         script.shows("the command read <one>");

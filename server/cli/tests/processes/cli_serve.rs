@@ -136,7 +136,8 @@ fn settings_that_risk_an_accidental_bootstrap_stop_only_a_new_server() {
         .complains(&["~/locks", &format!("use {}/locks", dir.path().display())]);
     assert_eq!(fs::read_dir(dir.path()).expect("ours").count(), 1, "nothing was made");
 
-    // A server with existing data may have been running with these settings all along, so it only warns.
+    // A server with existing data may have been running with these settings all along, so it
+    // only warns.
     let starts = |command: Command, doubt: Option<&str>| {
         let mut server = Running::start(command);
         for text in doubt.into_iter().chain(["\"listen\""]) {
@@ -209,7 +210,8 @@ fn a_signal_shuts_the_server_down_gracefully_and_its_locks_persist() {
     }
 }
 
-/// systemd's notification socket is either a file or an abstract socket, whose name is prefixed with `@`.
+/// systemd's notification socket is either a file or an abstract socket, whose name is prefixed
+/// with `@`.
 #[test]
 fn systemd_is_notified_of_startup_and_shutdown() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -299,8 +301,9 @@ fn a_server_that_is_waiting_for_peers_exits_on_sigterm() {
     assert_eq!(server.wait().code(), Some(0));
 }
 
-/// Covers two cases: the reader of the server's stderr has exited, or it has stopped reading and the pipe is full.
-/// Trace logs overflow the pipe and the log queue. They also slow the server down, so the test avoids the CLI and its 5 s limit.
+/// Covers two cases: the reader of the server's stderr has exited, or it has stopped reading and
+/// the pipe is full. Trace logs overflow the pipe and the log queue. They also slow the server
+/// down, so the test avoids the CLI and its 5 s limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_server_keeps_serving_if_its_log_output_is_not_read() {
     for has_ended in [true, false] {
@@ -328,7 +331,8 @@ async fn a_server_keeps_serving_if_its_log_output_is_not_read() {
     }
 }
 
-/// `ulimit -f` makes writes fail, as a disk quota does. The `trap` keeps SIGXFSZ from terminating the server.
+/// `ulimit -f` makes writes fail, as a disk quota does. The `trap` keeps SIGXFSZ from terminating
+/// the server.
 #[test]
 fn an_exhausted_disk_quota_is_not_reported_as_a_disk_failure() {
     let (data, ports) = (tempfile::tempdir().expect("a directory"), FreePorts::take(1));

@@ -1,4 +1,5 @@
-//! `run`, `once` and `elect` as services: limited concurrency, reload signals, full quotas, and the example systemd units.
+//! `run`, `once` and `elect` as services: limited concurrency, reload signals, full quotas, and the
+//! example systemd units.
 
 #![cfg(target_os = "linux")]
 
@@ -190,7 +191,8 @@ fn commands_wait_out_a_full_lock_table() {
     }
 }
 
-/// Runs the unit's command line, and signals the processes that systemd would signal for its `KillMode`.
+/// Runs the unit's command line, and signals the processes that systemd would signal for
+/// its `KillMode`.
 #[test]
 fn stopping_an_example_unit_signals_the_command_once_and_frees_the_lock() {
     const COUNTS_SIGTERM: &str = "trap 'echo TERM >> signals' TERM; echo $$ > child.new; mv child.new child; \

@@ -26,8 +26,9 @@ pub fn sh(script: &str) -> Command {
     clean_command("sh".as_ref(), ["-c", script])
 }
 
-/// A command that inherits neither RaftLock's environment variables nor ignored signals from the test run. Its `PATH` has the
-/// binary under test, so that scripts can call `raftlock` without quoting a path.
+/// A command that inherits neither RaftLock's environment variables nor ignored signals from the
+/// test run. Its `PATH` has the binary under test, so that scripts can call `raftlock` without
+/// quoting a path.
 pub fn clean_command<I: AsRef<OsStr>>(
     program: &Path,
     arguments: impl IntoIterator<Item = I>,
@@ -47,10 +48,12 @@ pub fn clean_command<I: AsRef<OsStr>>(
     command
 }
 
-/// Restores the default signal handling. A test run that was started by nohup, or as a background job, ignores SIGHUP or SIGINT.
-/// Child processes would inherit that, and `raftlock run` keeps ignored signals ignored.
+/// Restores the default signal handling. A test run that was started by nohup, or as a background
+/// job, ignores SIGHUP or SIGINT. Child processes would inherit that, and `raftlock run` keeps
+/// ignored signals ignored.
 pub fn with_default_signals(command: &mut Command) {
-    // SAFETY: between fork and exec the closure calls only signal(2), which is async-signal-safe, and allocates nothing.
+    // SAFETY: between fork and exec the closure calls only signal(2), which is async-signal-safe,
+    // and allocates nothing.
     unsafe {
         command.pre_exec(|| {
             for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
@@ -211,7 +214,8 @@ fn lines_of(output: impl Read + Send + 'static) -> Receiver<String> {
     lines
 }
 
-/// A single server without seeds. A blocking wrapper around [`Processes`], for tests that mostly run commands.
+/// A single server without seeds. A blocking wrapper around [`Processes`], for tests that mostly
+/// run commands.
 pub struct Server {
     processes: Processes,
     pub address: String,
@@ -247,7 +251,8 @@ impl Server {
         server
     }
 
-    /// Starts the stopped server, and waits until it is healthy. `change` applies to this start only.
+    /// Starts the stopped server, and waits until it is healthy. `change` applies to this
+    /// start only.
     pub fn start_with(&mut self, change: impl FnOnce(&mut Command)) {
         self.processes.spawn_with(0, change);
         self.logs("http=\"");

@@ -7,8 +7,9 @@ use std::process::Command;
 use crate::cli_run_support::Held;
 use crate::cli_support::{Server, until};
 
-/// A command that acquires the first lock, runs the shell code `barrier`, and then acquires the second lock while holding the first.
-/// `barrier` waits until another process holds the second lock.
+/// A command that acquires the first lock, runs the shell code `barrier`, and then acquires the
+/// second lock while holding the first. `barrier` waits until another process holds the
+/// second lock.
 fn nested(server: &Server, id: Option<&str>, names: [&str; 2], barrier: &str) -> Command {
     let inner = format!("{barrier}; exec raftlock run {} -- true", names[1]);
     let mut command = server.command(["run", names[0]]);

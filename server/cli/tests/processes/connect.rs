@@ -1,4 +1,5 @@
-//! `Watch` over the streaming protocol of Connect RPC. `tests/external/wire` also calls it with a generated client.
+//! `Watch` over the streaming protocol of Connect RPC. `tests/external/wire` also calls it with a
+//! generated client.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -18,7 +19,8 @@ const END_STREAM: u8 = 2;
 const GZIP: &str = "connect-content-encoding: gzip\r\n";
 const REQUEST: &[u8] = br#"{"resourceId":"k"}"#;
 
-/// Reads a streaming response. Connect wraps each message in an envelope: a flags byte, the length, and the message.
+/// Reads a streaming response. Connect wraps each message in an envelope: a flags byte, the length,
+/// and the message.
 struct Envelopes(BufReader<TcpStream>);
 
 impl Envelopes {

@@ -1,6 +1,6 @@
-//! Kills and freezes real server processes. Acknowledged locks must survive, the queue must keep its order, and a holder must
-//! notice when it loses its lock. H1, H2 and so on are the safety properties listed under "History checks" in
-//! `tests/sim/README.md`.
+//! Kills and freezes real server processes. Acknowledged locks must survive, the queue must keep
+//! its order, and a holder must notice when it loses its lock. H1, H2 and so on are the safety
+//! properties listed under "History checks" in `tests/sim/README.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -82,7 +82,8 @@ async fn a_holder_and_twenty_waiters_keep_their_order_when_the_leader_is_killed(
     let order: Vec<String> = info.waiters.iter().map(|waiter| waiter.owner.clone()).collect();
     let expected: Vec<String> = (0..20).map(|at| format!("w{at:02}")).collect();
     assert_eq!(order, expected);
-    // Outlast the lease that the old leader granted, to prove that the client renews with the new leader.
+    // Outlast the lease that the old leader granted, to prove that the client renews with the
+    // new leader.
     tokio::time::sleep(TTL + Duration::from_secs(1)).await;
     assert!(guard.is_held(), "{:?}", guard.state());
 
@@ -164,7 +165,8 @@ async fn all_servers_are_killed_under_load_and_nothing_acknowledged_is_lost() {
     }
 }
 
-/// Acquires one lock after another until `stop` is set, and releases every third. Returns the other guards.
+/// Acquires one lock after another until `stop` is set, and releases every third. Returns the
+/// other guards.
 async fn take_and_keep(
     owner: String,
     client: Client,
@@ -181,7 +183,8 @@ async fn take_and_keep(
         let (name, asked) = (format!("lock-{number}"), history.now());
         let guard = match client.lock(&name).ttl(TTL).await {
             Ok(guard) => guard,
-            // The cluster was unavailable for too long. The lock may have been granted, but the grant was never acknowledged.
+            // The cluster was unavailable for too long. The lock may have been granted, but the
+            // grant was never acknowledged.
             Err(error) if error.kind() == ErrorKind::Unavailable => continue,
             Err(error) => panic!("{owner}: {name}: {error}"),
         };
@@ -206,8 +209,8 @@ async fn if_all_servers_freeze_the_holder_knows_before_its_lease_can_expire() {
     let guard = holder.lock("k").ttl(ttl).await.expect("granted");
     let lost = tokio::spawn(guard.lost());
     (0..3).for_each(|at| processes.signal(at, libc::SIGSTOP));
-    // The client counts its lease from when it sent its last confirmed renewal, which was before the freeze. So it must give up
-    // the lock within one TTL.
+    // The client counts its lease from when it sent its last confirmed renewal, which was before
+    // the freeze. So it must give up the lock within one TTL.
     tokio::time::sleep(ttl).await;
     assert!(!guard.is_held());
     soon("the holder is told", lost).await.expect("no panic");

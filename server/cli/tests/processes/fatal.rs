@@ -1,5 +1,5 @@
-//! How a server process exits when it cannot continue: after a fatal Raft error, its removal from the cluster, or a restore of
-//! stale data.
+//! How a server process exits when it cannot continue: after a fatal Raft error, its removal from
+//! the cluster, or a restore of stale data.
 
 use crate::cli_support::{finish, raftlock};
 use crate::support::Processes;
@@ -12,7 +12,8 @@ use raftlock_proto::v1::LockRequest;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use rusqlite::Connection;
 
-/// Replaces the last log entry with a batch that the lock table cannot decode, but whose checksum is correct. Returns its index.
+/// Replaces the last log entry with a batch that the lock table cannot decode, but whose checksum
+/// is correct. Returns its index.
 fn corrupt_last_batch(data: &std::path::Path) -> i64 {
     let connection = Connection::open(data.join("raft.db")).expect("a SQLite file");
     let last = "SELECT idx, data FROM log ORDER BY idx DESC LIMIT 1";
@@ -29,15 +30,17 @@ fn corrupt_last_batch(data: &std::path::Path) -> i64 {
     index
 }
 
-/// Starts a server that will fail to apply its last log entry. Also returns the index of that entry.
+/// Starts a server that will fail to apply its last log entry. Also returns the index of
+/// that entry.
 async fn about_to_fail() -> (Processes, i64) {
     let mut processes = Processes::start(1, &[]).await;
     let address = format!("http://{}", processes.servers[0].listen);
     let mut client = RaftLockClient::connect(address).await.expect("it listens");
     let lock = LockRequest { resource_id: "k".into(), client_id: "a".into(), ..Default::default() };
     assert!(client.lock(lock).await.expect("granted").into_inner().success);
-    // A server saves its commit index only occasionally. So after the kill, it does not know that the last entry is committed,
-    // and starts normally. It applies that entry, and fails, only once it is the leader again.
+    // A server saves its commit index only occasionally. So after the kill, it does not know that
+    // the last entry is committed, and starts normally. It applies that entry, and fails, only once
+    // it is the leader again.
     processes.kill(0);
     let index = corrupt_last_batch(&processes.servers[0].data);
     processes.spawn(0);

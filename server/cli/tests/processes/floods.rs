@@ -1,5 +1,5 @@
-//! Misbehaving clients on the ports of a real server: idle connections, invalid HTTP/2, and floods. The server must keep serving
-//! other clients, and its memory must stay bounded.
+//! Misbehaving clients on the ports of a real server: idle connections, invalid HTTP/2, and floods.
+//! The server must keep serving other clients, and its memory must stay bounded.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -30,7 +30,8 @@ async fn dial(address: &str, from: [u8; 4]) -> TcpStream {
     socket.connect(address.parse().expect("an address")).await.expect("it listens")
 }
 
-/// Waits until the server has closed `count` of the connections, and returns their indexes. Discards any data that it sends.
+/// Waits until the server has closed `count` of the connections, and returns their indexes.
+/// Discards any data that it sends.
 async fn first_closed(streams: &mut [TcpStream], count: usize) -> Vec<usize> {
     let closed = streams.iter_mut().enumerate().map(async |(at, stream)| {
         let _ = stream.read_to_end(&mut Vec::new()).await;
@@ -39,14 +40,16 @@ async fn first_closed(streams: &mut [TcpStream], count: usize) -> Vec<usize> {
     soon("the server closes them", FuturesUnordered::from_iter(closed).take(count).collect()).await
 }
 
-/// The memory limit for one open stream. An unoptimized build needs 8 kB for a unary call, and 14 kB for a session stream.
+/// The memory limit for one open stream. An unoptimized build needs 8 kB for a unary call, and
+/// 14 kB for a session stream.
 const STREAM_BYTES: usize = 24 * 1024;
 
-/// The memory limit for all frame floods together. They send several megabytes, of which the server keeps about 100 kB.
+/// The memory limit for all frame floods together. They send several megabytes, of which the server
+/// keeps about 100 kB.
 const FLOODS_BYTES: usize = 4 * 1024 * 1024;
 
-/// The memory limit for a client that stops reading. The server queues up to 4 MiB of events for it, measured by their encoded
-/// size. In memory they are several times larger.
+/// The memory limit for a client that stops reading. The server queues up to 4 MiB of events for
+/// it, measured by their encoded size. In memory they are several times larger.
 const SLOW_CONSUMER_BYTES: usize = 48 * 1024 * 1024;
 
 fn assert_grew_less(pid: u32, before: usize, most: usize) {
@@ -134,13 +137,14 @@ async fn idle_connections_are_limited_per_address_and_time_out() {
     cluster.spawn(0);
     cluster.ready().await;
     let address = cluster.servers[0].listen.clone();
-    // The server may open 256 descriptors. 160 are for clients, and a single source address may use half of those.
+    // The server may open 256 descriptors. 160 are for clients, and a single source address may use
+    // half of those.
     let mut crowd = Vec::new();
     for _ in 0..400 {
         crowd.push(dial(&address, LOCALHOST).await);
     }
-    // The oldest connection must still be open. That proves that the per-address limit closed the others, because an idle timeout
-    // would close the oldest first.
+    // The oldest connection must still be open. That proves that the per-address limit closed the
+    // others, because an idle timeout would close the oldest first.
     assert!(!first_closed(&mut crowd, 320).await.contains(&0), "the newest ones are rejected");
     serves(&address, [127, 0, 0, 2], "meanwhile").await;
     first_closed(&mut crowd, 400).await;
@@ -171,8 +175,9 @@ pub async fn ignore_pings() -> Duration {
     // The client reads every frame, but never acknowledges a ping.
     soon("the server closes it", async { while raw.read_frame().await.is_some() {} }).await;
     let took = begun.elapsed();
-    // The server pings a connection after more than 11 s of silence, and then waits 10 s for the acknowledgment. It must not ping
-    // sooner: a client's renewals can be 11 s apart, and such a client should need no pings.
+    // The server pings a connection after more than 11 s of silence, and then waits 10 s for the
+    // acknowledgment. It must not ping sooner: a client's renewals can be 11 s apart, and such a
+    // client should need no pings.
     assert!(took > Duration::from_secs(21), "{took:?}");
     took
 }
@@ -241,7 +246,8 @@ async fn malformed_and_unsupported_requests_get_the_appropriate_status() {
     let received = String::from_utf8_lossy(&received);
     assert!(received.starts_with("HTTP/1.1 405") && received.contains("gRPC"), "{received}");
 
-    // HTTP/1 has no flow control, so the server must close the connection instead of buffering an endless header.
+    // HTTP/1 has no flow control, so the server must close the connection instead of buffering an
+    // endless header.
     let mut endless = dial(&address, LOCALHOST).await;
     endless.write_all(b"POST / HTTP/1.1\r\nHost: node\r\nx: ").await.expect("it is open");
     let written = async {
@@ -272,7 +278,8 @@ const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 
-/// The payload of the ping that follows a flood. Its acknowledgment shows that the server has read the whole flood.
+/// The payload of the ping that follows a flood. Its acknowledgment shows that the server has read
+/// the whole flood.
 const LAST_PING: [u8; 8] = *b"that-all";
 
 /// A setting of RFC 9113, section 6.5.2.
@@ -291,7 +298,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 /// A header block without compression (RFC 7541, section 6.2.2).
 fn grpc_headers(path: &str) -> Vec<u8> {
     let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
-    // POST and http are in the static table, as are the names of the path, authority and content-type headers.
+    // POST and http are in the static table, as are the names of the path, authority and
+    // content-type headers.
     let literal = |name: &[u8], value: &str| [name, &text(value)].concat();
     [
         vec![0x83, 0x86],
@@ -322,8 +330,9 @@ impl Raw {
         read_frame(&mut self.stream).await
     }
 
-    /// Sends the frames and a final ping, unless the server closes the connection first. Concurrently reads the server's frames,
-    /// until the server has acknowledged that ping and gone quiet.
+    /// Sends the frames and a final ping, unless the server closes the connection first.
+    /// Concurrently reads the server's frames, until the server has acknowledged that ping and
+    /// gone quiet.
     async fn flood(self, frames: impl Iterator<Item = Vec<u8>>) -> Reaction {
         let (mut read, mut write) = self.stream.into_split();
         let listen = tokio::spawn(async move {
@@ -438,7 +447,8 @@ async fn frame_floods_close_the_connection_and_cost_little_memory() {
     let received = Raw::connect(&address).await.flood(empty).await;
     assert!(calmed(&received), "empty DATA: {received:?}");
 
-    // The server acknowledges each of these frames and keeps no state for them, so the connection can stay open.
+    // The server acknowledges each of these frames and keeps no state for them, so the connection
+    // can stay open.
     for harmless in [frame(SETTINGS, 0, 0, &[]), frame(PING, 0, 0, &[0; 8])] {
         let received =
             Raw::connect(&address).await.flood((0..100_000).map(|_| harmless.clone())).await;
@@ -492,7 +502,8 @@ async fn a_client_that_stops_reading_is_disconnected_without_blocking_others() {
     flood_without_reading().await;
 }
 
-/// Floods a session stream without reading from it. Returns the longest time that another client waited for a lock meanwhile.
+/// Floods a session stream without reading from it. Returns the longest time that another client
+/// waited for a lock meanwhile.
 pub async fn flood_without_reading() -> Duration {
     let cluster = Processes::start(1, &[]).await;
     let address = cluster.servers[0].listen.clone();

@@ -1,11 +1,12 @@
-//! Random sequences of valid API calls against a leader with an ACL file and quotas, while it applies large batches.
+//! Random sequences of valid API calls against a leader with an ACL file and quotas, while it
+//! applies large batches.
 //!
-//! The test keeps opening and closing a *large session*, which holds thousands of locks. The lock table closes that session in
-//! several steps, so calls can arrive while it is half closed. To hit such locks, the calls reuse the lock names, owners and
-//! fencing tokens of recent grants.
+//! The test keeps opening and closing a *large session*, which holds thousands of locks. The lock
+//! table closes that session in several steps, so calls can arrive while it is half closed. To hit
+//! such locks, the calls reuse the lock names, owners and fencing tokens of recent grants.
 //!
-//! The server must survive, return only documented errors, and bound its responses and its memory. The environment variable
-//! `SEED` selects other sequences.
+//! The server must survive, return only documented errors, and bound its responses and its memory.
+//! The environment variable `SEED` selects other sequences.
 
 #![cfg(target_os = "linux")]
 
@@ -34,16 +35,16 @@ use crate::support::{CALM, Processes, chosen_binary, largest_metadata, peak_memo
 const ACL: &str = "[anonymous]\nlock = [\"*\"]\nforce = [\"*\"]\nobserve = true\nlocks = 100_000\nmemory = \"256MiB\"\nstreams = 1_000\n";
 const CALLERS: u64 = 32;
 
-/// The number of acquires in the large session. Each has 64 lock names, so the lock table needs several steps to close the
-/// session.
+/// The number of acquires in the large session. Each has 64 lock names, so the lock table needs
+/// several steps to close the session.
 const TICKETS: u64 = 192;
 
 /// The largest response that the SDK accepts.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 
-/// A lock that is marked done: its job has finished, so every acquire is rejected. Each rejection includes the lock's metadata,
-/// which has the maximum size.
+/// A lock that is marked done: its job has finished, so every acquire is rejected. Each rejection
+/// includes the lock's metadata, which has the maximum size.
 const DONE: &str = "done";
 
 type Client = RaftLockClient<ServerChannel>;
@@ -166,7 +167,8 @@ async fn call(client: &mut Client, rng: &mut StdRng, holds: &Holds) -> Result<()
                 at_once: rng.random(),
                 reason: String::new(),
             };
-            // Spare the large session's holds, so that closing the session still has many locks to release.
+            // Spare the large session's holds, so that closing the session still has many locks
+            // to release.
             if request.resource_id.starts_with('k') {
                 client.revoke(request).await?;
             }

@@ -1,4 +1,5 @@
-//! The HTTP port for probes and metrics on a real server: its endpoints, its metrics, slow clients and TLS.
+//! The HTTP port for probes and metrics on a real server: its endpoints, its metrics, slow clients
+//! and TLS.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +16,8 @@ use tokio::time::Instant;
 use crate::cli_support::{Running, Server, finish, raftlock, serve};
 use crate::support::Processes;
 
-/// Starts a server, waits until it has caught up with its log, and acquires a lock. Some metrics appear only after that.
+/// Starts a server, waits until it has caught up with its log, and acquires a lock. Some metrics
+/// appear only after that.
 async fn ready() -> Server {
     let server = Server::start();
     eventually("it is ready", async || (get(&server.http, "/readyz").await.0 == 200).then_some(()))
@@ -90,7 +92,8 @@ async fn a_port_in_use_is_fatal_only_if_it_was_set_explicitly() {
     taken.args(["--http-listen", &server.http]);
     finish(taken).exits(1).complains(&["--http-listen: cannot listen on", &server.http]);
 
-    // Occupy the default HTTP port. If the bind fails, another process has the port, which works just as well.
+    // Occupy the default HTTP port. If the bind fails, another process has the port, which works
+    // just as well.
     let _taken = TcpListener::bind("127.0.0.1:50053").await;
     let mut command = raftlock(["serve", "--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"]);
     command.args(["--allow-volatile-data", "--ballast=0", "--data-dir"]).arg(data.path());
@@ -104,7 +107,8 @@ async fn idle_and_slow_clients_are_disconnected() {
     send_too_slowly().await;
 }
 
-/// Opens one connection that sends nothing and one that sends a byte per second. Returns how long the server took to close both.
+/// Opens one connection that sends nothing and one that sends a byte per second. Returns how long
+/// the server took to close both.
 pub async fn send_too_slowly() -> Duration {
     let server = ready().await;
     let closed_after = async |pause: Option<Duration>| {

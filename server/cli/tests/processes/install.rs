@@ -1,5 +1,6 @@
-//! Checks that users build what we test. `cargo install` uses the `release` profile, so that profile must have the right
-//! settings. Applications that embed a server ignore our `Cargo.lock`, so `Cargo.toml` must pin openraft.
+//! Checks that users build what we test. `cargo install` uses the `release` profile, so that
+//! profile must have the right settings. Applications that embed a server ignore our `Cargo.lock`,
+//! so `Cargo.toml` must pin openraft.
 
 use std::process::Command;
 
@@ -8,7 +9,8 @@ use serde_json::Value;
 /// Runs a Cargo command that prints JSON and builds nothing.
 fn cargo(line: &str) -> Value {
     let mut cargo = Command::new(env!("CARGO"));
-    // Only the unstable `--unit-graph` prints the settings of each crate. `RUSTC_BOOTSTRAP` enables it on stable Cargo.
+    // Only the unstable `--unit-graph` prints the settings of each crate. `RUSTC_BOOTSTRAP` enables
+    // it on stable Cargo.
     cargo.args(line.split(' ')).args(["--offline", "--locked"]).env("RUSTC_BOOTSTRAP", "1");
     let output = cargo.current_dir(env!("CARGO_MANIFEST_DIR")).output().expect("Cargo starts");
     assert!(output.status.success(), "cargo {line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -44,7 +46,8 @@ fn the_server_pins_each_openraft_crate() {
     }
 }
 
-/// Cargo ignores a `[patch]` in a dependency, so applications that embed a server would run other code than we test.
+/// Cargo ignores a `[patch]` in a dependency, so applications that embed a server would run other
+/// code than we test.
 #[test]
 fn no_dependency_is_a_prerelease_or_patched() {
     let lock: Value = toml::from_str(include_str!("../../../../Cargo.lock")).expect("TOML");
@@ -57,8 +60,8 @@ fn no_dependency_is_a_prerelease_or_patched() {
     assert_eq!(workspace.get("patch"), None);
 }
 
-/// A failed debug assertion in openraft aborts the server, so production builds must disable these assertions. The simulation
-/// enables them to find bugs.
+/// A failed debug assertion in openraft aborts the server, so production builds must disable these
+/// assertions. The simulation enables them to find bugs.
 #[test]
 #[ignore = "uses an unstable feature of Cargo; `.ci/run publishable` runs it"]
 fn only_the_simulation_has_debug_assertions() {

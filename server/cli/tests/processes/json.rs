@@ -1,4 +1,5 @@
-//! The JSON API for clients without gRPC: long polling, streamed responses as JSON lines, and retry delays.
+//! The JSON API for clients without gRPC: long polling, streamed responses as JSON lines, and
+//! retry delays.
 
 use std::time::Duration;
 
@@ -48,7 +49,8 @@ fn of(owner: &str) -> Value {
     json!({ "resourceId": "k", "clientId": owner, "requestId": "1" })
 }
 
-/// A long-polling `Lock` request. If it is still waiting after `answer_ms`, the server responds with `queued`.
+/// A long-polling `Lock` request. If it is still waiting after `answer_ms`, the server responds
+/// with `queued`.
 fn long_poll(owner: &str, answer_ms: i64) -> Value {
     json!({
         "resourceId": "k", "clientId": owner, "requestId": "1", "ttlSeconds": 600, "waitMs": 600_000,
@@ -123,9 +125,10 @@ async fn open_poll(cluster: &Processes, owner: &str, headers: &str) -> Call {
     poll
 }
 
-/// Checks that a request keeps its queue position when a stale poll for it ends. In production, a stale poll is one that a
-/// follower forwards late, after the client has sent its next, live poll. So the test opens the live poll first. It then opens
-/// the stale poll with `headers`, and passes it to `end`, which terminates it.
+/// Checks that a request keeps its queue position when a stale poll for it ends. In production, a
+/// stale poll is one that a follower forwards late, after the client has sent its next, live poll.
+/// So the test opens the live poll first. It then opens the stale poll with `headers`, and passes
+/// it to `end`, which terminates it.
 async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
     let cluster = Processes::start(1, &[]).await;
     let at = &cluster.servers[0].listen;
@@ -133,13 +136,15 @@ async fn a_stale_poll_ends(headers: &str, end: impl AsyncFnOnce(Call)) {
     let live = open_poll(&cluster, "first", "").await;
     let _second = open_poll(&cluster, "second", "").await;
     end(open_poll(&cluster, "first", headers).await).await;
-    // This poll takes longer than the 2 s after which the leader would remove a canceled request from the queue.
+    // This poll takes longer than the 2 s after which the leader would remove a canceled request
+    // from the queue.
     assert_eq!(call(at, "Lock", long_poll("third", 3_000)).await["queued"], true);
     assert_eq!(waiters(at).await[0]["owner"], "first");
 
-    // Now cancel the live poll, which must remove the request from the queue. The lock table honors a cancellation only for the
-    // poll that it applied last, here the stale one. So the leader must propose cancellations for both polls. Otherwise the
-    // request would stay queued until it expires.
+    // Now cancel the live poll, which must remove the request from the queue. The lock table honors
+    // a cancellation only for the poll that it applied last, here the stale one. So the leader must
+    // propose cancellations for both polls. Otherwise the request would stay queued until
+    // it expires.
     let began = Instant::now();
     drop(live);
     eventually("the first waiter has left", async || {

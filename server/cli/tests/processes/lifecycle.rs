@@ -1,5 +1,6 @@
-//! The lifecycle of a cluster of real processes: rolling restarts, upgrades and downgrades, failover, and failure detection. H1
-//! to H3 are safety properties, listed under "History checks" in `tests/sim/README.md`.
+//! The lifecycle of a cluster of real processes: rolling restarts, upgrades and downgrades,
+//! failover, and failure detection. H1 to H3 are safety properties, listed under "History checks"
+//! in `tests/sim/README.md`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -108,7 +109,8 @@ async fn no_call_fails_during_rolling_restarts() {
     );
 }
 
-/// The manual's wait between restarts. `tls` is the client's certificate directory, if the servers require one.
+/// The manual's wait between restarts. `tls` is the client's certificate directory, if the servers
+/// require one.
 pub async fn next_may_restart(processes: &Processes, tls: Option<&Path>) {
     eventually("the next server may restart", async || {
         let mut health =
@@ -119,10 +121,12 @@ pub async fn next_may_restart(processes: &Processes, tls: Option<&Path>) {
     .await;
 }
 
-/// Waits until the leader has pinged a restarted server, has replicated to it, and can send it a transfer request. Until then, a
-/// leadership transfer can fail in older releases. The cluster must be appending entries, as it does while a lock is held.
+/// Waits until the leader has pinged a restarted server, has replicated to it, and can send it a
+/// transfer request. Until then, a leadership transfer can fail in older releases. The cluster must
+/// be appending entries, as it does while a lock is held.
 pub async fn leader_has_reconnected(processes: &Processes, at: usize) {
-    // For this long after a failed dial, 23e4108 and 31d5096 drop a transfer request. Their status does not show that backoff.
+    // For this long after a failed dial, 23e4108 and 31d5096 drop a transfer request. Their status
+    // does not show that backoff.
     const REDIAL_BACKOFF: Duration = Duration::from_millis(200);
 
     let (restarted, leader) = (tokio::time::Instant::now(), processes.leader().await);
@@ -140,17 +144,18 @@ pub async fn leader_has_reconnected(processes: &Processes, at: usize) {
     tokio::time::sleep(REDIAL_BACKOFF).await;
 }
 
-/// A rolling upgrade from an earlier release, then a downgrade. Clients of both versions hold, renew and acquire locks
-/// throughout. After each restart, the restarted server and then another one become the leader, so both versions lead a mixed
-/// cluster. Each version also starts from a snapshot and a `history.db` that the other has written.
+/// A rolling upgrade from an earlier release, then a downgrade. Clients of both versions hold,
+/// renew and acquire locks throughout. After each restart, the restarted server and then another
+/// one become the leader, so both versions lead a mixed cluster. Each version also starts from a
+/// snapshot and a `history.db` that the other has written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a released binary: .ci/run upgrade"]
 async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrade() {
     let mut help = Command::new(released::program());
     help.args(["serve", "--help"]);
     let has_history = finish(help).exits(0).stdout.contains("--history");
-    // `--token-floor` sets a minimum for fencing tokens after a disaster. Operators may leave it set, so it must not prevent the
-    // downgrade.
+    // `--token-floor` sets a minimum for fencing tokens after a disaster. Operators may leave it
+    // set, so it must not prevent the downgrade.
     let mut flags = [PATIENT, &["--snapshot-log-bytes=4096", "--token-floor=1000"]].concat();
     flags.extend(has_history.then_some("--history=64MiB"));
     let mut processes = Processes::start_released(3, &flags).await;
@@ -229,9 +234,10 @@ async fn servers_of_two_versions_work_together_through_an_upgrade_and_a_downgrad
     }
 }
 
-/// The kernel closes a killed leader's connections, and the followers react by starting an election. The election timeout is
-/// longer than this test, so nothing else can cause one. Later rounds check that this also works for a follower that has just
-/// restarted, and may have received only heartbeats from the leader.
+/// The kernel closes a killed leader's connections, and the followers react by starting an
+/// election. The election timeout is longer than this test, so nothing else can cause one. Later
+/// rounds check that this also works for a follower that has just restarted, and may have received
+/// only heartbeats from the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_is_replaced_before_the_election_timeout() {
     let mut processes =
@@ -254,7 +260,8 @@ async fn every_other_server_reports_a_killed_member_as_dead() {
     kill_members().await;
 }
 
-/// Kills the leader and then another server. Returns the longest time that a surviving server took to report one as dead.
+/// Kills the leader and then another server. Returns the longest time that a surviving server took
+/// to report one as dead.
 #[allow(clippy::disallowed_methods, reason = "the harness measures with its own clock")]
 pub async fn kill_members() -> Duration {
     let mut processes = Processes::start(3, &[]).await;

@@ -1,5 +1,6 @@
-//! After a majority of the servers is permanently lost, the flags and the script from `list --stopped` bootstrap a safe
-//! replacement. `backup/runbook.rs` covers the rest of the runbook.
+//! After a majority of the servers is permanently lost, the flags and the script from
+//! `list --stopped` bootstrap a safe replacement. `backup/runbook.rs` covers the rest of
+//! the runbook.
 
 #![cfg(target_os = "linux")]
 
@@ -17,7 +18,8 @@ fn times(file: &Path) -> Vec<u128> {
     text.lines().filter_map(|line| line.parse().ok()).collect()
 }
 
-/// A command that holds the lock `name` and keeps appending timestamps to `file`. It runs the shell code `after_write` after each one.
+/// A command that holds the lock `name` and keeps appending timestamps to `file`. It runs the shell
+/// code `after_write` after each one.
 fn worker(name: &str, file: &Path, after_write: &str, endpoints: &str) -> Command {
     let script = format!("while :; do date +%s%N >> {}; {after_write}; done", file.display());
     let mut run =
@@ -67,8 +69,8 @@ async fn a_new_cluster_grants_no_lock_until_the_old_clusters_leases_have_expired
         .expect("the finished work");
     assert!(done.ends_with(" -- '-it'\\''s done' true"), "{told}");
 
-    // The new cluster has new addresses, so the old clients cannot reach it. Its servers start with the flags that `list`
-    // suggested.
+    // The new cluster has new addresses, so the old clients cannot reach it. Its servers start with
+    // the flags that `list` suggested.
     let (_, flags) = known.stderr.trim_end().rsplit_once("with: ").expect("what to do");
     assert!(flags.starts_with("--grant-after 8s --token-floor "), "{known:?}");
     let mut new = Processes::of(3, &flags.split(' ').collect::<Vec<_>>());

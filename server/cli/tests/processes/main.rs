@@ -1,4 +1,5 @@
-//! End-to-end tests of the `raftlock` binary: every command, and clusters of `serve` processes that are killed and frozen.
+//! End-to-end tests of the `raftlock` binary: every command, and clusters of `serve` processes that
+//! are killed and frozen.
 
 mod cli_run_support;
 mod cli_support;

@@ -1,8 +1,10 @@
-//! Tests clusters that mix current servers with those of an earlier release. Both kinds take a turn as the leader.
+//! Tests clusters that mix current servers with those of an earlier release. Both kinds take a turn
+//! as the leader.
 //!
-//! If that release supports state machine version 3, its features must work through every server. Otherwise they must work through
-//! none. The features are `--token-floor` (a minimum for fencing tokens) and two fields of `Renew`. With `at_least_ms`, a
-//! renewal can only extend the lease. With `lease_version`, it can shorten the lease only if no other renewal came in between.
+//! If that release supports state machine version 3, its features must work through every server.
+//! Otherwise they must work through none. The features are `--token-floor` (a minimum for fencing
+//! tokens) and two fields of `Renew`. With `at_least_ms`, a renewal can only extend the lease. With
+//! `lease_version`, it can shorten the lease only if no other renewal came in between.
 
 use raftlock_harness::{batch, released};
 use raftlock_proto::v1::batch_operation::Operation;
@@ -23,7 +25,8 @@ fn run(processes: &Processes, line: &str) -> Done {
     finish(command)
 }
 
-/// A leader of an earlier release rejects the transfer until it has reconnected to a restarted server, so this retries.
+/// A leader of an earlier release rejects the transfer until it has reconnected to a restarted
+/// server, so this retries.
 async fn make_leader(processes: &Processes, at: usize) {
     let transfer = format!("transfer-leader {}", processes.servers[at].name);
     let leads =
@@ -31,7 +34,8 @@ async fn make_leader(processes: &Processes, at: usize) {
     eventually("that server leads", async || leads().await.then_some(())).await;
 }
 
-/// Acquires and renews a new lock through one server. The version 3 fields must have no effect, and `lease_version` must stay 0.
+/// Acquires and renews a new lock through one server. The version 3 fields must have no effect, and
+/// `lease_version` must stay 0.
 async fn ignores_version_3(processes: &Processes, at: usize, name: &str) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let (resource_id, client_id) = (name.to_owned(), "cli-client".to_owned());
@@ -85,8 +89,8 @@ async fn uses_version_3(processes: &Processes, at: usize, name: &str) {
     run(processes, &format!("renew {name} --ttl 1h --extend-only")).exits(0);
 }
 
-/// Sends `Batch` calls to one server. If that server implements `Batch` (`has_batch`), they must succeed even if the leader does
-/// not implement it. Otherwise they may fail with `Unimplemented`.
+/// Sends `Batch` calls to one server. If that server implements `Batch` (`has_batch`), they must
+/// succeed even if the leader does not implement it. Otherwise they may fail with `Unimplemented`.
 async fn batches(processes: &Processes, at: usize, name: &str, has_batch: bool) {
     let mut client = RaftLockClient::new(processes.channel(at).await.expect("it listens"));
     let lock = |number| {
@@ -144,13 +148,15 @@ async fn servers_of_two_versions_use_state_machine_version_3_only_if_both_suppor
                     .await;
             }
         }
-        // A server exits if the hash of its lock table differs from the leader's, so this proves that all servers agree.
+        // A server exits if the hash of its lock table differs from the leader's, so this proves
+        // that all servers agree.
         assert!((0..3).all(|at| processes.ended(at).is_none()));
     }
 }
 
-/// The first server runs the other version, and is down while the other two purge their logs. When it returns, their leader is
-/// dead. The survivor needs the first server's vote, and then commits nothing until that server has installed a snapshot.
+/// The first server runs the other version, and is down while the other two purge their logs. When
+/// it returns, their leader is dead. The survivor needs the first server's vote, and then commits
+/// nothing until that server has installed a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a released binary: .ci/run upgrade"]
 async fn servers_of_two_versions_elect_each_other_and_exchange_snapshots() {

@@ -1,4 +1,5 @@
-//! A cluster with a follower that the leader can no longer dial, although the follower still reaches the leader.
+//! A cluster with a follower that the leader can no longer dial, although the follower still
+//! reaches the leader.
 
 use raftlock::{Client, LockGuard};
 use raftlock_harness::cluster::eventually;
@@ -12,7 +13,8 @@ pub struct OneWayLink {
     follower: usize,
     /// The address at which the other servers dial the follower.
     firewall: Proxy,
-    /// The addresses at which the client under test dials the other servers. They work only after [`Self::block`].
+    /// The addresses at which the client under test dials the other servers. They work only after
+    /// [`Self::block`].
     others: Vec<(usize, Proxy)>,
 }
 
@@ -43,7 +45,8 @@ impl OneWayLink {
         endpoints.join(",")
     }
 
-    /// Blocks the connections to the follower's peer port, and then acquires a lock, which the follower therefore misses.
+    /// Blocks the connections to the follower's peer port, and then acquires a lock, which the
+    /// follower therefore misses.
     pub async fn block(&self, name: &str) -> (Client, LockGuard) {
         for (at, proxy) in &self.others {
             proxy.redirect(&self.cluster.servers[*at].listen);

@@ -1,5 +1,5 @@
-//! Quotas, pending revocations and auth token rotation on a real server. The quota logic itself is tested in
-//! `server/src/leader/properties.rs`.
+//! Quotas, pending revocations and auth token rotation on a real server. The quota logic itself is
+//! tested in `server/src/leader/properties.rs`.
 
 #![cfg(target_os = "linux")]
 

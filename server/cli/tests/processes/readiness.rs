@@ -1,4 +1,5 @@
-//! Kubernetes stops the next server as soon as `/readyz` passes, so a restarted server must count toward the quorum by then.
+//! Kubernetes stops the next server as soon as `/readyz` passes, so a restarted server must count
+//! toward the quorum by then.
 
 use raftlock_harness::cluster::eventually;
 use raftlock_harness::http::get;
@@ -70,7 +71,8 @@ async fn a_server_with_a_new_disk_is_unready_until_it_votes() {
     until_readyz_passes(&cluster, learner).await;
 }
 
-/// The seeds work, as they do if they are IP addresses and the servers advertise host names that do not resolve.
+/// The seeds work, as they do if they are IP addresses and the servers advertise host names that do
+/// not resolve.
 #[tokio::test]
 async fn servers_that_advertise_unreachable_addresses_name_the_flag() {
     let advertised = dead_endpoint();

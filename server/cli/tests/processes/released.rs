@@ -1,6 +1,6 @@
-//! Current servers must open the data of every earlier release. Each release has a directory `tests/compat/COMMIT`. It contains
-//! the data directories of three servers (`data.tar.gz`), and what those servers reported about their locks, state machine
-//! version and history (`data.json`).
+//! Current servers must open the data of every earlier release. Each release has a directory
+//! `tests/compat/COMMIT`. It contains the data directories of three servers (`data.tar.gz`), and
+//! what those servers reported about their locks, state machine version and history (`data.json`).
 
 mod gateway;
 
@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use crate::cli_support::{Running, clean_command, finish};
 use crate::support::Processes;
 
-/// Command lines that create locks of every kind. The `hold` commands use sessions, and are killed while they hold or wait.
+/// Command lines that create locks of every kind. The `hold` commands use sessions, and are killed
+/// while they hold or wait.
 const IN_THE_SNAPSHOT: &[&str] = &[
     "lock exclusive --id ann --metadata ticket=7",
     "lock shared --shared --id ann",
@@ -30,7 +31,8 @@ const IN_THE_SNAPSHOT: &[&str] = &[
     "unlock done --id cat --keep 366d",
     "lock stuck --id ann",
     "revoke stuck --id ops --reason because",
-    // The locks `past` and `taken` appear only in `history.db`, because a snapshot does not contain holds that have ended.
+    // The locks `past` and `taken` appear only in `history.db`, because a snapshot does not contain
+    // holds that have ended.
     "lock past --id ann",
     "unlock past --id ann",
     "lock taken --id bob",
@@ -84,8 +86,8 @@ async fn assert_opens(release: &Path) {
     assert!(token(&next) > highest, "{next}");
 }
 
-/// Asserts that `now` contains everything in `before`. Durations may have advanced, but history timestamps must be equal. `at` is
-/// the JSON path of both values.
+/// Asserts that `now` contains everything in `before`. Durations may have advanced, but history
+/// timestamps must be equal. `at` is the JSON path of both values.
 fn assert_preserved(at: &str, before: &Value, now: &Value) {
     match (before, now) {
         (Value::Object(fields), Value::Object(_)) => {
@@ -110,7 +112,8 @@ fn assert_preserved(at: &str, before: &Value, now: &Value) {
     }
 }
 
-/// What users see of the locks, the limits, the state machine version, and the history of each server.
+/// What users see of the locks, the limits, the state machine version, and the history of
+/// each server.
 async fn visible_state(processes: &Processes) -> Value {
     let list = run(processes, "list --json");
     let names = list
@@ -138,7 +141,8 @@ fn command(processes: &Processes, line: &str) -> Command {
     command
 }
 
-/// Runs a command with the same binary as the servers. Returns its JSON output, or null if the output is not JSON.
+/// Runs a command with the same binary as the servers. Returns its JSON output, or null if the
+/// output is not JSON.
 fn run(processes: &Processes, line: &str) -> Value {
     let done = finish(command(processes, line)).exits(0);
     serde_json::from_str(&done.stdout).unwrap_or_default()
@@ -157,7 +161,8 @@ async fn write(release: &Path) {
         })
         .await;
     }
-    // Servers buffer their history. Query it, which makes them write it to disk before they are killed.
+    // Servers buffer their history. Query it, which makes them write it to disk before they
+    // are killed.
     visible_state(&processes).await;
     restart(&mut processes).await;
     create_locks(&processes, &mut holders, IN_THE_LOG).await;

@@ -1,4 +1,5 @@
-//! The rolling restart of `docs/operations/upgrades.md`, as a script runs it: it waits only for `health --before-restart`.
+//! The rolling restart of `docs/operations/upgrades.md`, as a script runs it: it waits only for
+//! `health --before-restart`.
 
 use raftlock_harness::cluster::eventually;
 use raftlock_harness::proxy::Proxy;
@@ -11,7 +12,8 @@ fn check(cluster: &Processes) -> Done {
     finish(raftlock(["health", "--before-restart", "--endpoints", &cluster.endpoints()]))
 }
 
-/// Completes a correct rollout, and then begins one with a setting that makes a server unreachable for its peers.
+/// Completes a correct rollout, and then begins one with a setting that makes a server unreachable
+/// for its peers.
 async fn roll_out_twice(mut cluster: Processes) {
     let run = |cluster: &Processes, line: &str| {
         finish(raftlock(line.split(' ').chain(["--endpoints", &cluster.endpoints()]))).exits(0)

@@ -1,4 +1,5 @@
-//! What operators see of a disk that rots or hangs. The simulation's `corruption` and `stalls` scenarios test how the cluster reacts.
+//! What operators see of a disk that rots or hangs. The simulation's `corruption` and `stalls`
+//! scenarios test how the cluster reacts.
 
 #![cfg(target_os = "linux")]
 

@@ -1,4 +1,5 @@
-//! Real servers with default settings, whose disks are all slow. These tests measure real time: `.ci/run slow-disks`.
+//! Real servers with default settings, whose disks are all slow. These tests measure real time:
+//! `.ci/run slow-disks`.
 
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ async fn run(cluster: &Processes, line: &str) -> Done {
     tokio::task::spawn_blocking(|| finish(command)).await.expect("the command finishes")
 }
 
-/// Each client starts during the fault, keeps a lock for a minute, and meanwhile waits for new locks.
+/// Each client starts during the fault, keeps a lock for a minute, and meanwhile waits for
+/// new locks.
 async fn assert_clients_are_served(cluster: &Processes) {
     let (before, sdk) = (term(cluster).await, sdk(cluster).await);
     // While a lock is held, the leader's pipeline is full, and a commit takes up to three fsyncs.
@@ -142,7 +144,8 @@ async fn a_checkpoint_causes_no_election_with_fsyncs_of_1_s() {
     assert_eq!(term(&cluster).await, before, "there was an election");
 }
 
-/// The disks slow down after a period of fast commits, as when a volume has used up its burst credits.
+/// The disks slow down after a period of fast commits, as when a volume has used up its
+/// burst credits.
 async fn assert_fails_over(fsync: Duration, released: usize, limit: Duration) {
     let (mut cluster, disks) = start(Duration::ZERO, released).await;
     let client = sdk(&cluster).await;

@@ -1,4 +1,5 @@
-//! `raftlock health` names a server whose round trips are much longer than those of the other servers.
+//! `raftlock health` names a server whose round trips are much longer than those of the
+//! other servers.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Runs clusters of real `raftlock serve` processes, which tests can start, kill, freeze, resume and shut down gracefully.
+//! Runs clusters of real `raftlock serve` processes, which tests can start, kill, freeze, resume
+//! and shut down gracefully.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -50,15 +51,18 @@ pub struct ServerProcess {
 pub const SERVE: [&str; 4] =
     ["serve", "--allow-volatile-data", "--ballast=0", "--http-listen=127.0.0.1:0"];
 
-/// Long timeouts for tests that must have no election: on a busy machine, a heartbeat can be delayed beyond the default timeout.
+/// Long timeouts for tests that must have no election: on a busy machine, a heartbeat can be
+/// delayed beyond the default timeout.
 pub const CALM: &[&str] = &["--heartbeat=1s", "--election-min=20s", "--election-max=30s"];
 
-/// For tests that transfer leadership or restart servers. A leader gives up a transfer if its target has not caught up within
-/// `--election-max`, and on a busy machine a server that has just restarted needs longer than the default.
+/// For tests that transfer leadership or restart servers. A leader gives up a transfer if its
+/// target has not caught up within `--election-max`, and on a busy machine a server that has just
+/// restarted needs longer than the default.
 pub const PATIENT: &[&str] = &["--heartbeat=300ms", "--election-min=3s", "--election-max=5s"];
 
 impl Processes {
-    /// Bootstraps a cluster of `count` servers with additional `flags`, and waits until all are ready.
+    /// Bootstraps a cluster of `count` servers with additional `flags`, and waits until all
+    /// are ready.
     pub async fn start(count: usize, flags: &[&str]) -> Processes {
         let mut processes = Processes::of(count, flags);
         processes.spawn_all().await;
@@ -130,8 +134,8 @@ impl Processes {
         Processes { servers: servers.collect(), dir, ports: vec![ports] }
     }
 
-    /// Configures one server without starting it. It has no flags for its seeds or name, so that a test can set them by any
-    /// means.
+    /// Configures one server without starting it. It has no flags for its seeds or name, so that a
+    /// test can set them by any means.
     pub fn alone() -> Processes {
         let mut processes = Processes::of(1, &[]);
         let server = &mut processes.servers[0];
@@ -146,7 +150,8 @@ impl Processes {
             self.spawn(at);
         }
         self.ready().await;
-        // The first leader reports ready just before it commits the cluster's settings. Until then, a server has no cluster data.
+        // The first leader reports ready just before it commits the cluster's settings. Until then,
+        // a server has no cluster data.
         for at in 0..self.servers.len() {
             let has_settings =
                 async || self.status(at).await.filter(|status| !status.limits.is_empty());
@@ -154,7 +159,8 @@ impl Processes {
         }
     }
 
-    /// Creates certificates for all servers and one client. They and their CA go into the directory `self.tls(ca)`.
+    /// Creates certificates for all servers and one client. They and their CA go into the directory
+    /// `self.tls(ca)`.
     pub fn certify(&self, ca: &str) {
         let names: Vec<&str> = self.servers.iter().map(|server| server.name.as_str()).collect();
         let mut cert = raftlock(["cert", "--node", &names.join(","), "--client", "client"]);
@@ -163,7 +169,8 @@ impl Processes {
         assert_eq!(finish(cert).exits(0).stderr.contains("a new CA"), is_first);
     }
 
-    /// The certificate directory of a server or client, such as `n1` or `client`. An empty name gives the parent directory.
+    /// The certificate directory of a server or client, such as `n1` or `client`. An empty name
+    /// gives the parent directory.
     pub fn tls(&self, name: &str) -> PathBuf {
         self.dir.path().join("tls").join(name)
     }
@@ -175,7 +182,8 @@ impl Processes {
         server.args.retain(|arg| !arg.starts_with("--tls"));
         server.args.push(format!("--tls={}", own.display()));
         server.args.extend(flags.iter().map(ToString::to_string));
-        // Connect with the server's own certificate, because only server certificates may change the cluster.
+        // Connect with the server's own certificate, because only server certificates may change
+        // the cluster.
         let dir = TlsDirectory::open(&own, TlsFiles::client_config).expect("it was made");
         server.dial = tls::over(ClientEnvironment::production().dial, dir);
     }
@@ -232,7 +240,8 @@ impl Processes {
                 shell
             }
         };
-        // Set the thread count explicitly, because its default depends on the machine. Earlier releases do not have this setting.
+        // Set the thread count explicitly, because its default depends on the machine. Earlier
+        // releases do not have this setting.
         if server.binary.is_none() || server.binary == Some(chosen_binary()) {
             command
                 .env("RAFTLOCK_THREADS", std::env::var_os("SERVER_THREADS").unwrap_or("3".into()));
@@ -264,8 +273,8 @@ impl Processes {
         eventually("the server exits", async || child.try_wait().expect("ours")).await.code()
     }
 
-    /// One step of a rolling upgrade or downgrade: restarts a server gracefully with another binary. `None` is the binary under
-    /// test.
+    /// One step of a rolling upgrade or downgrade: restarts a server gracefully with another
+    /// binary. `None` is the binary under test.
     pub async fn restart_with(&mut self, at: usize, binary: Option<PathBuf>) {
         assert_eq!(self.terminate(at).await, Some(0));
         self.servers[at].binary = binary;
@@ -273,7 +282,8 @@ impl Processes {
         self.ready().await;
     }
 
-    /// The exit code of a server, or `None` while it is running. `Some(None)` means that a signal terminated it.
+    /// The exit code of a server, or `None` while it is running. `Some(None)` means that a signal
+    /// terminated it.
     pub fn ended(&mut self, at: usize) -> Option<Option<i32>> {
         let child = self.servers[at].child.as_mut().expect("it was started");
         child.try_wait().expect("ours").map(|status| status.code())
@@ -333,7 +343,8 @@ impl Processes {
         endpoints.join(",")
     }
 
-    /// Waits until the server `seen_by` reports exactly `voters` voters, including a live one called `name`.
+    /// Waits until the server `seen_by` reports exactly `voters` voters, including a live one
+    /// called `name`.
     pub async fn until_voter(&self, seen_by: usize, name: &str, voters: usize) {
         eventually(&format!("{name} votes, one of {voters}"), async || {
             let members = self.status(seen_by).await?.members;
@@ -365,7 +376,8 @@ impl Processes {
         ask(stream, "GET", path).await
     }
 
-    /// How many sessions a server has expired as the leader. A waiting call counts as a session. Works only without TLS.
+    /// How many sessions a server has expired as the leader. A waiting call counts as a session.
+    /// Works only without TLS.
     pub async fn expired_sessions(&self, at: usize) -> u64 {
         metric(&self.http(at), "raftlock_session_ends_total{cause=\"expired\"}").await
     }
@@ -388,7 +400,8 @@ impl Processes {
         std::fs::read_to_string(path).unwrap_or_default()
     }
 
-    /// Waits until some server has logged `text`. A separate thread writes the log, so a line can appear after the response.
+    /// Waits until some server has logged `text`. A separate thread writes the log, so a line can
+    /// appear after the response.
     pub async fn until_logged(&self, text: &str) {
         let is_logged = || (0..self.servers.len()).any(|at| self.log(at).contains(text));
         eventually(&format!("a server logs {text:?}"), async || is_logged().then_some(())).await;
@@ -448,14 +461,17 @@ impl Drop for Processes {
 
 /// Sends a signal to a process that the test started.
 pub fn signal_process(pid: u32, signal: i32) {
-    // SAFETY: kill takes two integers and touches no memory of ours; the pid is that of a child not yet waited for.
+    // SAFETY: kill takes two integers and touches no memory of ours; the pid is that of a child not
+    // yet waited for.
     let sent = unsafe { libc::kill(pid as libc::pid_t, signal) };
     assert_eq!(sent, 0, "signal {signal} to process {pid}");
 }
 
-/// Waits until no thread of the process is runnable. It has then done everything that was due, however busy the machine is.
+/// Waits until no thread of the process is runnable. It has then done everything that was due,
+/// however busy the machine is.
 pub fn until_idle(pid: i32) {
-    // A thread's `status` file counts its context switches, so two equal readings show that no thread ran in between.
+    // A thread's `status` file counts its context switches, so two equal readings show that no
+    // thread ran in between.
     let threads = || -> String {
         let threads =
             std::fs::read_dir(format!("/proc/{pid}/task")).expect("it is not reaped").flatten();
@@ -486,7 +502,8 @@ pub fn peak_memory(pid: u32) -> usize {
     line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") * 1024
 }
 
-/// The binary under test: the absolute path in `PACKAGED_PROGRAM`, or else the binary that Cargo built.
+/// The binary under test: the absolute path in `PACKAGED_PROGRAM`, or else the binary that
+/// Cargo built.
 pub fn tested_binary() -> &'static str {
     static PATH: std::sync::OnceLock<String> = std::sync::OnceLock::new();
     PATH.get_or_init(|| {

@@ -1,4 +1,5 @@
-//! `serve --threads`: client requests, whether direct or forwarded, are served on connection threads, not on the Raft thread.
+//! `serve --threads`: client requests, whether direct or forwarded, are served on connection
+//! threads, not on the Raft thread.
 
 #![cfg(target_os = "linux")]
 
@@ -52,6 +53,7 @@ async fn the_leader_serves_forwarded_calls_on_a_connection_thread() {
             .await
             .expect("read");
     }
-    // Serving a call takes more than 10 µs on any machine, whereas an idle thread would use no CPU time.
+    // Serving a call takes more than 10 µs on any machine, whereas an idle thread would use no
+    // CPU time.
     assert!(spent() - before > 500 * 10_000, "{} ns", spent() - before);
 }

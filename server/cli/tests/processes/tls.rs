@@ -1,4 +1,5 @@
-//! TLS on real servers: certificates from `raftlock cert`, certificates that must be rejected, and rotation without a restart.
+//! TLS on real servers: certificates from `raftlock cert`, certificates that must be rejected, and
+//! rotation without a restart.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::symlink;
@@ -38,7 +39,8 @@ pub async fn client(cluster: &Processes, dir: &Path) -> Result<Client, raftlock:
 
 #[tokio::test]
 async fn a_cluster_with_tls_serves_and_survives_a_leader_crash() {
-    // The certificates contain the cluster name in lowercase, so this also checks that case is ignored.
+    // The certificates contain the cluster name in lowercase, so this also checks that case
+    // is ignored.
     let mut cluster = Processes::start_with_tls(3, &["--cluster-name=RaftLock"]).await;
     let client = client(&cluster, &cluster.tls("client")).await.expect("it has a certificate");
     let guard = client.lock("a").await.expect("granted");
@@ -72,7 +74,8 @@ impl TestCa {
         TestCa { pem, issuer: Issuer::new(params, key) }
     }
 
-    /// Returns a certificate and its key. It is valid for both servers and clients, unless `change` alters that.
+    /// Returns a certificate and its key. It is valid for both servers and clients, unless `change`
+    /// alters that.
     fn certify(&self, change: impl FnOnce(&mut CertificateParams)) -> (String, String) {
         let names = ["localhost", "127.0.0.1", "peer.raftlock.raftlock"].map(str::to_owned);
         let mut params = CertificateParams::new(names).expect("valid names");
@@ -118,7 +121,8 @@ fn status(address: &str, tls: &Path) -> Done {
     finish(command)
 }
 
-/// Presents a client certificate without validating it first. Returns `accepted`, or the TLS alert or other error.
+/// Presents a client certificate without validating it first. Returns `accepted`, or the TLS alert
+/// or other error.
 async fn try_certificate(address: &str, ca: &str, (certificate, key): &(String, String)) -> String {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).expect("a CA")).expect("a CA");
@@ -144,7 +148,8 @@ async fn try_certificate(address: &str, ca: &str, (certificate, key): &(String, 
     }
 }
 
-/// Starts a server that presents this certificate and closes each connection after the handshake. Returns its address.
+/// Starts a server that presents this certificate and closes each connection after the handshake.
+/// Returns its address.
 async fn wrong_server((certificate, key): &(String, String)) -> String {
     let config = ServerConfig::builder_with_provider(raftlock::tls::provider());
     let config = config.with_protocol_versions(&[&TLS13]).expect("TLS 1.3").with_no_client_auth();
@@ -179,8 +184,8 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
     let early = ca.certify(|params| params.not_before = date_time_ymd(2100, 1, 1));
     let half = ca.certify(|params| params.extended_key_usages.truncate(1));
     let other_half = ca.certify(|params| drop(params.extended_key_usages.remove(0)));
-    // The last three columns are the expected errors: from a server that receives the certificate, from a client that receives
-    // it, and from a server that loads it as its own.
+    // The last three columns are the expected errors: from a server that receives the certificate,
+    // from a client that receives it, and from a server that loads it as its own.
     let table = [
         ("ended", &ended, "CertificateExpired", "expired ", "expired "),
         (
@@ -237,8 +242,8 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
         serve.arg(&own).arg("--data-dir").arg(dir.path().join("none"));
         finish(serve).exits(2).complains(&["--tls: ", "tls.crt: ", by_owner]);
     }
-    // The client's certificate is from a CA that the server does not trust. The client learns that only from the server's TLS
-    // alert, and must report it immediately.
+    // The client's certificate is from a CA that the server does not trust. The client learns that
+    // only from the server's TLS alert, and must report it immediately.
     let stranger = cert_dir(dir.path(), "stranger", &ca.pem, &foreign.certify(|_| {}));
     status(&server.address, &stranger)
         .exits(69)
@@ -251,8 +256,8 @@ async fn clients_and_servers_reject_each_invalid_certificate_with_a_specific_err
     fs::write(stranger.join("tls.key"), &ended.1).expect("written");
     status(&server.address, &stranger).exits(2).complains(&["tls.key: key does not match tls.crt"]);
     fs::write(stranger.join("tls.key"), good.1.replace('\n', "")).expect("written");
-    // The expected message ends with a newline, to prove that the PEM parser's own error is not appended. That error would reveal
-    // the key.
+    // The expected message ends with a newline, to prove that the PEM parser's own error is not
+    // appended. That error would reveal the key.
     status(&server.address, &stranger).exits(2).complains(&[
         "tls.key: malformed PEM: the file is truncated or has lost its line breaks\n",
     ]);
@@ -349,7 +354,8 @@ async fn handshakes_are_counted_by_result_and_rejections_are_logged() {
     let (dir, foreign) = (tempfile::tempdir().expect("a directory"), TestCa::new("foreign"));
     status(address, &cert_dir(dir.path(), "stranger", &foreign.pem, &foreign.certify(|_| {})))
         .exits(69);
-    // The server closes the connection of a client that sends nothing, and counts that handshake as `broken`.
+    // The server closes the connection of a client that sends nothing, and counts that handshake
+    // as `broken`.
     let _silent = TcpStream::connect(address).await.expect("it listens");
     for result in ["ok", "no_tls", "certificate", "refused", "broken"] {
         let start =
@@ -362,7 +368,8 @@ async fn handshakes_are_counted_by_result_and_rejections_are_logged() {
         })
         .await;
     }
-    // The log identifies a rejected client by its address and certificate names, but is limited to one such line per second.
+    // The log identifies a rejected client by its address and certificate names, but is limited to
+    // one such line per second.
     let ours = fs::read_to_string(cluster.ca_only().path().join("ca.crt")).expect("a CA");
     let stranger = cert_dir(dir.path(), "refused", &ours, &foreign.certify(|_| {}));
     eventually("the log names it", async || {
@@ -459,8 +466,8 @@ async fn stalled_connections_are_closed_and_do_not_delay_other_clients() {
     stall_connections().await;
 }
 
-/// Stalls connections before, during and after their handshakes. Returns how long another client then took to connect, and how
-/// much longer the server took to close the stalled connections.
+/// Stalls connections before, during and after their handshakes. Returns how long another client
+/// then took to connect, and how much longer the server took to close the stalled connections.
 pub async fn stall_connections() -> (Duration, Duration) {
     const OF_EACH_KIND: usize = 100;
     let cluster = Processes::start_with_tls(1, &[]).await;
@@ -592,7 +599,8 @@ async fn a_swapped_certificate_directory_is_reloaded_unless_its_files_are_invali
     eventually("the metric says so", async || (metric(failed).await == "1").then_some(())).await;
     assert_eq!(metric(end).await, before.0, "the old certificate is in use");
 
-    // The new certificate is issued at least a second after the old one, so its expiry time differs.
+    // The new certificate is issued at least a second after the old one, so its expiry
+    // time differs.
     fs::remove_file(&dir).expect("a link");
     cluster.certify("");
     eventually("the new certificate is in use", async || {

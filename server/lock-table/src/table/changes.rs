@@ -1,6 +1,7 @@
 //! Records the names of changed locks, for watches. Not part of the replicated state.
 //!
-//! A lock changes when its holders, waiters or metadata change, or when it is revoked. A renewal is not a change.
+//! A lock changes when its holders, waiters or metadata change, or when it is revoked. A renewal is
+//! not a change.
 
 use super::LockTable;
 use crate::types::Name;
@@ -14,7 +15,8 @@ impl LockTable {
         }
     }
 
-    /// Returns the names of the locks that have changed since the last call, possibly with duplicates.
+    /// Returns the names of the locks that have changed since the last call, possibly
+    /// with duplicates.
     pub fn take_changes(&mut self) -> Vec<Name> {
         self.changes.as_mut().map(std::mem::take).unwrap_or_default()
     }

@@ -1,7 +1,9 @@
-//! Verifies the lock table's invariants, on both its records (the replicated state) and the indexes derived from them. Tests run
-//! all checks after each batch. Restoring a snapshot checks only the records.
+//! Verifies the lock table's invariants, on both its records (the replicated state) and the indexes
+//! derived from them. Tests run all checks after each batch. Restoring a snapshot checks only
+//! the records.
 //!
-//! The checks assume nothing, because the table may come from a forged snapshot. Their cost is proportional to the table's size.
+//! The checks assume nothing, because the table may come from a forged snapshot. Their cost is
+//! proportional to the table's size.
 
 use std::collections::BTreeSet;
 
@@ -22,13 +24,15 @@ macro_rules! ensure {
 }
 
 impl LockTable {
-    /// Checks every invariant. Must be called between batches. The error describes the broken invariant.
+    /// Checks every invariant. Must be called between batches. The error describes the
+    /// broken invariant.
     pub fn check(&self) -> Result<(), String> {
         self.check_records()?;
         self.check_derived()
     }
 
-    /// Checks only the records, which is much faster. That is enough after a restore, which has just built the indexes from them.
+    /// Checks only the records, which is much faster. That is enough after a restore, which has
+    /// just built the indexes from them.
     pub(crate) fn check_records(&self) -> Result<(), String> {
         ensure!(!self.in_batch(), "a batch is in progress");
         ensure!(self.work.is_empty(), "a batch left work behind");
@@ -263,7 +267,8 @@ impl LockTable {
         self.check_head(lock)
     }
 
-    /// Checks that no grant was missed: something must block the first waiter, unless its lease has expired.
+    /// Checks that no grant was missed: something must block the first waiter, unless its lease
+    /// has expired.
     fn check_head(&self, lock: &Lock) -> Result<(), String> {
         let Some(head) = lock.queue().first() else {
             return Ok(());
@@ -310,8 +315,8 @@ impl LockTable {
         Ok(())
     }
 
-    /// Compares each index's size with the size that the records imply. The other checks verify that the expected entries exist,
-    /// so equal sizes rule out stale entries.
+    /// Compares each index's size with the size that the records imply. The other checks verify
+    /// that the expected entries exist, so equal sizes rule out stale entries.
     fn check_sizes(&self) -> Result<(), String> {
         let (mut held_names, mut due, mut waiters, mut names) = (0, 0, 0, 0);
         for (_, request) in self.requests.iter() {

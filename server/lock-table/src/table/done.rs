@@ -1,9 +1,11 @@
-//! Done marks, which keep a lock unavailable after its work is finished so that the work does not run twice.
+//! Done marks, which keep a lock unavailable after its work is finished so that the work does not
+//! run twice.
 //!
-//! A release with a retention period (`keep`) transfers the hold to a session without a client ([`SessionKind::Done`]). The
-//! fencing token, owner and metadata are preserved, and `keep` becomes the lease. Current waiters and later requests are told
-//! immediately that the work is done. When the lease expires, the lock is free again. The next run of a periodic job can remove a
-//! mark earlier: see `schedule.rs`.
+//! A release with a retention period (`keep`) transfers the hold to a session without a client
+//! ([`SessionKind::Done`]). The fencing token, owner and metadata are preserved, and `keep` becomes
+//! the lease. Current waiters and later requests are told immediately that the work is done. When
+//! the lease expires, the lock is free again. The next run of a periodic job can remove a mark
+//! earlier: see `schedule.rs`.
 
 use super::grant::NewDoneMark;
 use super::unary::UnaryKey;
@@ -15,7 +17,8 @@ use crate::session::{Names, ONLY_TICKET, SessionKind};
 use crate::types::{LockMode, Name, Rejection, Sequence, SessionId, Token, Ttl};
 
 impl LockTable {
-    /// Marks a request's lock done for `keep`. The caller must then finish the request's original ticket or unary session.
+    /// Marks a request's lock done for `keep`. The caller must then finish the request's original
+    /// ticket or unary session.
     pub(crate) fn mark_done(&mut self, sequence: Sequence, keep: Ttl) -> Result<(), Rejection> {
         if !(KEEP_MS_MIN..=KEEP_MS_MAX).contains(&keep.get()) {
             let problem =
@@ -42,7 +45,8 @@ impl LockTable {
         Ok(())
     }
 
-    /// What the done marks use, its limit, and its name. Done marks are long-lived, so they may use only half of the table.
+    /// What the done marks use, its limit, and its name. Done marks are long-lived, so they may use
+    /// only half of the table.
     fn done_usage(&self) -> impl Iterator<Item = (u64, u64, &'static str)> {
         self.settings().into_iter().flat_map(|Settings { limits, .. }| {
             [
@@ -57,7 +61,8 @@ impl LockTable {
         reached.map_or(Ok(()), |(_, max, what)| Err(Rejection::LimitReached { what, max }))
     }
 
-    /// How much of their nearest limit the done marks use, in percent. Can be called in the middle of a batch.
+    /// How much of their nearest limit the done marks use, in percent. Can be called in the middle
+    /// of a batch.
     pub fn done_marks_percent(&self) -> u64 {
         let percent = |(used, max, _): (u64, u64, _)| {
             used.saturating_mul(100).checked_div(max).unwrap_or(100)
@@ -65,22 +70,26 @@ impl LockTable {
         self.done_usage().map(percent).max().unwrap_or_default()
     }
 
-    /// Why a job that acquires this lock now could not be marked done. A lock that has a done mark needs no room: the job is skipped,
-    /// or replaces the mark. Can be called in the middle of a batch.
+    /// Why a job that acquires this lock now could not be marked done. A lock that has a done mark
+    /// needs no room: the job is skipped, or replaces the mark. Can be called in the middle of
+    /// a batch.
     pub fn no_room_for_mark(&self, name: &Name) -> Option<Rejection> {
         self.check_room_for_mark()
             .err()
             .filter(|_| !self.locks.get(name).is_some_and(|lock| self.is_done(lock)))
     }
 
-    /// Processes the next waiter of a lock that was just marked done. Normally this ends the wait, because the work is done.
+    /// Processes the next waiter of a lock that was just marked done. Normally this ends the wait,
+    /// because the work is done.
     ///
-    /// The exception is a run of a periodic job that is *due*: it started long enough after the completed run. A due run stays
-    /// queued. Once all waiters have been processed, the mark is removed so that this run can acquire the lock.
+    /// The exception is a run of a periodic job that is *due*: it started long enough after the
+    /// completed run. A due run stays queued. Once all waiters have been processed, the mark is
+    /// removed so that this run can acquire the lock.
     ///
-    /// The exception does not apply to a run that was already queued when the completed run acquired the lock. The work was done
-    /// after that run asked for it, so there is no need to do it again. Without this rule, a job that takes longer than its
-    /// period would build an ever-growing queue.
+    /// The exception does not apply to a run that was already queued when the completed run
+    /// acquired the lock. The work was done after that run asked for it, so there is no need to do
+    /// it again. Without this rule, a job that takes longer than its period would build an
+    /// ever-growing queue.
     pub(crate) fn notify_next_waiter(
         &mut self,
         mut new_done_mark: NewDoneMark,

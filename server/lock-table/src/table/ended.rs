@@ -1,7 +1,8 @@
-//! Records ended holds for the lock history. A hold is one owner's possession of a lock. Not part of the replicated state.
+//! Records ended holds for the lock history. A hold is one owner's possession of a lock. Not part
+//! of the replicated state.
 //!
-//! Holds that were lost (expired or unconfirmed) or revoked are rare and always recorded. Normal releases are recorded only if
-//! enabled with [`LockTable::note_ended`].
+//! Holds that were lost (expired or unconfirmed) or revoked are rare and always recorded. Normal
+//! releases are recorded only if enabled with [`LockTable::note_ended`].
 
 use std::collections::BTreeMap;
 
@@ -25,8 +26,9 @@ pub struct EndedHold {
 }
 
 impl EndedHold {
-    /// The maximum number of holds recorded between two calls to [`LockTable::take_ended`], equal to the maximum number of
-    /// commands in a batch. A limit is needed because ending one session can end a million holds.
+    /// The maximum number of holds recorded between two calls to [`LockTable::take_ended`], equal
+    /// to the maximum number of commands in a batch. A limit is needed because ending one session
+    /// can end a million holds.
     pub const NOTED_MAX: usize = 65_536;
 }
 

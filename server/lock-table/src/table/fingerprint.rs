@@ -1,14 +1,19 @@
-//! The fingerprint: a running hash of a table's history, which servers compare to detect divergence.
+//! The fingerprint: a running hash of a table's history, which servers compare to
+//! detect divergence.
 //!
-//! Each batch adds its outputs (outcomes and events) and a summary of the resulting state (time, counters, sizes) to the hash.
-//! Tables that applied the same batches have the same fingerprint, on any platform and however a batch was split into calls of
-//! `LockTable::step`. Adding the same data to two different fingerprints always gives different results, so a divergence remains
-//! visible later. Servers can therefore compare one number instead of whole tables. Snapshots include the fingerprint.
+//! Each batch adds its outputs (outcomes and events) and a summary of the resulting state (time,
+//! counters, sizes) to the hash. Tables that applied the same batches have the same fingerprint, on
+//! any platform and however a batch was split into calls of `LockTable::step`. Adding the same data
+//! to two different fingerprints always gives different results, so a divergence remains visible
+//! later. Servers can therefore compare one number instead of whole tables. Snapshots include the
+//! fingerprint.
 //!
-//! Hashing costs a few multiplications per output and never scans the table. It detects corruption caused by bugs or faulty
-//! memory as soon as that affects an output or a size. It does not protect against an attacker.
+//! Hashing costs a few multiplications per output and never scans the table. It detects corruption
+//! caused by bugs or faulty memory as soon as that affects an output or a size. It does not protect
+//! against an attacker.
 //!
-//! Any change to what is hashed, or to the numeric codes below, requires a new state machine version.
+//! Any change to what is hashed, or to the numeric codes below, requires a new state
+//! machine version.
 
 use super::{LockTable, TableCounts, TableHeader};
 use crate::outcome::{
@@ -118,8 +123,8 @@ impl Fingerprint {
         }
     }
 
-    /// Adds nothing for `LeaseVersion::NONE`. State machine versions 1 and 2 have no lease versions, and hashing even a 0 would
-    /// change their fingerprints.
+    /// Adds nothing for `LeaseVersion::NONE`. State machine versions 1 and 2 have no lease
+    /// versions, and hashing even a 0 would change their fingerprints.
     fn lease_version(&mut self, version: LeaseVersion) {
         if version != LeaseVersion::NONE {
             self.number(version.get());
@@ -177,7 +182,8 @@ impl Fingerprint {
         self.text(owner.as_str());
         self.numbers([kind, token.map_or(0, |token| token.get()), *remaining_ms]);
         self.numbers([u64::from(*holder_count), u64::from(*queue_length)]);
-        // This field is always 0 in state machine versions 1 and 2. Hashing that 0 would change their fingerprints.
+        // This field is always 0 in state machine versions 1 and 2. Hashing that 0 would change
+        // their fingerprints.
         if contention.last_run_ms > 0 {
             self.number(contention.last_run_ms);
         }
@@ -200,17 +206,20 @@ fn kind_of(rejection: &Rejection) -> u64 {
 }
 
 impl LockTable {
-    /// A running hash of this table's history. Identical on all servers that applied the same batches.
+    /// A running hash of this table's history. Identical on all servers that applied the
+    /// same batches.
     pub fn fingerprint(&self) -> u64 {
         self.header.fingerprint.0
     }
 
-    /// Adds further values to the hash. After each batch, the server passes the batch's log index and a checksum of its bytes.
+    /// Adds further values to the hash. After each batch, the server passes the batch's log index
+    /// and a checksum of its bytes.
     pub fn hash_entry(&mut self, numbers: &[u64]) {
         numbers.iter().for_each(|number| self.header.fingerprint.number(*number));
     }
 
-    /// Adds a step's outputs to the hash. After a batch's last step (`is_done`), also adds a summary of the resulting state.
+    /// Adds a step's outputs to the hash. After a batch's last step (`is_done`), also adds a
+    /// summary of the resulting state.
     pub(crate) fn hash_outputs(&mut self, outputs: &[Output], is_done: bool) {
         outputs.iter().for_each(|output| self.header.fingerprint.output(output));
         if !is_done {

@@ -1,14 +1,16 @@
-//! Decides whether a request can be granted, and grants released locks to waiters. Immediate grants of free locks are in
-//! `tickets.rs` and `unary.rs`.
+//! Decides whether a request can be granted, and grants released locks to waiters. Immediate grants
+//! of free locks are in `tickets.rs` and `unary.rs`.
 //!
-//! A request is granted when, on each of its locks, it is compatible with the holders and no earlier request is waiting. A
-//! request for several locks joins all their queues together, and holds none of the locks while it waits. The oldest waiter in
-//! the table is therefore first in each of its queues, so waiters cannot deadlock each other. Shared requests never overtake an
+//! A request is granted when, on each of its locks, it is compatible with the holders and no
+//! earlier request is waiting. A request for several locks joins all their queues together, and
+//! holds none of the locks while it waits. The oldest waiter in the table is therefore first in
+//! each of its queues, so waiters cannot deadlock each other. Shared requests never overtake an
 //! exclusive waiter, so it cannot starve.
 //!
-//! The table never scans for grantable requests. When a holder or the first waiter leaves a lock, the head of the queue becomes a
-//! *candidate*. Candidates are checked in arrival order. The work is split into small units, and each call of `LockTable::step`
-//! runs a limited number of them. So even ending a session with a million locks does not block the thread. The order of the units
+//! The table never scans for grantable requests. When a holder or the first waiter leaves a lock,
+//! the head of the queue becomes a *candidate*. Candidates are checked in arrival order. The work
+//! is split into small units, and each call of `LockTable::step` runs a limited number of them. So
+//! even ending a session with a million locks does not block the thread. The order of the units
 //! does not depend on that limit.
 
 use std::collections::BTreeSet;
@@ -23,8 +25,9 @@ use crate::types::{
     Ticket, Token,
 };
 
-/// A denied request is told which holder's lease expires last. Only this many of the newest holders are compared. Otherwise each
-/// denial would take time proportional to the number of holders of a shared lock.
+/// A denied request is told which holder's lease expires last. Only this many of the newest holders
+/// are compared. Otherwise each denial would take time proportional to the number of holders of a
+/// shared lock.
 pub(super) const HOLDERS_COMPARED: usize = 64;
 
 /// What blocks a request.
@@ -49,20 +52,22 @@ pub(crate) struct NewDoneMark {
     pub(crate) name: Name,
     /// When the holder that did the work was granted the lock.
     pub(crate) granted: ClusterTime,
-    /// The last waiter that was left in the queue, because it is the next run of a periodic job (see `done.rs`). All other
-    /// waiters are removed as they are notified, so the next one to process is the first after this one.
+    /// The last waiter that was left in the queue, because it is the next run of a periodic job
+    /// (see `done.rs`). All other waiters are removed as they are notified, so the next one to
+    /// process is the first after this one.
     pub(crate) last_due: Option<Sequence>,
 }
 
-/// Pending work caused by the last renewal, deadline or command. It is completed before the next one is processed.
+/// Pending work caused by the last renewal, deadline or command. It is completed before the next
+/// one is processed.
 #[derive(Debug, Default)]
 pub(crate) struct FollowUpWork {
     /// A removed session whose requests are being removed.
     pub(crate) ending: Option<EndingSession>,
     /// A new done mark whose waiters are being notified.
     pub(crate) new_done_mark: Option<NewDoneMark>,
-    /// A session that was renewed after its deadline had passed. Its waiters could not be granted in between, so its requests are
-    /// being checked again. The ticket says where to continue.
+    /// A session that was renewed after its deadline had passed. Its waiters could not be granted
+    /// in between, so its requests are being checked again. The ticket says where to continue.
     pub(crate) rechecking: Option<(SessionId, Ticket)>,
     /// A session whose finished and acknowledged tickets are being removed.
     pub(crate) forgetting: Option<SessionId>,
@@ -81,8 +86,8 @@ impl FollowUpWork {
 }
 
 impl LockTable {
-    /// Finds the lock that blocks a request: the first that is marked done, or else the first that is unavailable. `queued` is
-    /// the request's sequence number if it is already queued.
+    /// Finds the lock that blocks a request: the first that is marked done, or else the first that
+    /// is unavailable. `queued` is the request's sequence number if it is already queued.
     pub(crate) fn obstacle<'a>(
         &'a self,
         names: &'a [Name],
@@ -122,7 +127,8 @@ impl LockTable {
         }
     }
 
-    /// Describes an obstacle for the client. `run` is set if the blocked request is a run of a periodic job.
+    /// Describes an obstacle for the client. `run` is set if the blocked request is a run of a
+    /// periodic job.
     pub(crate) fn contention(
         &self,
         obstacle: &Obstacle<'_>,
@@ -183,7 +189,8 @@ impl LockTable {
         }
     }
 
-    /// A waiter's queue position, where 1 is next. For a request with multiple locks, the highest of its positions.
+    /// A waiter's queue position, where 1 is next. For a request with multiple locks, the highest
+    /// of its positions.
     pub(crate) fn queue_position(&self, sequence: Sequence) -> u32 {
         let names = self.request(sequence).names.as_slice().iter();
         let ranks = names.filter_map(|name| Some(self.locks.get(name)?.queue().rank(sequence)));
@@ -231,7 +238,8 @@ impl LockTable {
         check_len("metadata", metadata.byte_count(), self.limits().metadata_bytes_max)
     }
 
-    /// Checks that the limits allow one more request from a session that already holds or waits for `lock_count` locks.
+    /// Checks that the limits allow one more request from a session that already holds or waits for
+    /// `lock_count` locks.
     pub(crate) fn check_room(&self, lock_count: u64, names: &[Name]) -> Result<(), Rejection> {
         self.check_memory()?;
         let limits = self.limits();
@@ -268,7 +276,8 @@ impl LockTable {
 
     /// Does the next unit of work and returns its cost; `None` when there is none.
     ///
-    /// Completes all pending releases before granting anything, so that requests are granted in arrival order.
+    /// Completes all pending releases before granting anything, so that requests are granted in
+    /// arrival order.
     pub(crate) fn work_unit(&mut self, out: &mut Vec<Output>) -> Option<usize> {
         if let Some(session) = self.work.ending.take() {
             return Some(self.free_next(session, out));
@@ -289,7 +298,8 @@ impl LockTable {
         Some(self.try_grant(candidate, out))
     }
 
-    /// Removes one more request or finished ticket of a removed session. When none is left, reports the end of the session.
+    /// Removes one more request or finished ticket of a removed session. When none is left, reports
+    /// the end of the session.
     fn free_next(&mut self, session: EndingSession, out: &mut Vec<Output>) -> usize {
         let (id, cause) = (session.id, session.cause);
         let first = self.live.of(id).next();
@@ -314,7 +324,8 @@ impl LockTable {
         1
     }
 
-    /// For a session that was renewed after its deadline, makes its next request a candidate for a grant.
+    /// For a session that was renewed after its deadline, makes its next request a candidate for
+    /// a grant.
     fn recheck_next(&mut self, session: SessionId, from: Ticket) {
         let next = self.live.from(session, from).next();
         self.work.rechecking = next.and_then(|(ticket, _)| Some((session, ticket.next()?)));
@@ -340,7 +351,8 @@ impl LockTable {
         if request.is_queued()
             && !self.is_overdue(request.session)
             && self.obstacle(names, request.mode, Some(sequence)).is_none()
-            // Nothing is granted once the 64-bit fencing tokens are exhausted. That takes a starting value close to `u64::MAX`.
+            // Nothing is granted once the 64-bit fencing tokens are exhausted. That takes a
+            // starting value close to `u64::MAX`.
             && let Ok(token) = self.next_token()
         {
             self.grant(sequence, token, out);

@@ -1,13 +1,15 @@
 //! Estimates the table's memory usage, to enforce `table_bytes_max`.
 //!
-//! All servers must reject the same commands, so they need the same estimate. It is therefore computed from the records and does
-//! not depend on the allocator. `tests/memory.rs` compares it with actual memory usage.
+//! All servers must reject the same commands, so they need the same estimate. It is therefore
+//! computed from the records and does not depend on the allocator. `tests/memory.rs` compares it
+//! with actual memory usage.
 
 use super::LockTable;
 use crate::session::{Request, Session, SessionKind};
 use crate::types::{INLINE_BYTES, Metadata, Name, Owner, Rejection};
 
-// The size of each kind of record, including its index entries. Assumes that the B-trees are about half full.
+// The size of each kind of record, including its index entries. Assumes that the B-trees are about
+// half full.
 const STREAM_BYTES: u64 = 270;
 const UNARY_BYTES: u64 = 400;
 const DONE_BYTES: u64 = 250;
@@ -15,7 +17,8 @@ const REQUEST_BYTES: u64 = 250;
 const FURTHER_NAME_BYTES: u64 = 115;
 const FINISHED_TICKET_BYTES: u64 = 64;
 const FINISHED_ID_BYTES: u64 = 64;
-/// Assumes an owner and reason of moderate length. A rough value suffices: revocations are rare, with at most one per held lock.
+/// Assumes an owner and reason of moderate length. A rough value suffices: revocations are rare,
+/// with at most one per held lock.
 const REVOCATION_BYTES: u64 = 300;
 /// Far more than metadata takes, but changing an estimate needs a new state machine version.
 const METADATA_BYTES: u64 = 550;
@@ -90,8 +93,8 @@ impl LockTable {
             + revocations
     }
 
-    /// Returns the rejection for a table-wide limit that has been reached, if any. Such a limit prevents acquiring even free
-    /// locks.
+    /// Returns the rejection for a table-wide limit that has been reached, if any. Such a limit
+    /// prevents acquiring even free locks.
     pub fn no_room(&self) -> Option<Rejection> {
         let limits = &self.settings()?.limits;
         let reached = |what, is, max| (is >= max).then_some(Rejection::LimitReached { what, max });
@@ -100,9 +103,10 @@ impl LockTable {
             .or_else(|| reached("locks", self.locks.len() as u64, limits.locks_max))
     }
 
-    /// Rejects new records once the table has reached its memory limit. The check ignores the size of the new record, so the
-    /// table can exceed the limit by one request (about 100 KB at most). A release must always work, so the record that it leaves
-    /// for deduplication can exceed the limit too.
+    /// Rejects new records once the table has reached its memory limit. The check ignores the size
+    /// of the new record, so the table can exceed the limit by one request (about 100 KB at most).
+    /// A release must always work, so the record that it leaves for deduplication can exceed the
+    /// limit too.
     pub(crate) fn check_memory(&self) -> Result<(), Rejection> {
         let max = self.limits().table_bytes_max;
         if self.memory_bytes() < max { Ok(()) } else { Err(Rejection::TableFull { max }) }

@@ -1,8 +1,10 @@
-//! The reads that are safe while a batch is only partly applied, that is, between two calls of [`LockTable::step`].
+//! The reads that are safe while a batch is only partly applied, that is, between two calls of
+//! [`LockTable::step`].
 //!
-//! In the middle of a batch, a session may be gone while its requests remain, and a free lock may still have waiters. Most reads
-//! of [`LockTable`] would panic in that state. `tests/mid_batch.rs` calls every method here after each step of randomly generated
-//! batches, so add any new method to that test too.
+//! In the middle of a batch, a session may be gone while its requests remain, and a free lock may
+//! still have waiters. Most reads of [`LockTable`] would panic in that state. `tests/mid_batch.rs`
+//! calls every method here after each step of randomly generated batches, so add any new method to
+//! that test too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,8 +14,8 @@ use crate::command::Command;
 use crate::limits::Settings;
 use crate::types::{ClusterTime, Metadata, Name, Owner, Rejection, SessionId, Token, Ttl};
 
-/// A lock table that may be in the middle of a batch. Used for admission control, scheduling and status. Results can reflect a
-/// partly applied batch, so they must never decide who holds a lock.
+/// A lock table that may be in the middle of a batch. Used for admission control, scheduling and
+/// status. Results can reflect a partly applied batch, so they must never decide who holds a lock.
 #[derive(Clone, Copy, Debug)]
 pub struct MidBatchView<'a>(&'a LockTable);
 

@@ -1,8 +1,8 @@
 //! The lock table: the replicated state, and the order in which a batch is applied.
 //!
-//! [`LockTable::begin`] starts a batch, and each call to [`LockTable::step`] applies a bounded part of it. The commands are
-//! implemented in `session_life.rs`, `tickets.rs`, `unary.rs`, `unary_lease.rs`, `done.rs` and `revoke.rs`. `grant.rs` decides
-//! when a request is granted.
+//! [`LockTable::begin`] starts a batch, and each call to [`LockTable::step`] applies a bounded part
+//! of it. The commands are implemented in `session_life.rs`, `tickets.rs`, `unary.rs`,
+//! `unary_lease.rs`, `done.rs` and `revoke.rs`. `grant.rs` decides when a request is granted.
 
 mod changes;
 mod check;
@@ -60,18 +60,20 @@ pub use view::{HolderView, LockLine, LockView, SessionView, WaiterView};
 use waited_for::WaitedFor;
 pub use waited_for::WaitedForPlace;
 
-/// Maximum number of deadlines (of sessions, waits and holds) that one batch processes. The rest are left for later batches.
-/// Until then, a renewal can still revive a session whose deadline has passed.
+/// Maximum number of deadlines (of sessions, waits and holds) that one batch processes. The rest
+/// are left for later batches. Until then, a renewal can still revive a session whose deadline
+/// has passed.
 const DUE_PER_BATCH: usize = 4096;
 
 /// All locks of a cluster, their holders and their waiters.
 ///
-/// - Call [`begin`](Self::begin), then [`step`](Self::step) until the batch is done. A partly applied batch is not a valid state:
-///   between steps, only read through [`MidBatchView`] or continue a snapshot.
+/// - Call [`begin`](Self::begin), then [`step`](Self::step) until the batch is done. A partly
+///   applied batch is not a valid state: between steps, only read through [`MidBatchView`] or
+///   continue a snapshot.
 /// - The same batches produce identical tables and outputs, regardless of platform or step size.
-/// - The replicated state consists of the header (settings and counters), sessions, requests and revocations, plus the finished
-///   tickets and request IDs that are kept to recognize retries. The indexes are derived from that state, and are rebuilt when a
-///   snapshot is loaded.
+/// - The replicated state consists of the header (settings and counters), sessions, requests and
+///   revocations, plus the finished tickets and request IDs that are kept to recognize retries. The
+///   indexes are derived from that state, and are rebuilt when a snapshot is loaded.
 #[derive(Debug, Default)]
 pub struct LockTable {
     pub(crate) header: TableHeader,
@@ -103,7 +105,8 @@ pub struct LockTable {
     pub(crate) wall_ms: u64,
     pub(crate) work: FollowUpWork,
 
-    // Local to this server: the snapshot in progress, and what is collected for watches, the lock history and the audit log.
+    // Local to this server: the snapshot in progress, and what is collected for watches, the lock
+    // history and the audit log.
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) changes: Option<Vec<Name>>,
     pub(crate) ended: Ended,
@@ -121,10 +124,12 @@ pub(crate) struct TableHeader {
     pub(crate) token_last: Token,
     pub(crate) session_last: SessionId,
     pub(crate) sequence_last: Sequence,
-    /// The last lease version issued. Always 0 in state machine versions 1 and 2, so their snapshots omit the field.
+    /// The last lease version issued. Always 0 in state machine versions 1 and 2, so their
+    /// snapshots omit the field.
     pub(crate) lease_version_last: LeaseVersion,
     pub(crate) fingerprint: Fingerprint,
-    /// In a snapshot, the number of sessions, requests, finished tickets and finished request IDs that follow. Otherwise 0.
+    /// In a snapshot, the number of sessions, requests, finished tickets and finished request IDs
+    /// that follow. Otherwise 0.
     pub(crate) record_counts: [u64; 4],
     /// In a snapshot, the number of revocations that follow. Otherwise 0.
     pub(crate) revocation_count: u64,
@@ -184,8 +189,8 @@ impl LockTable {
 
     /// Starts a batch and advances cluster time. [`step`](Self::step) does the rest.
     ///
-    /// Fails without effect if the batch's state machine version is unsupported or lower than that of an earlier batch, or if the
-    /// previous batch is not finished.
+    /// Fails without effect if the batch's state machine version is unsupported or lower than that
+    /// of an earlier batch, or if the previous batch is not finished.
     pub fn begin(&mut self, batch: Batch) -> Result<(), BeginError> {
         let (found, seen) = (batch.rules, self.rules());
         if !(RULES_OLDEST..=RULES_NEWEST).contains(&found) {
@@ -199,8 +204,8 @@ impl LockTable {
         }
         self.header.rules = found;
         self.wall_ms = batch.wall_ms;
-        // If some renewals did not fit into the batch, stop cluster time and expire nothing. Otherwise a session could expire
-        // even though the leader had received its renewal in time.
+        // If some renewals did not fit into the batch, stop cluster time and expire nothing.
+        // Otherwise a session could expire even though the leader had received its renewal in time.
         let (dt_ms, due_left) =
             if batch.renewals_complete { (batch.dt_ms, DUE_PER_BATCH) } else { (0, 0) };
         self.header.now = self.header.now.after(dt_ms);
@@ -212,8 +217,8 @@ impl LockTable {
         Ok(())
     }
 
-    /// Applies part of the batch: does at least one unit of work, and stops once `budget` units are spent. A unit is roughly one
-    /// access to one lock. Returns `true` when the batch is done.
+    /// Applies part of the batch: does at least one unit of work, and stops once `budget` units are
+    /// spent. A unit is roughly one access to one lock. Returns `true` when the batch is done.
     ///
     /// Outputs are appended in execution order, which is the same on all servers.
     pub fn step(&mut self, budget: usize, out: &mut Vec<Output>) -> bool {
@@ -235,13 +240,14 @@ impl LockTable {
         self.running.is_some()
     }
 
-    /// Whether expired sessions or waits remain that did not fit into the last batch. If so, another batch should follow
-    /// immediately.
+    /// Whether expired sessions or waits remain that did not fit into the last batch. If so,
+    /// another batch should follow immediately.
     pub fn more_due(&self) -> bool {
         self.deadlines.first_due(self.header.now).is_some()
     }
 
-    /// The leader's Unix time in the last applied batch, in milliseconds. 0 if there is no such batch, or its leader recorded no time.
+    /// The leader's Unix time in the last applied batch, in milliseconds. 0 if there is no such
+    /// batch, or its leader recorded no time.
     pub fn wall_ms(&self) -> u64 {
         self.wall_ms
     }
@@ -261,12 +267,14 @@ impl LockTable {
         self.header.settings.as_ref()
     }
 
-    /// Whether cluster time must keep advancing, because there is a session or a finished request ID that has to expire.
+    /// Whether cluster time must keep advancing, because there is a session or a finished request
+    /// ID that has to expire.
     pub fn needs_time(&self) -> bool {
         self.sessions.len() > 0 || self.finished_ids.len() > 0
     }
 
-    /// The fencing token of the newest grant, or the lower bound set by [`Command::RaiseTokenFloor`] if that is higher.
+    /// The fencing token of the newest grant, or the lower bound set by
+    /// [`Command::RaiseTokenFloor`] if that is higher.
     pub fn last_token(&self) -> Token {
         self.header.token_last
     }
@@ -282,8 +290,9 @@ impl LockTable {
         }
     }
 
-    /// Does the next unit of work and returns its cost, or `None` when the batch is done. The follow-up work of each renewal,
-    /// deadline or command is completed before the next one is processed.
+    /// Does the next unit of work and returns its cost, or `None` when the batch is done. The
+    /// follow-up work of each renewal, deadline or command is completed before the next one
+    /// is processed.
     fn unit(&mut self, out: &mut Vec<Output>) -> Option<usize> {
         if let Some(cost) = self.work_unit(out) {
             return Some(cost);
@@ -392,7 +401,8 @@ fn cost(command: &Command) -> usize {
     }
 }
 
-/// Compares the replicated state and its indexes. Ignores local state, such as a snapshot in progress or recorded changes.
+/// Compares the replicated state and its indexes. Ignores local state, such as a snapshot in
+/// progress or recorded changes.
 impl PartialEq for LockTable {
     fn eq(&self, other: &Self) -> bool {
         self.header == other.header

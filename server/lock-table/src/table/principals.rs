@@ -1,8 +1,9 @@
-//! Lock table usage per principal (an authenticated identity, called a `team` in the public API). Servers with an ACL file prefix
-//! each owner name with `principal/`. An owner name without a `/` counts toward the principal with the empty name.
+//! Lock table usage per principal (an authenticated identity, called a `team` in the public API).
+//! Servers with an ACL file prefix each owner name with `principal/`. An owner name without a `/`
+//! counts toward the principal with the empty name.
 //!
-//! The counts are derived from the sessions and requests, and never affect the table's decisions. The reads in this file let a
-//! server enforce quotas and permissions before it proposes a command.
+//! The counts are derived from the sessions and requests, and never affect the table's decisions.
+//! The reads in this file let a server enforce quotas and permissions before it proposes a command.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Sub};
@@ -222,7 +223,8 @@ impl LockTable {
         }
     }
 
-    /// Keeps a running total for these principals. This changes no result, and is not part of the replicated state.
+    /// Keeps a running total for these principals. This changes no result, and is not part of the
+    /// replicated state.
     pub fn name_principals(&mut self, names: &Arc<BTreeSet<String>>) {
         let index = &mut self.principals;
         if Arc::ptr_eq(names, &index.names) {
@@ -256,11 +258,12 @@ impl LockTable {
         }
     }
 
-    /// The size of the session, request or metadata that a command asks the table to store. `None` if the command stores nothing,
-    /// as for a retry of an acquire on a stream.
+    /// The size of the session, request or metadata that a command asks the table to store. `None`
+    /// if the command stores nothing, as for a retry of an acquire on a stream.
     ///
-    /// The size of any record that the command would replace is not subtracted, because another command may remove that record
-    /// first. The result is therefore an upper bound on the table's growth.
+    /// The size of any record that the command would replace is not subtracted, because another
+    /// command may remove that record first. The result is therefore an upper bound on the
+    /// table's growth.
     pub fn requested(&self, command: &Command) -> Option<Growth> {
         match command {
             Command::Acquire { session, ticket, .. } if !self.is_new(*session, *ticket) => None,
@@ -272,8 +275,8 @@ impl LockTable {
         }
     }
 
-    /// The size and metadata of the existing record that a command would replace. The size is computed as in
-    /// [`requested`](Self::requested).
+    /// The size and metadata of the existing record that a command would replace. The size is
+    /// computed as in [`requested`](Self::requested).
     pub fn stored(&self, command: &Command) -> Option<(Growth, Metadata)> {
         let metadata = match command {
             Command::Open { secret, .. } if self.secrets.contains_key(secret) => {
@@ -295,8 +298,8 @@ impl LockTable {
         Some((record_size(command, &metadata)?, metadata))
     }
 
-    /// If the command is a run of a periodic job and its lock is marked done, returns the mark's lock name, owner and size. The
-    /// run replaces that mark if the job is due.
+    /// If the command is a run of a periodic job and its lock is marked done, returns the mark's
+    /// lock name, owner and size. The run replaces that mark if the job is due.
     pub fn mark_to_succeed<'a>(
         &'a self,
         command: &'a Command,
@@ -313,8 +316,9 @@ impl LockTable {
         ))
     }
 
-    /// Whether a command can add a *receipt*: a record that the table keeps for a while to recognize duplicates, even if no lock
-    /// was acquired. An acquire or cancel with a new ticket can add one, and so can an `Unlock` with an unknown request ID.
+    /// Whether a command can add a *receipt*: a record that the table keeps for a while to
+    /// recognize duplicates, even if no lock was acquired. An acquire or cancel with a new ticket
+    /// can add one, and so can an `Unlock` with an unknown request ID.
     pub fn adds_receipt(&self, command: &Command) -> bool {
         match command {
             Command::Acquire { session, ticket, .. } | Command::Cancel { session, ticket, .. } => {
@@ -327,10 +331,12 @@ impl LockTable {
         }
     }
 
-    /// Whether a command only renews, releases or retries something that its owner has already been granted.
+    /// Whether a command only renews, releases or retries something that its owner has already
+    /// been granted.
     pub fn is_granted(&self, command: &Command) -> bool {
-        // `unary_held` fails if the call is ambiguous because the owner holds the lock several times. Count that as granted, so
-        // that the command is admitted and the owner receives that error.
+        // `unary_held` fails if the call is ambiguous because the owner holds the lock several
+        // times. Count that as granted, so that the command is admitted and the owner receives
+        // that error.
         let holds = |key: &UnaryKey, token| !matches!(self.unary_held(key, token), Ok(None));
         match (command, unary_key(command)) {
             (Command::Open { secret, .. }, _) => self.secrets.contains_key(secret),
@@ -364,20 +370,22 @@ impl LockTable {
             && obstacle.is_some_and(|it| it.kind != ContentionKind::Done)
     }
 
-    /// Returns what blocks a new request, if it would be neither granted nor queued. Must be called between batches.
+    /// Returns what blocks a new request, if it would be neither granted nor queued. Must be called
+    /// between batches.
     pub fn refusal(&self, command: &Command) -> Option<Contention> {
         let acquire = AcquireArguments::of(command).filter(|_| !self.is_repeat(command))?;
         let obstacle = self.obstacle(acquire.names, acquire.mode, None)?;
         let is_denied = match obstacle.kind {
-            // A periodic job that is due replaces the mark. Whether it is due depends on the wall clock time of the batch that
-            // will carry the command, which is not known yet.
+            // A periodic job that is due replaces the mark. Whether it is due depends on the wall
+            // clock time of the batch that will carry the command, which is not known yet.
             ContentionKind::Done => !acquire.is_periodic,
             ContentionKind::Held | ContentionKind::QueuedBehind => !acquire.waits,
         };
         is_denied.then(|| self.contention(&obstacle, None))
     }
 
-    /// Whether a unary request holds its lock or waits for it, or a recent `Unlock` has finished its request ID.
+    /// Whether a unary request holds its lock or waits for it, or a recent `Unlock` has finished
+    /// its request ID.
     fn knows_request(&self, key: &UnaryKey) -> bool {
         let is_finished = |id| self.finished_ids.contains(IdHash::of(&key.owner, &key.name, id));
         self.unary.get(key).is_some() || key.request_id.as_ref().is_some_and(is_finished)

@@ -137,8 +137,8 @@ pub(crate) fn read_revocation(body: &[u8]) -> Result<(Sequence, EndingHold), Dec
     Ok((sequence, EndingHold { ends, revocation: RevocationCause { by, reason } }))
 }
 
-/// How a request ended is encoded as a 1-based index into this array. `Forgotten` is never encoded: it means that the table no
-/// longer has a record of the request.
+/// How a request ended is encoded as a 1-based index into this array. `Forgotten` is never encoded:
+/// it means that the table no longer has a record of the request.
 const CAUSES: [ReleaseCause; 6] = [
     ReleaseCause::Released,
     ReleaseCause::Cancelled,

@@ -1,6 +1,8 @@
-//! Adds, changes and removes lock requests, and keeps the indexes that are derived from them up to date.
+//! Adds, changes and removes lock requests, and keeps the indexes that are derived from them up
+//! to date.
 //!
-//! Only these functions update requests and their indexes. If the two disagree, look for the bug here.
+//! Only these functions update requests and their indexes. If the two disagree, look for the
+//! bug here.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -20,8 +22,8 @@ pub(crate) enum Entered {
 }
 
 impl LockTable {
-    /// Adds a new request with the [next sequence number](Self::next_sequence). The caller has checked its arguments and all
-    /// limits.
+    /// Adds a new request with the [next sequence number](Self::next_sequence). The caller has
+    /// checked its arguments and all limits.
     pub(crate) fn add_request(&mut self, sequence: Sequence, request: Request, entered: Entered) {
         self.header.sequence_last = sequence;
         if let Some(token) = request.token() {
@@ -36,8 +38,8 @@ impl LockTable {
         self.header.sequence_last.next().ok_or(used_up)
     }
 
-    /// Fast path: if the request is for a single lock with no holders or waiters, makes the request its holder. The caller must
-    /// then add the request.
+    /// Fast path: if the request is for a single lock with no holders or waiters, makes the request
+    /// its holder. The caller must then add the request.
     pub(crate) fn take_free(&mut self, sequence: Sequence, names: &Names) -> Entered {
         if let Names::One(name) = names
             && let Entry::Vacant(entry) = self.locks.entry(name.clone())
@@ -76,9 +78,9 @@ impl LockTable {
         self.requests.insert(sequence, Box::new(request));
     }
 
-    /// Removes a request and updates the indexes. The waiters that it blocked become candidates for a grant. `how` is recorded in
-    /// the history, unless the hold was revoked. `ended` is the request's session if that has already been removed from the
-    /// table.
+    /// Removes a request and updates the indexes. The waiters that it blocked become candidates for
+    /// a grant. `how` is recorded in the history, unless the hold was revoked. `ended` is the
+    /// request's session if that has already been removed from the table.
     pub(crate) fn remove_request(
         &mut self,
         sequence: Sequence,
@@ -112,7 +114,8 @@ impl LockTable {
         request
     }
 
-    /// Changes the state of a request and updates the indexes, except the holders and queues of its locks.
+    /// Changes the state of a request and updates the indexes, except the holders and queues of
+    /// its locks.
     pub(crate) fn set_state(&mut self, sequence: Sequence, state: RequestState) {
         let request = self.requests.get_mut(sequence).expect("the caller found it");
         let before = std::mem::replace(&mut request.state, state);
@@ -157,8 +160,8 @@ impl LockTable {
         }
     }
 
-    /// Adds a request to one of its locks. Replaces `name` by a clone of the lock's own name, so that all
-    /// requests share one copy in memory.
+    /// Adds a request to one of its locks. Replaces `name` by a clone of the lock's own name, so
+    /// that all requests share one copy in memory.
     fn enter_lock(
         &mut self,
         name: &mut Name,
@@ -220,14 +223,17 @@ impl LockTable {
     }
 }
 
-/// Index of the requests that are queued or held, by session and ticket (the request's number within its session).
+/// Index of the requests that are queued or held, by session and ticket (the request's number
+/// within its session).
 ///
-/// Each session has its own map, so that a new ticket is stored next to the recent tickets of its session. In one map
-/// for all sessions, with a million locks of a thousand sessions, an insert would cost about ten cache misses.
+/// Each session has its own map, so that a new ticket is stored next to the recent tickets of its
+/// session. In one map for all sessions, with a million locks of a thousand sessions, an insert
+/// would cost about ten cache misses.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Live(BTreeMap<SessionId, SessionTickets>);
 
-/// The tickets of one session. A single ticket needs no allocation. Unary calls and many workers have only one.
+/// The tickets of one session. A single ticket needs no allocation. Unary calls and many workers
+/// have only one.
 #[derive(Debug, PartialEq)]
 enum SessionTickets {
     One(Ticket, Sequence),
@@ -235,11 +241,11 @@ enum SessionTickets {
     Many(Box<TicketRow>),
 }
 
-/// Tickets in ascending order. Nearly every new ticket is the highest, and appending it costs one or two cache misses. A tree
-/// would cost one or two per level, and twice the memory.
+/// Tickets in ascending order. Nearly every new ticket is the highest, and appending it costs one
+/// or two cache misses. A tree would cost one or two per level, and twice the memory.
 ///
-/// Removing a ticket replaces its sequence number with a tombstone, [`HOLE`]. The first and last entries are never holes, and
-/// there are never more holes than tickets.
+/// Removing a ticket replaces its sequence number with a tombstone, [`HOLE`]. The first and last
+/// entries are never holes, and there are never more holes than tickets.
 #[derive(Debug)]
 struct TicketRow {
     entries: VecDeque<(Ticket, Sequence)>,
@@ -328,7 +334,8 @@ impl SessionTickets {
         }
     }
 
-    /// Removes a ticket. If it is the only one, returns `true` instead, and the caller removes the session's whole entry.
+    /// Removes a ticket. If it is the only one, returns `true` instead, and the caller removes the
+    /// session's whole entry.
     fn remove(&mut self, ticket: Ticket) -> bool {
         match self {
             Self::One(only, _) => *only == ticket,
@@ -358,11 +365,12 @@ impl TicketRow {
         self.entries.range(start..).filter(|(_, sequence)| *sequence != HOLE).copied()
     }
 
-    /// Inserting a ticket out of order shifts all higher entries. That is at most 1 MB, because the `ticket_window` limit lets no
-    /// more than 65,536 tickets overtake it.
+    /// Inserting a ticket out of order shifts all higher entries. That is at most 1 MB, because the
+    /// `ticket_window` limit lets no more than 65,536 tickets overtake it.
     fn insert(&mut self, ticket: Ticket, sequence: Sequence) {
         if self.entries.len() == self.entries.capacity() {
-            // Grow by 25%: the usual doubling would leave a quarter of the capacity unused on average.
+            // Grow by 25%: the usual doubling would leave a quarter of the capacity unused
+            // on average.
             self.entries.reserve_exact((self.entries.len() / 4).max(4));
         }
         if self.entries.back().is_none_or(|(highest, _)| *highest < ticket) {

@@ -1,7 +1,8 @@
 //! Builds a table from the chunks of a snapshot.
 //!
-//! The input is untrusted: anything other than a snapshot of a valid table produces a descriptive error. The indexes are rebuilt
-//! as each record is added. The counts in the header may be wrong, so they are not used to preallocate memory.
+//! The input is untrusted: anything other than a snapshot of a valid table produces a descriptive
+//! error. The indexes are rebuilt as each record is added. The counts in the header may be wrong,
+//! so they are not used to preallocate memory.
 
 use super::records::{self, chunk};
 use super::requests::Entered;
@@ -140,7 +141,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Adds a request. First checks what `insert_request` assumes; [`finish`](Self::finish) checks the rest.
+    /// Adds a request. First checks what `insert_request` assumes; [`finish`](Self::finish) checks
+    /// the rest.
     fn add_request(&mut self, sequence: Sequence, request: Request) -> Result<(), &'static str> {
         let table = &mut self.table;
         // Requests are numbered from 1.
@@ -150,8 +152,8 @@ impl Restore {
         let session = table.sessions.get(request.session).ok_or("belongs to no session")?;
         let (is_unary, highest) =
             (matches!(session.kind, SessionKind::Unary { .. }), session.highest);
-        // A session's tickets usually appear in ascending order. One that is the highest so far cannot be a duplicate, so skip
-        // the lookup.
+        // A session's tickets usually appear in ascending order. One that is the highest so far
+        // cannot be a duplicate, so skip the lookup.
         if !highest.is_below(request.ticket)
             && table.live.get(request.session, request.ticket).is_some()
         {
@@ -307,7 +309,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(3000))]
 
-        /// A forged snapshot with a valid checksum is either rejected or produces a valid, working table.
+        /// A forged snapshot with a valid checksum is either rejected or produces a valid,
+        /// working table.
         #[test]
         fn a_forged_snapshot_does_no_harm(
             forgeries in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
@@ -333,7 +336,8 @@ mod tests {
         }
     }
 
-    /// Every release must be able to read the snapshots of all earlier releases, so these bytes must never change.
+    /// Every release must be able to read the snapshots of all earlier releases, so these bytes
+    /// must never change.
     #[test]
     fn the_encoding_never_changes() {
         let body = body(table());

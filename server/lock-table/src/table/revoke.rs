@@ -1,8 +1,9 @@
 //! Revokes a hold (a granted lock request), so that renewals no longer extend it.
 //!
-//! The hold ends at the deadline that its session had when it was revoked, or earlier if the holder releases it. The holder keeps
-//! the lease that it was already promised, so revoking is safe even if the holder cannot be notified. A holder that is notified
-//! can finish its work in time. Renewals still extend the session's other locks.
+//! The hold ends at the deadline that its session had when it was revoked, or earlier if the holder
+//! releases it. The holder keeps the lease that it was already promised, so revoking is safe even
+//! if the holder cannot be notified. A holder that is notified can finish its work in time.
+//! Renewals still extend the session's other locks.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +12,20 @@ use crate::outcome::{EndCause, Event, Outcome, Output, ReleaseCause, RevokedHold
 use crate::session::{RequestState, SessionKind};
 use crate::types::{ClusterTime, Name, Rejection, RevocationCause, Sequence, Token};
 
-/// Maximum number of revoked holds that have not ended. A client that resumes its session gets a message for each of its revoked
-/// holds, and they must all fit into its 4 MiB send queue.
+/// Maximum number of revoked holds that have not ended. A client that resumes its session gets a
+/// message for each of its revoked holds, and they must all fit into its 4 MiB send queue.
 const REVOCATIONS_MAX: u64 = 4_096;
 
-/// From this state machine version on, [`REVOCATIONS_MAX`] applies per holder, where all owners of one principal count as one
-/// holder. In earlier versions, it applies to the whole table.
+/// From this state machine version on, [`REVOCATIONS_MAX`] applies per holder, where all owners of
+/// one principal count as one holder. In earlier versions, it applies to the whole table.
 const RULES_OF_REVOCATIONS_BY_HOLDER: u32 = 3;
 
-/// Each holder's revoked holds, cached so that checking [`REVOCATIONS_MAX`] need not scan all revocations.
+/// Each holder's revoked holds, cached so that checking [`REVOCATIONS_MAX`] need not scan all
+/// revocations.
 ///
-/// The cache can differ between servers: it is empty after a restore, and may list holds that have ended. All servers still
-/// decide alike, because `count_revocation` rebuilds an incomplete cache, and drops ended holds before it rejects anything.
+/// The cache can differ between servers: it is empty after a restore, and may list holds that have
+/// ended. All servers still decide alike, because `count_revocation` rebuilds an incomplete cache,
+/// and drops ended holds before it rejects anything.
 #[derive(Debug, Default)]
 pub(crate) struct RevokedIndex {
     by_holder: BTreeMap<Box<str>, Vec<Sequence>>,
@@ -37,7 +40,8 @@ impl RevokedIndex {
         index
     }
 
-    /// Whether the index is incomplete or mostly stale, given the number of revoked holds that have not ended.
+    /// Whether the index is incomplete or mostly stale, given the number of revoked holds that have
+    /// not ended.
     fn needs_rebuild(&self, pending: usize) -> bool {
         self.len < pending || self.len > 2 * pending
     }
@@ -96,7 +100,8 @@ impl LockTable {
         Ok(Outcome::Revoked(Box::new(hold)))
     }
 
-    /// Counts one more revocation against [`REVOCATIONS_MAX`], or fails at the limit. The caller then inserts the revocation.
+    /// Counts one more revocation against [`REVOCATIONS_MAX`], or fails at the limit. The caller
+    /// then inserts the revocation.
     fn count_revocation(&mut self, sequence: Sequence) -> Result<(), Rejection> {
         let (pending, max) = (self.revocations.len(), REVOCATIONS_MAX);
         if self.rules() < RULES_OF_REVOCATIONS_BY_HOLDER {
@@ -123,7 +128,8 @@ impl LockTable {
             .ok_or(Rejection::LimitReached { what: "revoked locks of one holder", max })
     }
 
-    /// The principal in a request's owner name (`principal/…`), or the whole owner name if it has no such prefix.
+    /// The principal in a request's owner name (`principal/…`), or the whole owner name if it has
+    /// no such prefix.
     fn holder_name(&self, sequence: Sequence) -> &str {
         let owner = self.session(self.request(sequence).session).owner.as_str();
         owner.split_once('/').map_or(owner, |(principal, _)| principal)
@@ -133,8 +139,8 @@ impl LockTable {
     fn end_hold_by(&mut self, sequence: Sequence, ends: ClusterTime) {
         let request = self.request(sequence);
         let names = request.names.clone();
-        // A stream session can still be renewed, so the revoked hold needs a deadline of its own. A unary lock does not: its
-        // lease already expires at `ends`, and can no longer be renewed.
+        // A stream session can still be renewed, so the revoked hold needs a deadline of its own. A
+        // unary lock does not: its lease already expires at `ends`, and can no longer be renewed.
         if let Some(token) = request.token().filter(|_| self.stream(request.session).is_some()) {
             let ends = request.state.due().map_or(ends, |before| before.min(ends));
             self.set_state(sequence, RequestState::held(token, request.state.since(), Some(ends)));
@@ -205,7 +211,8 @@ mod tests {
         Command::Revoke { name: name(token), token: Token::new(token), at_once, by, reason: None }
     }
 
-    /// A table in which principal `a` has reached the revocation limit and holds two more locks. The last lock belongs to `b`.
+    /// A table in which principal `a` has reached the revocation limit and holds two more locks.
+    /// The last lock belongs to `b`.
     fn full(rules: u32) -> LockTable {
         let lock = |token: u64| Command::UnaryLock {
             owner: Owner::new(&if token <= REVOCATIONS_MAX + 2 {

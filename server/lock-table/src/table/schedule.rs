@@ -1,20 +1,22 @@
 //! Periodic jobs: decides whether a job is due.
 //!
-//! A completed run leaves a *done mark*, which keeps the job's lock unavailable. Marks expire in cluster time, which stalls
-//! whenever there is no leader, so a mark could outlast the job's period. A request with a [`JobSchedule`] therefore records its
-//! start time by the leader's wall clock, and its mark keeps that time. A later request is *due*, and replaces the mark, if it
+//! A completed run leaves a *done mark*, which keeps the job's lock unavailable. Marks expire in
+//! cluster time, which stalls whenever there is no leader, so a mark could outlast the job's
+//! period. A request with a [`JobSchedule`] therefore records its start time by the leader's wall
+//! clock, and its mark keeps that time. A later request is *due*, and replaces the mark, if it
 //! started at least its minimum gap (`min_gap_ms`) after that time.
 //!
-//! A wrong wall clock can remove a done mark early, but cannot take a lock from its holder. Nor can it block a job permanently,
-//! because marks still expire in cluster time. A mark that was set without a schedule is never replaced.
+//! A wrong wall clock can remove a done mark early, but cannot take a lock from its holder. Nor can
+//! it block a job permanently, because marks still expire in cluster time. A mark that was set
+//! without a schedule is never replaced.
 
 use super::{HoldEnd, LockTable};
 use crate::command::{JobSchedule, RULES_OF_SCHEDULES};
 use crate::outcome::EndCause;
 use crate::types::{LockMode, Name, Owner, ScheduledRun, Sequence, Token};
 
-/// Reports that a run replaced a done mark early by specifying a shorter minimum gap than the run that set the mark. Used for the
-/// audit log, and not part of the replicated state.
+/// Reports that a run replaced a done mark early by specifying a shorter minimum gap than the run
+/// that set the mark. Used for the audit log, and not part of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "fields named after their types")]
 pub struct EarlyRun {
@@ -27,13 +29,14 @@ pub struct EarlyRun {
     pub run: ScheduledRun,
 }
 
-/// The maximum number of early runs recorded between calls to [`LockTable::take_early_runs`], so that logging cannot stall a
-/// server.
+/// The maximum number of early runs recorded between calls to [`LockTable::take_early_runs`], so
+/// that logging cannot stall a server.
 const EARLY_RUNS_MAX: usize = 256;
 
 impl LockTable {
-    /// Builds the record of a run, with its start time, for a new request that has a schedule. Returns `None` if the schedule
-    /// does not apply. It applies only to a single exclusive lock, and only from state machine version 3 on.
+    /// Builds the record of a run, with its start time, for a new request that has a schedule.
+    /// Returns `None` if the schedule does not apply. It applies only to a single exclusive lock,
+    /// and only from state machine version 3 on.
     pub(crate) fn scheduled_run(
         &self,
         schedule: Option<Box<JobSchedule>>,
@@ -65,7 +68,8 @@ impl LockTable {
         std::mem::take(&mut self.early_runs)
     }
 
-    /// Records an [`EarlyRun`] if `owner`'s `run` is about to replace `mark` before the mark's own minimum gap has passed.
+    /// Records an [`EarlyRun`] if `owner`'s `run` is about to replace `mark` before the mark's own
+    /// minimum gap has passed.
     pub(crate) fn note_if_early(
         &mut self,
         mark: Sequence,
@@ -84,16 +88,16 @@ impl LockTable {
         }
     }
 
-    /// Removes a done mark, so that the caller can grant the lock right away. `end_session` alone would leave the mark holding
-    /// the lock until after the current command.
+    /// Removes a done mark, so that the caller can grant the lock right away. `end_session` alone
+    /// would leave the mark holding the lock until after the current command.
     pub(crate) fn remove_mark(&mut self, mark: Sequence) {
         self.end_session(self.request(mark).session, EndCause::Reopened);
         let ended = self.work.ending.take();
         self.remove_request(mark, HoldEnd::Reopened, ended.as_ref());
     }
 
-    /// The time from the start of the run that set this lock's done mark to the start of `run`; 0 if there is no mark or no
-    /// `run`.
+    /// The time from the start of the run that set this lock's done mark to the start of `run`; 0
+    /// if there is no mark or no `run`.
     pub(crate) fn last_run_ms(&self, name: &Name, run: Option<&ScheduledRun>) -> u64 {
         let Some((run, mark)) =
             run.and_then(|run| Some((run, self.request(self.done_mark(name)?))))
@@ -102,8 +106,8 @@ impl LockTable {
         };
         let started_ms = match &mark.run {
             Some(last) => last.started_ms,
-            // A mark without a schedule has no start time, so use the time when the mark was set. The work started before that,
-            // so the result is a lower bound.
+            // A mark without a schedule has no start time, so use the time when the mark was set.
+            // The work started before that, so the result is a lower bound.
             None => self.wall_ms.saturating_sub(self.header.now.since(mark.state.since())),
         };
         run.started_ms.saturating_sub(started_ms)

@@ -1,7 +1,8 @@
-//! The session lifecycle (open, renew, close, expire), and the commands that change the cluster's settings.
+//! The session lifecycle (open, renew, close, expire), and the commands that change the
+//! cluster's settings.
 //!
-//! A session whose deadline has passed is *overdue* until a batch removes it. An overdue session is granted no locks, but a
-//! renewal can still revive it.
+//! A session whose deadline has passed is *overdue* until a batch removes it. An overdue session is
+//! granted no locks, but a renewal can still revive it.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +17,12 @@ use crate::types::{
     ClusterTime, Owner, Rejection, RenewalNumber, Secret, Sequence, SessionId, Ticket, Token, Ttl,
 };
 
-/// All deadlines, in order of time: those of leases, of waits, and of holds that can end before their session does. Such a hold
-/// was revoked, or its client has yet to confirm the grant.
+/// All deadlines, in order of time: those of leases, of waits, and of holds that can end before
+/// their session does. Such a hold was revoked, or its client has yet to confirm the grant.
 ///
-/// Derived from the sessions and requests. On a tie, leases expire before requests, so a lock freed at that instant still goes to
-/// a waiter that is about to time out. Remaining ties are broken by session ID or sequence number.
+/// Derived from the sessions and requests. On a tie, leases expire before requests, so a lock freed
+/// at that instant still goes to a waiter that is about to time out. Remaining ties are broken by
+/// session ID or sequence number.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Deadlines {
     pub(crate) sessions: BTreeSet<(ClusterTime, SessionId)>,
@@ -123,7 +125,8 @@ impl LockTable {
                 }
                 Err(rejection) => Event::RenewalRejected { session, rejection },
             },
-            // While a unary call waits, the server that executes it renews its lease. After the grant, only the caller can.
+            // While a unary call waits, the server that executes it renews its lease. After the
+            // grant, only the caller can.
             Some(SessionKind::Unary { .. }) if self.unary_request(session).1.is_queued() => {
                 self.extend(session, self.header.now.after(UNARY_WAIT_LEASE_MS));
                 Event::Renewed { session, number }
@@ -218,7 +221,8 @@ impl LockTable {
         }
     }
 
-    /// Changes a deadline. If the session was overdue, its queued requests may be grantable now, so they are checked again.
+    /// Changes a deadline. If the session was overdue, its queued requests may be grantable now, so
+    /// they are checked again.
     pub(crate) fn extend(&mut self, id: SessionId, deadline: ClusterTime) {
         let now = self.header.now;
         let session = self.session_mut(id);
@@ -232,9 +236,10 @@ impl LockTable {
         }
     }
 
-    /// Renews a stream session, and returns its highest renewal number. Clients number their renewals, which can arrive out of
-    /// order. A renewal that arrives after a newer one still renews the lease. But it neither changes the TTL nor shortens the
-    /// lease, because the client relies on the newer renewal.
+    /// Renews a stream session, and returns its highest renewal number. Clients number their
+    /// renewals, which can arrive out of order. A renewal that arrives after a newer one still
+    /// renews the lease. But it neither changes the TTL nor shortens the lease, because the client
+    /// relies on the newer renewal.
     fn renew_stream(
         &mut self,
         id: SessionId,
@@ -266,7 +271,8 @@ impl LockTable {
         self.sessions.get_mut(id).expect("the caller has the id of an existing session")
     }
 
-    /// Returns the session only if it is a stream session, so that stream commands can never change a unary lock.
+    /// Returns the session only if it is a stream session, so that stream commands can never change
+    /// a unary lock.
     pub(crate) fn stream(&self, id: SessionId) -> Option<&StreamSession> {
         match &self.sessions.get(id)?.kind {
             SessionKind::Stream(stream) => Some(stream),

@@ -1,8 +1,10 @@
-//! Writes a point-in-time snapshot of the lock table, chunk by chunk, while the table continues to apply batches.
+//! Writes a point-in-time snapshot of the lock table, chunk by chunk, while the table continues to
+//! apply batches.
 //!
-//! Each chunk has a format byte, a checksum and a chunk number. The first chunk starts with the table header (settings and
-//! counters). Then come the sessions, requests, finished tickets, finished request IDs and revocations, each in key order, and an
-//! end marker. The table's indexes are not written, because `restore.rs` rebuilds them when it reads the snapshot.
+//! Each chunk has a format byte, a checksum and a chunk number. The first chunk starts with the
+//! table header (settings and counters). Then come the sessions, requests, finished tickets,
+//! finished request IDs and revocations, each in key order, and an end marker. The table's indexes
+//! are not written, because `restore.rs` rebuilds them when it reads the snapshot.
 
 use std::ops::ControlFlow;
 
@@ -11,12 +13,12 @@ use super::{BatchInProgress, LockTable, TableHeader};
 use crate::envelope::{SNAPSHOT_FORMAT, seal};
 use crate::fields::Field;
 
-/// A chunk ends once it reaches this size. A record is at most about 100 KB (64 long names and maximal metadata), so a chunk
-/// stays below 1 MiB.
+/// A chunk ends once it reaches this size. A record is at most about 100 KB (64 long names and
+/// maximal metadata), so a chunk stays below 1 MiB.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// A snapshot in progress. It needs no position of its own: the records are in copy-on-write maps (`cow.rs`), each of which
-/// tracks how far it has been read.
+/// A snapshot in progress. It needs no position of its own: the records are in copy-on-write maps
+/// (`cow.rs`), each of which tracks how far it has been read.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     /// `None` once it has been written to the first chunk.
@@ -25,7 +27,8 @@ pub(crate) struct Snapshot {
 }
 
 impl LockTable {
-    /// Begins a snapshot of the table as it is now. Aborts a snapshot in progress. Fails while a batch is in progress.
+    /// Begins a snapshot of the table as it is now. Aborts a snapshot in progress. Fails while a
+    /// batch is in progress.
     pub fn snapshot_begin(&mut self) -> Result<(), BatchInProgress> {
         if self.in_batch() {
             return Err(BatchInProgress);
@@ -41,8 +44,9 @@ impl LockTable {
         Ok(())
     }
 
-    /// Returns the next chunk, which has at most `budget` records and is under 1 MiB, or `None` after the last chunk. The chunks
-    /// represent the table as it was when the snapshot began, regardless of batches applied since.
+    /// Returns the next chunk, which has at most `budget` records and is under 1 MiB, or `None`
+    /// after the last chunk. The chunks represent the table as it was when the snapshot began,
+    /// regardless of batches applied since.
     pub fn snapshot_step(&mut self, budget: usize) -> Option<Vec<u8>> {
         let mut snapshot = self.snapshot.take()?;
         let bytes = seal(SNAPSHOT_FORMAT, CHUNK_BYTES, |out| {

@@ -1,10 +1,12 @@
 //! The commands of stream sessions: acquire, cancel, release, annotate.
 //!
-//! A command may be duplicated or delayed, so each request has a ticket: its number within the session. A ticket is executed at
-//! most once, and a retry gets the ticket's current state or the way it ended.
+//! A command may be duplicated or delayed, so each request has a ticket: its number within the
+//! session. A ticket is executed at most once, and a retry gets the ticket's current state or the
+//! way it ended.
 //!
-//! Each command also carries `acked`: the client has received the responses for the tickets below that number, so the table can
-//! forget the finished ones. A rejected command changes nothing, except that its `acked` still applies.
+//! Each command also carries `acked`: the client has received the responses for the tickets below
+//! that number, so the table can forget the finished ones. A rejected command changes nothing,
+//! except that its `acked` still applies.
 
 use super::requests::Entered;
 use super::{HoldEnd, LockTable};
@@ -46,15 +48,17 @@ impl LockTable {
         acked: Ticket,
     ) -> Result<Outcome, Rejection> {
         let Request { session, ticket, arguments, .. } = request;
-        // A session past its deadline gets no lock, even if the table has not removed the session yet.
+        // A session past its deadline gets no lock, even if the table has not removed the
+        // session yet.
         let may_ask = |info: &SessionInfo| info.deadline > self.header.now;
         let Some(info) = self.session_info(session).filter(may_ask) else {
             return Ok(Outcome::SessionUnknown { session });
         };
         let info = self.acknowledge(info, acked);
         match self.find(info, ticket) {
-            // The request was granted and then revoked. The retry shows that the client missed the grant, so report the request
-            // as finished: on seeing a grant now, the client would assume that it has a full lease.
+            // The request was granted and then revoked. The retry shows that the client missed the
+            // grant, so report the request as finished: on seeing a grant now, the client would
+            // assume that it has a full lease.
             TicketState::Open(sequence) if self.revocations.get(sequence).is_some() => {
                 Ok(Outcome::Finished { session, ticket, how: ReleaseCause::Revoked })
             }
@@ -86,12 +90,13 @@ impl LockTable {
         self.check_window(info, ticket)?;
         self.check_arguments(names, mode, &request.metadata)?;
         let sequence = self.next_sequence()?;
-        // A lack of room is an error only if the request would be added. One that is denied anyway, because the lock is busy or
-        // marked done, gets that outcome instead. The order of all these checks is part of the state machine version.
+        // A lack of room is an error only if the request would be added. One that is denied anyway,
+        // because the lock is busy or marked done, gets that outcome instead. The order of all
+        // these checks is part of the state machine version.
         let room = self.check_room(info.lock_count, names);
         if let Some(mark) = self.mark_to_replace(&names[0], request.run.as_deref()) {
-            // A rejected command must change nothing, so check that the grant can succeed before removing the mark. `next_token`
-            // does not consume a token.
+            // A rejected command must change nothing, so check that the grant can succeed before
+            // removing the mark. `next_token` does not consume a token.
             self.next_token()?;
             room.clone()?;
             self.note_if_early(mark, self.owner(&request), request.run.as_deref().copied());
@@ -199,8 +204,8 @@ impl LockTable {
         }
     }
 
-    /// Finds the held request with this ticket and fencing token. If there is none, the error is the outcome to send to the
-    /// client.
+    /// Finds the held request with this ticket and fencing token. If there is none, the error is
+    /// the outcome to send to the client.
     fn held_under(
         &mut self,
         session: SessionId,
@@ -251,8 +256,9 @@ impl LockTable {
         out.push(Output::Event(event));
     }
 
-    /// A client must confirm a grant that followed a wait, because it may have died while waiting. Called at the deadline for
-    /// that confirmation, this releases the locks unless the client has renewed its session in time.
+    /// A client must confirm a grant that followed a wait, because it may have died while waiting.
+    /// Called at the deadline for that confirmation, this releases the locks unless the client has
+    /// renewed its session in time.
     pub(crate) fn end_unconfirmed(&mut self, sequence: Sequence, out: &mut Vec<Output>) {
         if self.is_confirmed(self.request(sequence)) {
             return self.confirm_grant(sequence);
@@ -278,8 +284,8 @@ impl LockTable {
         self.finish_request(sequence, how);
     }
 
-    /// Called when a request's client is known to be alive. Clears any confirmation deadline, so that the request keeps its locks
-    /// for as long as the session lives, unless it was revoked.
+    /// Called when a request's client is known to be alive. Clears any confirmation deadline, so
+    /// that the request keeps its locks for as long as the session lives, unless it was revoked.
     fn confirm_grant(&mut self, sequence: Sequence) {
         let state = self.request(sequence).state;
         if let (Some(token), Some(_)) = (state.token(), state.due()) {
@@ -326,8 +332,8 @@ impl LockTable {
         })
     }
 
-    /// Advances the session's acknowledged ticket. The records of finished tickets below it are removed incrementally, but
-    /// [`find`](Self::find) ignores them immediately.
+    /// Advances the session's acknowledged ticket. The records of finished tickets below it are
+    /// removed incrementally, but [`find`](Self::find) ignores them immediately.
     fn acknowledge(&mut self, info: SessionInfo, acked: Ticket) -> SessionInfo {
         if acked <= info.acked {
             return info;
@@ -340,7 +346,8 @@ impl LockTable {
         SessionInfo { acked, ..info }
     }
 
-    /// Whether an acquire with this ticket would be a new request. Always `false` if the session no longer exists.
+    /// Whether an acquire with this ticket would be a new request. Always `false` if the session no
+    /// longer exists.
     pub(crate) fn is_new(&self, session: SessionId, ticket: Ticket) -> bool {
         self.session_info(session)
             .is_some_and(|info| matches!(self.find(info, ticket), TicketState::New))

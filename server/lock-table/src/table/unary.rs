@@ -1,8 +1,10 @@
-//! Locks acquired with unary calls instead of a stream, as used by scripts and by clients in other languages.
+//! Locks acquired with unary calls instead of a stream, as used by scripts and by clients in
+//! other languages.
 //!
-//! Each unary lock is a session with one request, keyed by owner, lock name and request ID. It competes with all other requests,
-//! but only its owner's unary calls can change it. While a call waits, the server that executes it renews its lease. After the
-//! grant, the caller must renew the lease itself.
+//! Each unary lock is a session with one request, keyed by owner, lock name and request ID. It
+//! competes with all other requests, but only its owner's unary calls can change it. While a call
+//! waits, the server that executes it renews its lease. After the grant, the caller must renew the
+//! lease itself.
 
 use std::collections::BTreeMap;
 
@@ -18,15 +20,17 @@ use crate::types::{
     Sequence, SessionId, Token, Ttl,
 };
 
-/// The lease of a waiting unary call, renewed by the server that executes the call. If that server fails, the call leaves the
-/// queue within this time. Longer than an election, so that the call survives a leader change.
+/// The lease of a waiting unary call, renewed by the server that executes the call. If that server
+/// fails, the call leaves the queue within this time. Longer than an election, so that the call
+/// survives a leader change.
 ///
-/// Also caps the initial lease of a lock granted after such a wait, regardless of the requested TTL, because the caller may be
-/// gone. If the caller is still waiting, the server proposes its `Lock` command again. The table treats that like a retry, and
-/// extends the lease to the full TTL.
+/// Also caps the initial lease of a lock granted after such a wait, regardless of the requested
+/// TTL, because the caller may be gone. If the caller is still waiting, the server proposes its
+/// `Lock` command again. The table treats that like a retry, and extends the lease to the full TTL.
 pub(crate) const UNARY_WAIT_LEASE_MS: u64 = 10_000;
 
-/// The key of a unary lock. Ordered by name and owner first, so that an owner's requests for one lock are contiguous.
+/// The key of a unary lock. Ordered by name and owner first, so that an owner's requests for one
+/// lock are contiguous.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct UnaryKey {
     pub(crate) name: Name,
@@ -34,8 +38,8 @@ pub(crate) struct UnaryKey {
     pub(crate) request_id: Option<RequestId>,
 }
 
-/// All unary sessions by key. Waiters are in a separate map, so that the cost of finding an owner's holds does not depend on how
-/// many of its calls are waiting.
+/// All unary sessions by key. Waiters are in a separate map, so that the cost of finding an owner's
+/// holds does not depend on how many of its calls are waiting.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct UnaryIndex {
     pub(crate) held: BTreeMap<UnaryKey, SessionId>,
@@ -80,7 +84,8 @@ impl LockTable {
         self.check_ttl(ttl)?;
         let wait_ms_max = self.limits().wait_ms_max;
         if wait_ms > wait_ms_max {
-            // Do not reword this message: released Go, JavaScript and Java clients match `wait_ms.* at most N `.
+            // Do not reword this message: released Go, JavaScript and Java clients match
+            // `wait_ms.* at most N `.
             let problem = format!("is {wait_ms}, at most {wait_ms_max} are allowed");
             return Err(Rejection::invalid("wait_ms", problem));
         }
@@ -88,8 +93,8 @@ impl LockTable {
             return self.unary_lock_new(key, asked);
         };
         let (sequence, request) = self.unary_request(session);
-        // A retry normally replaces the metadata. But after an `Annotate`, this call may be a delayed duplicate with outdated
-        // metadata, so keep what is stored.
+        // A retry normally replaces the metadata. But after an `Annotate`, this call may be a
+        // delayed duplicate with outdated metadata, so keep what is stored.
         let metadata =
             if self.annotation(session) > 0 { request.metadata.clone() } else { asked.metadata };
         if request.mode != mode {
@@ -108,23 +113,25 @@ impl LockTable {
                 self.extend(session, self.header.now.after(ttl.get()).max(promised));
             }
             RequestState::Queued { .. } if wait_ms > 0 => self.unary_wait_on(session, ttl, wait_ms),
-            // This call does not wait, but an earlier call with the same key is queued. Deny only this call, and leave the
-            // earlier one waiting.
+            // This call does not wait, but an earlier call with the same key is queued. Deny only
+            // this call, and leave the earlier one waiting.
             RequestState::Queued { .. } => {
                 let obstacle = self.obstacle(request.names.as_slice(), mode, None);
                 let obstacle = obstacle.expect("a lock with a waiter is not free");
                 return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle, None) });
             }
         }
-        // Several calls can share this request. The session stores the ID of the one call whose cancellation ends the request. If
-        // the request is still queued, a retry becomes that call: the earlier calls have lost their connections without receiving
-        // a grant. Only a call with a request ID counts as a retry, because calls without one could come from different callers.
-        // Any other second call clears the stored ID, so that neither caller can cancel a request that the other relies on.
+        // Several calls can share this request. The session stores the ID of the one call whose
+        // cancellation ends the request. If the request is still queued, a retry becomes that call:
+        // the earlier calls have lost their connections without receiving a grant. Only a call with
+        // a request ID counts as a retry, because calls without one could come from different
+        // callers. Any other second call clears the stored ID, so that neither caller can cancel a
+        // request that the other relies on.
         let is_retry = self.request(sequence).is_queued()
             && key.request_id.is_some()
             && self.rules() >= RULES_OF_WAITS;
-        // Detect a second call for the same request. A server that proposes its call again after a grant reuses the call ID, and
-        // so does not count.
+        // Detect a second call for the same request. A server that proposes its call again after a
+        // grant reuses the call ID, and so does not count.
         let is_another = match &mut self.session_mut(session).kind {
             SessionKind::Unary { call: known, .. } if *known != call => {
                 *known = if is_retry { call } else { CallId::NONE };
@@ -163,8 +170,9 @@ impl LockTable {
         self.check_arguments(names, mode, &metadata)?;
         let sequence = self.next_sequence()?;
         if let Some(mark) = self.mark_to_replace(&key.name, run.as_deref()) {
-            // A periodic job is due, and replaces its done mark. A rejected call must leave the mark in place, so run the
-            // remaining checks first. The session limit needs no check, because removing the mark frees a session.
+            // A periodic job is due, and replaces its done mark. A rejected call must leave the
+            // mark in place, so run the remaining checks first. The session limit needs no check,
+            // because removing the mark frees a session.
             self.next_token()?;
             self.check_room(0, names)?;
             self.note_if_early(mark, Some(key.owner.clone()), run.as_deref().copied());
@@ -231,20 +239,23 @@ impl LockTable {
         keep: Option<Ttl>,
     ) -> Result<Outcome, Rejection> {
         let Some((session, token)) = self.unary_held(&key, token)? else {
-            // This may be a retry of an `Unlock` that marked the lock done, but whose response was lost.
+            // This may be a retry of an `Unlock` that marked the lock done, but whose response
+            // was lost.
             if let Some(token) =
                 token.filter(|token| keep.is_some() && self.is_done_by(&key, *token))
             {
                 return Ok(Outcome::Unlocked { token });
             }
-            // An `Unlock` can also cancel a wait. It must have a request ID, to identify which of the owner's calls to cancel. It
-            // must not have a fencing token: a waiter has none yet, so a token refers to an earlier hold.
+            // An `Unlock` can also cancel a wait. It must have a request ID, to identify which of
+            // the owner's calls to cancel. It must not have a fencing token: a waiter has none yet,
+            // so a token refers to an earlier hold.
             let names_a_wait =
                 key.request_id.is_some() && token.is_none() && self.rules() >= RULES_OF_WAITS;
             if let Some(session) = self.unary.queued.get(&key).copied().filter(|_| names_a_wait) {
                 self.end_session(session, EndCause::Closed);
             }
-            // This `Unlock` may have overtaken its `Lock`. Remember the request ID, so that the late `Lock` is rejected.
+            // This `Unlock` may have overtaken its `Lock`. Remember the request ID, so that the
+            // late `Lock` is rejected.
             if self.unary.get(&key).is_none() {
                 self.finish_id(&key);
             }
@@ -269,8 +280,8 @@ impl LockTable {
         }
     }
 
-    /// Finds the owner's hold on a unary lock, matching `token` and the key's request ID if they are set. Fails if neither is set
-    /// and the owner holds the lock more than once.
+    /// Finds the owner's hold on a unary lock, matching `token` and the key's request ID if they
+    /// are set. Fails if neither is set and the owner holds the lock more than once.
     pub(super) fn unary_held(
         &self,
         key: &UnaryKey,
@@ -284,7 +295,8 @@ impl LockTable {
         if key.request_id.is_some() {
             return Ok(self.unary.held.get(key).copied().and_then(with_token));
         }
-        // The key's request ID is `None`, which sorts first. So this range starts with all of the owner's holds on the lock.
+        // The key's request ID is `None`, which sorts first. So this range starts with all of the
+        // owner's holds on the lock.
         let all = self.unary.held.range(key..);
         let all = all.take_while(|(other, _)| other.name == key.name && other.owner == key.owner);
         let mut two = all.map(|(_, session)| *session).take(2);
@@ -294,11 +306,12 @@ impl LockTable {
         }
     }
 
-    /// Finds the unary session that holds `key.name` with this fencing token, if its owner and request ID match the key. A key
-    /// without a request ID matches any request ID.
+    /// Finds the unary session that holds `key.name` with this fencing token, if its owner and
+    /// request ID match the key. A key without a request ID matches any request ID.
     pub(super) fn unary_holder(&self, key: &UnaryKey, token: Token) -> Option<SessionId> {
         let request = self.request(self.holder_under(&key.name, token)?);
-        // While a session is being ended, it is removed before its requests. A read in the middle of a batch can see that state.
+        // While a session is being ended, it is removed before its requests. A read in the middle
+        // of a batch can see that state.
         let session = self.sessions.get(request.session)?;
         let SessionKind::Unary { request_id, .. } = &session.kind else {
             return None;

@@ -1,6 +1,7 @@
 //! Replaces the metadata of a unary lock.
 //!
-//! Unary calls can be delayed and reordered, so the holder numbers its updates, and the table ignores any that is not the newest.
+//! Unary calls can be delayed and reordered, so the holder numbers its updates, and the table
+//! ignores any that is not the newest.
 
 use super::LockTable;
 use super::unary::UnaryKey;
@@ -10,7 +11,8 @@ use crate::session::SessionKind;
 use crate::types::{Metadata, Rejection, SessionId, Token};
 
 impl LockTable {
-    /// Fails if the cluster's state machine version does not have [`Command::UnaryAnnotate`](crate::Command::UnaryAnnotate).
+    /// Fails if the cluster's state machine version does not have
+    /// [`Command::UnaryAnnotate`](crate::Command::UnaryAnnotate).
     pub fn check_unary_annotations(&self) -> Result<(), Rejection> {
         if self.rules() >= RULES_OF_UNARY_ANNOTATIONS {
             return Ok(());

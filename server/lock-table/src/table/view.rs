@@ -1,4 +1,5 @@
-//! Reads of the lock table, for display and for clients that resume a session. Nothing here changes the table.
+//! Reads of the lock table, for display and for clients that resume a session. Nothing here changes
+//! the table.
 //!
 //! Each read takes time proportional to the size of its result, unless documented otherwise.
 
@@ -68,7 +69,8 @@ pub struct WaiterView {
 #[allow(missing_docs, reason = "fields named after their types")]
 pub struct LockLine {
     pub name: Name,
-    /// The holder whose lease expires last, among the 64 newest holders; `None` if the lock has only waiters.
+    /// The holder whose lease expires last, among the 64 newest holders; `None` if the lock has
+    /// only waiters.
     pub holder: Option<HolderView>,
     /// The holders' mode, or the oldest waiter's mode if there are no holders.
     pub mode: LockMode,
@@ -78,8 +80,8 @@ pub struct LockLine {
     pub waiting_ms: u64,
 }
 
-/// The state of a session, for a client that resumes it after reconnecting. A ticket is the number of a request within the
-/// session.
+/// The state of a session, for a client that resumes it after reconnecting. A ticket is the number
+/// of a request within the session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionView {
     /// The tickets that hold locks, with their tokens.
@@ -90,7 +92,8 @@ pub struct SessionView {
     pub queued: Vec<(Ticket, u32)>,
     /// The finished tickets at or above `acked`.
     pub finished: Vec<Ticket>,
-    /// The client has received the response for every ticket below this one, except those that are still queued.
+    /// The client has received the response for every ticket below this one, except those that are
+    /// still queued.
     pub acked: Ticket,
     /// The highest renewal number that the session has received.
     pub number: RenewalNumber,
@@ -102,8 +105,8 @@ impl LockTable {
         self.get_after(name, Token::default(), 0, max)
     }
 
-    /// Like [`get`](Self::get), but returns only holders with a fencing token above `token`, and waiters behind `position`. Skipping
-    /// an entry takes about a nanosecond.
+    /// Like [`get`](Self::get), but returns only holders with a fencing token above `token`, and
+    /// waiters behind `position`. Skipping an entry takes about a nanosecond.
     pub fn get_after(&self, name: &str, token: Token, position: u32, max: usize) -> LockView {
         let Some(lock) = self.locks.get(name) else {
             return LockView::default();
@@ -125,7 +128,8 @@ impl LockTable {
         }
     }
 
-    /// A lock with at most `max` of its newest holders, and no waiters. The counts still include all holders and waiters.
+    /// A lock with at most `max` of its newest holders, and no waiters. The counts still include
+    /// all holders and waiters.
     pub fn get_newest(&self, name: &str, max: usize) -> LockView {
         let Some(lock) = self.locks.get(name) else {
             return LockView::default();
@@ -151,16 +155,19 @@ impl LockTable {
         }
     }
 
-    /// Lists at most `max` locks whose names begin with `prefix`, in name order, starting after the name `after`.
+    /// Lists at most `max` locks whose names begin with `prefix`, in name order, starting after the
+    /// name `after`.
     pub fn list(&self, prefix: &str, after: Option<&str>, max: usize) -> Vec<LockLine> {
         let found = self.with_prefix(prefix, after).take(max);
         found.filter_map(|(name, lock)| self.summary(name, lock)).collect()
     }
 
-    /// Like [`list`](Self::list), but returns only locks held by an owner whose name begins with `holder`. Only a lock's newest
-    /// 64 holders are checked, so a lock with more holders is always listed, in case an older one matches.
+    /// Like [`list`](Self::list), but returns only locks held by an owner whose name begins with
+    /// `holder`. Only a lock's newest 64 holders are checked, so a lock with more holders is always
+    /// listed, in case an older one matches.
     ///
-    /// Scans at most `max` locks. If more remain, also returns the last name scanned, for pagination.
+    /// Scans at most `max` locks. If more remain, also returns the last name scanned,
+    /// for pagination.
     pub fn list_held_by(
         &self,
         holder: &str,
@@ -220,7 +227,8 @@ impl LockTable {
         self.stream(session).is_some_and(|stream| stream.secret.matches(secret))
     }
 
-    /// Whether this command is a retry of a lock or session request that the table has already seen.
+    /// Whether this command is a retry of a lock or session request that the table has
+    /// already seen.
     pub fn is_repeat(&self, command: &Command) -> bool {
         match command {
             Command::Open { secret, .. } => self.secrets.contains_key(secret),
@@ -233,7 +241,8 @@ impl LockTable {
         }
     }
 
-    /// The locks that a ticket holds or waits for, and its mode. `None` if the ticket is unknown or finished.
+    /// The locks that a ticket holds or waits for, and its mode. `None` if the ticket is unknown
+    /// or finished.
     pub fn locks_of(&self, session: SessionId, ticket: Ticket) -> Option<(&[Name], LockMode)> {
         let request = self.request(self.live.get(session, ticket)?);
         Some((request.names.as_slice(), request.mode))
@@ -248,7 +257,8 @@ impl LockTable {
         }
     }
 
-    /// If this command releases a unary lock, the session of the first waiter. Can be called in the middle of a batch.
+    /// If this command releases a unary lock, the session of the first waiter. Can be called in the
+    /// middle of a batch.
     pub fn successor(&self, command: &Command) -> Option<SessionId> {
         let Command::UnaryUnlock { owner, name, request_id, token, keep: None } = command else {
             return None;
@@ -269,7 +279,8 @@ impl LockTable {
         releases.then(|| self.request(waiter).session)
     }
 
-    /// The state of a session. Takes time proportional to its number of tickets, plus the time to compute each queue position.
+    /// The state of a session. Takes time proportional to its number of tickets, plus the time to
+    /// compute each queue position.
     pub fn resume(&self, session: SessionId) -> Option<SessionView> {
         let stream = self.stream(session)?;
         let (mut held, mut revoked, mut queued) = (Vec::new(), Vec::new(), Vec::new());
@@ -328,8 +339,8 @@ impl LockTable {
         })
     }
 
-    /// Like `held_for_ms`, but ignores a confirmation deadline that the client has met. Outcomes must keep using `held_for_ms`,
-    /// because they are part of the fingerprint.
+    /// Like `held_for_ms`, but ignores a confirmation deadline that the client has met. Outcomes
+    /// must keep using `held_for_ms`, because they are part of the fingerprint.
     fn lease_left_ms(&self, sequence: Sequence) -> u64 {
         let request = self.request(sequence);
         if !self.is_confirmed(request) {
@@ -351,7 +362,8 @@ impl LockTable {
         })
     }
 
-    /// A request's owner. `None` only in the middle of a batch that is ending the request's session.
+    /// A request's owner. `None` only in the middle of a batch that is ending the
+    /// request's session.
     pub(super) fn owner(&self, request: &Request) -> Option<Owner> {
         Some(self.sessions.get(request.session)?.owner.clone())
     }

@@ -1,6 +1,8 @@
-//! An index of the locks that have waiters, longest queues first. Most locks have no waiters, so the index stays small.
+//! An index of the locks that have waiters, longest queues first. Most locks have no waiters, so
+//! the index stays small.
 //!
-//! Derived from the locks. Queue lengths are bucketed by powers of two, so the index changes only when a length crosses one.
+//! Derived from the locks. Queue lengths are bucketed by powers of two, so the index changes only
+//! when a length crosses one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,9 +50,9 @@ pub struct WaitedForPlace {
 }
 
 impl LockTable {
-    /// Lists at most `locks_max` locks that have waiters, starting after the cursor `after`. Longer queues come first, bucketed
-    /// by powers of two. Each lock includes at most `entries_max` holders and as many waiters. Also returns the next cursor if
-    /// more locks remain.
+    /// Lists at most `locks_max` locks that have waiters, starting after the cursor `after`. Longer
+    /// queues come first, bucketed by powers of two. Each lock includes at most `entries_max`
+    /// holders and as many waiters. Also returns the next cursor if more locks remain.
     pub fn waited_for(
         &self,
         prefix: &str,

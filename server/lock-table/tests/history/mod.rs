@@ -1,11 +1,12 @@
-//! Generates random command histories for the property tests, with few clients, few locks, short leases and many retries.
+//! Generates random command histories for the property tests, with few clients, few locks, short
+//! leases and many retries.
 
 use crate::model::Model;
 use lock_table::*;
 use proptest::prelude::*;
 
-/// One operation of a history. `pick` selects a session or request, usually one that exists. `token_back` and `version_back`
-/// count back from the newest fencing token and lease version.
+/// One operation of a history. `pick` selects a session or request, usually one that exists.
+/// `token_back` and `version_back` count back from the newest fencing token and lease version.
 #[derive(Clone, Debug)]
 enum Op {
     Open {
@@ -133,7 +134,8 @@ fn ttl() -> impl Strategy<Value = u64> {
 fn op() -> impl Strategy<Value = Op> {
     let names = || prop::sample::subsequence(vec![0u8, 1, 2], 1..=3).prop_shuffle();
     let (pick, who, name) = (0u64..6, 0u8..5, 0u8..3);
-    // A ticket numbers a request within its session, and reusing one makes a retry. The small range makes that common.
+    // A ticket numbers a request within its session, and reusing one makes a retry. The small range
+    // makes that common.
     let (ticket, acked) = (0u64..9, prop_oneof![3 => Just(0u64), 1 => 0u64..6]);
     let id = prop::option::of(0u8..2);
     let token_back = || prop::option::of(0u64..5);
@@ -154,7 +156,8 @@ fn op() -> impl Strategy<Value = Op> {
     let retry = (0u64..40, acked.clone()).prop_map(|(pick, acked)| Op::Retry { pick, acked });
     let cancel = (pick.clone(), ticket.clone(), acked.clone())
         .prop_map(|(pick, ticket, acked)| Op::Cancel { pick, ticket, acked });
-    // `keep` marks a released lock as done for this many milliseconds. Some values are below the minimum, and are rejected.
+    // `keep` marks a released lock as done for this many milliseconds. Some values are below the
+    // minimum, and are rejected.
     let keep = || prop::option::weighted(0.2, 900u64..6_000);
     let release =
         (pick.clone(), ticket.clone(), prop::option::weighted(0.2, 0u64..4), acked, keep())
@@ -276,7 +279,8 @@ fn request_id(number: Option<u8>) -> Option<RequestId> {
     number.map(|number| RequestId::new(["1", "2"][usize::from(number)]).expect("a valid id"))
 }
 
-/// Builds a round's batch, resolving its sessions, tickets and fencing tokens against the model's current state.
+/// Builds a round's batch, resolving its sessions, tickets and fencing tokens against the model's
+/// current state.
 pub fn batch(round: &Round, model: &Model) -> Batch {
     let session = |pick: u64| model.some_session(pick);
     let token =
@@ -387,8 +391,9 @@ pub fn batch(round: &Round, model: &Model) -> Batch {
                 token: None,
                 ttl: (!is_at_least).then_some(Ttl::new(ttl)),
                 at_least: is_at_least.then_some(Ttl::new(ttl)),
-                // Under state machine versions 1 and 2, the model's lease version is always 0 (`NONE`). Send at least 1, to check
-                // that those state machine versions ignore the field.
+                // Under state machine versions 1 and 2, the model's lease version is always 0
+                // (`NONE`). Send at least 1, to check that those state machine versions ignore
+                // the field.
                 version: LeaseVersion::new(version.get().saturating_sub(version_back).max(1)),
             }
         }

@@ -1,8 +1,9 @@
 //! The interpreter for the scripts in `tests/scripts`.
 //!
-//! Each line is one batch: a command, its subject (a session S, an owner O or a lock name K), then `key=value` pairs and flags.
-//! Times are in seconds. The indented lines below `batch` form a single batch. A session is opened by its first `acquire`.
-//! Tickets, which number the requests of a session, are assigned automatically.
+//! Each line is one batch: a command, its subject (a session S, an owner O or a lock name K), then
+//! `key=value` pairs and flags. Times are in seconds. The indented lines below `batch` form a
+//! single batch. A session is opened by its first `acquire`. Tickets, which number the requests of
+//! a session, are assigned automatically.
 //!
 //! ```text
 //! acquire S name=K,.. [shared | permits=1/3] [wait | wait=T] [ttl=T] [ticket=N] [acked=N] [meta=M]
@@ -21,10 +22,12 @@
 //! wall T       sets the leader's wall clock           acquire and lock also take [every=T [gap=T] [elapsed=T]]
 //! ```
 //!
-//! - `lock`, `unlock` and `extend` are unary calls. The leader itself sends `keep`, to keep a waiting call queued, and `abandon`,
-//!   when the caller has gone away.
-//! - The argument `keep=T` is unrelated to that command: it marks the released lock as done for T seconds.
-//! - `incomplete` means that the leader left some renewals out of the batch, so nothing may expire in it.
+//! - `lock`, `unlock` and `extend` are unary calls. The leader itself sends `keep`, to keep a
+//!   waiting call queued, and `abandon`, when the caller has gone away.
+//! - The argument `keep=T` is unrelated to that command: it marks the released lock as done for
+//!   T seconds.
+//! - `incomplete` means that the leader left some renewals out of the batch, so nothing may expire
+//!   in it.
 //! - `stranger` resumes the session with the wrong secret.
 //! - `fresh` starts over with an unconfigured table, and `rules` sets the state machine version.
 //! - `floor` makes all later fencing tokens higher than N.
@@ -44,13 +47,14 @@ use lock_table::*;
 pub struct Interpreter {
     table: LockTable,
     sessions: BTreeMap<String, Client>,
-    /// The name under which each session appears in the output. Each unary lock is a session too, and is added here when its
-    /// `lock` call is granted or queued.
+    /// The name under which each session appears in the output. Each unary lock is a session too,
+    /// and is added here when its `lock` call is granted or queued.
     labels: BTreeMap<SessionId, String>,
     /// Every applied batch, for [`Self::replay`].
     batches: Vec<Batch>,
     outputs: Vec<Vec<Output>>,
-    /// The leader's wall clock. It is unknown until a script sets it, and `advance` does not move it.
+    /// The leader's wall clock. It is unknown until a script sets it, and `advance` does not
+    /// move it.
     wall_ms: u64,
 }
 
@@ -125,8 +129,8 @@ impl Interpreter {
         self.table
     }
 
-    /// Encodes and decodes all batches, and applies them to a second table, pausing after every unit of work. Panics if the
-    /// outputs or the tables differ.
+    /// Encodes and decodes all batches, and applies them to a second table, pausing after every
+    /// unit of work. Panics if the outputs or the tables differ.
     #[allow(dead_code, reason = "not every test needs it")]
     pub fn replay(&self) {
         let mut table = LockTable::new();
@@ -288,7 +292,8 @@ impl Interpreter {
         }
     }
 
-    /// The TTL that a stream session asked for. An output shows the remaining lease only if it differs from the TTL.
+    /// The TTL that a stream session asked for. An output shows the remaining lease only if it
+    /// differs from the TTL.
     fn ttl(&self, session: SessionId) -> Option<u64> {
         let client = self.sessions.get(self.labels.get(&session)?)?;
         Some(client.ttl.get())

@@ -1,4 +1,5 @@
-//! Translates the lines of a golden test script into lock table commands and renewals. `mod.rs` documents the syntax.
+//! Translates the lines of a golden test script into lock table commands and renewals. `mod.rs`
+//! documents the syntax.
 
 use std::collections::BTreeMap;
 

@@ -1,13 +1,16 @@
-//! Formats the lock table's outputs as text, for comparison with the expected output of the golden scripts in `tests/scripts`.
+//! Formats the lock table's outputs as text, for comparison with the expected output of the golden
+//! scripts in `tests/scripts`.
 
 use std::collections::BTreeMap;
 
 use lock_table::*;
 
-/// If a batch has more output lines than this, the script shows only how many there are of each kind.
+/// If a batch has more output lines than this, the script shows only how many there are of
+/// each kind.
 const LINES_MAX: usize = 12;
 
-/// Formats one output, such as `a: granted token=1`. Omits default values: ticket 1, queue position 1, and a full lease.
+/// Formats one output, such as `a: granted token=1`. Omits default values: ticket 1, queue position
+/// 1, and a full lease.
 pub fn output(
     output: &Output,
     commands: &[String],

@@ -1,9 +1,11 @@
-//! The reference model's implementation of each command. Most of the logic for unary locks is in `unary.rs`.
+//! The reference model's implementation of each command. Most of the logic for unary locks is
+//! in `unary.rs`.
 
 use super::*;
 
 impl Model {
-    /// Executes a command. `before` and `after` collect the events that precede and follow its outcome.
+    /// Executes a command. `before` and `after` collect the events that precede and follow
+    /// its outcome.
     pub(super) fn execute(
         &mut self,
         command: &Command,
@@ -227,8 +229,8 @@ impl Model {
         }
     }
 
-    /// Returns the index of the request with this ticket, if it holds its locks with this fencing token. Otherwise returns the
-    /// outcome to report to the client.
+    /// Returns the index of the request with this ticket, if it holds its locks with this fencing
+    /// token. Otherwise returns the outcome to report to the client.
     fn held_under(
         &mut self,
         session: SessionId,
@@ -251,7 +253,8 @@ impl Model {
         }
     }
 
-    /// Replaces the hold at index `at` with a done mark, which blocks new grants for `keep`. Ends all waits for the lock.
+    /// Replaces the hold at index `at` with a done mark, which blocks new grants for `keep`. Ends
+    /// all waits for the lock.
     pub(super) fn mark_done(
         &mut self,
         at: usize,
@@ -310,7 +313,8 @@ impl Model {
         true
     }
 
-    /// The index of a live request, or how a finished ticket ended; `None` if the ticket was never seen.
+    /// The index of a live request, or how a finished ticket ended; `None` if the ticket was
+    /// never seen.
     fn known(&self, session: SessionId, ticket: u64) -> Option<Result<usize, ReleaseCause>> {
         let at = self.find(session, ticket);
         match at.map(|at| self.requests[at].status) {

@@ -1,7 +1,9 @@
-//! A naive reference model of the lock table, built from lists and linear searches. The tests compare the real table with it.
+//! A naive reference model of the lock table, built from lists and linear searches. The tests
+//! compare the real table with it.
 //!
-//! The model follows the documented behavior rather than the table's code. It has no indexes, and applies each batch in one go.
-//! After each change, it searches all requests for one that can be granted.
+//! The model follows the documented behavior rather than the table's code. It has no indexes, and
+//! applies each batch in one go. After each change, it searches all requests for one that can
+//! be granted.
 
 mod commands;
 mod picks;
@@ -20,8 +22,8 @@ struct Session {
     heard: u64,
     number: RenewalNumber,
     acked: u64,
-    /// For a unary lock, the call whose cancellation ends this session. [`CallId::NONE`] once a second call relies on the lock,
-    /// so that canceling either call leaves the lock alone.
+    /// For a unary lock, the call whose cancellation ends this session. [`CallId::NONE`] once a
+    /// second call relies on the lock, so that canceling either call leaves the lock alone.
     call: CallId,
     /// For a unary lock, the version in the last response that confirmed its lease.
     version: LeaseVersion,
@@ -33,7 +35,8 @@ struct Session {
 enum Kind {
     Stream(Secret),
     Unary(Name, Option<RequestId>),
-    /// A done mark: a placeholder that holds a released lock for a while, so that a finished job does not run again.
+    /// A done mark: a placeholder that holds a released lock for a while, so that a finished job
+    /// does not run again.
     Done,
 }
 
@@ -43,10 +46,12 @@ enum Kind {
 /// - the time in which a stream client that waited must confirm its grant, by renewing or retrying.
 const WAIT_LEASE_MS: u64 = 10_000;
 
-/// The time to confirm a grant if the client had already been silent for longer than [`WAIT_LEASE_MS`].
+/// The time to confirm a grant if the client had already been silent for longer than
+/// [`WAIT_LEASE_MS`].
 const ABSENT_LEASE_MS: u64 = 1_000;
 
-/// The arguments of an acquire, which a retry must repeat exactly. The wait is `None` for a unary call.
+/// The arguments of an acquire, which a retry must repeat exactly. The wait is `None` for a
+/// unary call.
 type Arguments = (Vec<Name>, LockMode, Metadata, Option<Wait>);
 
 #[derive(Clone, Debug)]
@@ -57,7 +62,8 @@ struct Request {
     /// The current metadata, which the holder may change.
     metadata: Metadata,
     status: Status,
-    /// Set for a grant that followed a wait. The client loses the lock unless it confirms the grant by this time.
+    /// Set for a grant that followed a wait. The client loses the lock unless it confirms the grant
+    /// by this time.
     confirm_by: Option<u64>,
     /// For a revoked hold, its deadline and the cause.
     revoked: Option<(u64, RevocationCause)>,
@@ -107,7 +113,8 @@ pub struct Model {
     session_last: u64,
     sessions: Vec<Session>,
     requests: Vec<Request>,
-    /// Request IDs that an `Unlock` has finished, with their expiry times. Until then, a `Lock` with the same ID is rejected.
+    /// Request IDs that an `Unlock` has finished, with their expiry times. Until then, a `Lock`
+    /// with the same ID is rejected.
     finished_ids: Vec<((Owner, Name, RequestId), u64)>,
 }
 
@@ -375,7 +382,8 @@ impl Model {
         Some(Event::Renewed { session, number: its.number })
     }
 
-    /// Ends the next expired lease, wait or hold. They are ordered by deadline, then leases before requests, then by ID.
+    /// Ends the next expired lease, wait or hold. They are ordered by deadline, then leases before
+    /// requests, then by ID.
     fn end_next(&mut self, out: &mut Vec<Output>) -> bool {
         let lease = self.sessions.iter().map(|session| (session.deadline, 0, session.id.get()));
         let wait =

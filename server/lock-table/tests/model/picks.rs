@@ -1,4 +1,5 @@
-//! Picks existing sessions and tickets from the reference model, so that most randomly generated commands have an effect.
+//! Picks existing sessions and tickets from the reference model, so that most randomly generated
+//! commands have an effect.
 
 use super::*;
 
@@ -23,8 +24,8 @@ impl Model {
         Ticket::new(request.map_or(number, |request| request.ticket))
     }
 
-    /// Builds a retry of an earlier stream acquire, usually from a live session. If there is none, returns a `Close` of an
-    /// unknown session.
+    /// Builds a retry of an earlier stream acquire, usually from a live session. If there is none,
+    /// returns a `Close` of an unknown session.
     pub fn retry(&self, number: u64, acked: Ticket) -> Command {
         let streams = self.requests.iter().rev().filter(|request| {
             let is_stream =

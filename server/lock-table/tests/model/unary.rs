@@ -1,4 +1,5 @@
-//! The reference model's unary locks: single-request sessions, identified by owner, lock name and request ID.
+//! The reference model's unary locks: single-request sessions, identified by owner, lock name and
+//! request ID.
 
 use super::*;
 

@@ -2,7 +2,8 @@
 
 use lock_table::{Batch, LockTable, Output};
 
-/// Applies a whole batch, with `budget` units of work per call of `LockTable::step`. Then checks every invariant.
+/// Applies a whole batch, with `budget` units of work per call of `LockTable::step`. Then checks
+/// every invariant.
 pub fn apply(table: &mut LockTable, batch: Batch, budget: usize) -> Vec<Output> {
     let commands = batch.commands.len();
     table.begin(batch).expect("a supported version, and no batch in progress");

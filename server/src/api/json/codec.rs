@@ -1,5 +1,5 @@
-//! Converts messages between JSON and protobuf, and adds or removes gRPC framing. The conversion uses reflection on the
-//! descriptor of the `.proto` files, so no field is hard-coded here.
+//! Converts messages between JSON and protobuf, and adds or removes gRPC framing. The conversion
+//! uses reflection on the descriptor of the `.proto` files, so no field is hard-coded here.
 
 use std::sync::LazyLock;
 
@@ -26,7 +26,8 @@ static METHODS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(DESCRIPTOR).expect("the descriptor is checked in with the code")
 });
 
-/// Converts a message to JSON, using the field names from the `.proto` files. `kind` is the name of the message type.
+/// Converts a message to JSON, using the field names from the `.proto` files. `kind` is the name of
+/// the message type.
 pub fn fields(kind: &str, message: &impl Message) -> Value {
     let kind =
         METHODS.get_message_by_name(&format!("raftlock.v1.{kind}")).expect("a known message type");
@@ -53,7 +54,8 @@ pub enum Codec {
 pub enum ContentKind {
     /// The body is one message.
     Bare(Codec),
-    /// The streaming format of the Connect RPC protocol: each message is in an envelope, which has the layout of a gRPC frame.
+    /// The streaming format of the Connect RPC protocol: each message is in an envelope, which has
+    /// the layout of a gRPC frame.
     Enveloped(Codec),
 }
 
@@ -154,8 +156,9 @@ impl Codec {
         let message = DynamicMessage::decode(method.output(), message)
             .expect("this server encoded the message");
         let mut serializer = serde_json::Serializer::new(&mut json);
-        // Include fields that have their default value, because scripts expect `success` even when it is false. `Batch` is the
-        // exception: only libraries call it, and the defaults would triple the size of its responses.
+        // Include fields that have their default value, because scripts expect `success` even when
+        // it is false. `Batch` is the exception: only libraries call it, and the defaults would
+        // triple the size of its responses.
         let options = SerializeOptions::new().skip_default_fields(method.name() == "Batch");
         message
             .serialize_with_options(&mut serializer, &options)
@@ -164,8 +167,8 @@ impl Codec {
     }
 }
 
-/// Finds a field with an invalid value, and returns its path and the error. serde reports only a line and column, so this parses
-/// each field separately.
+/// Finds a field with an invalid value, and returns its path and the error. serde reports only a
+/// line and column, so this parses each field separately.
 fn invalid_field(message: &MessageDescriptor, fields: &Map<String, Value>) -> Option<String> {
     fields.iter().find_map(|(name, value)| {
         let field =

@@ -1,5 +1,5 @@
-//! Formats the errors of the JSON API, which follows the Connect RPC protocol, and the errors of the operations in a `Batch`
-//! call.
+//! Formats the errors of the JSON API, which follows the Connect RPC protocol, and the errors of
+//! the operations in a `Batch` call.
 
 use std::time::Duration;
 
@@ -86,7 +86,8 @@ pub fn as_json(status: &Status) -> Value {
     error
 }
 
-/// Converts a status to the error of one operation in a `Batch`, which also uses Connect's names for the codes.
+/// Converts a status to the error of one operation in a `Batch`, which also uses Connect's names
+/// for the codes.
 pub fn as_batch_error(status: &Status) -> BatchError {
     let retry =
         status.get_details_retry_info().and_then(|info| info.retry_delay).unwrap_or_default();
@@ -106,8 +107,8 @@ pub fn of_batch_error(error: BatchError) -> Status {
     crate::leader::status::with_reason(code, &error.reason, error.message, retry)
 }
 
-/// Builds one entry of an error's `details`. The content appears twice: as protobuf in `value`, for generated Connect clients,
-/// and as plain JSON in `debug`, for all other clients.
+/// Builds one entry of an error's `details`. The content appears twice: as protobuf in `value`, for
+/// generated Connect clients, and as plain JSON in `debug`, for all other clients.
 fn detail(kind: &str, value: &impl Message, debug: Value) -> Value {
     json!({ "type": kind, "value": BASE64_STANDARD_NO_PAD.encode(value.encode_to_vec()), "debug": debug })
 }

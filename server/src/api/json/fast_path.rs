@@ -1,8 +1,9 @@
-//! A fast path for converting common `Lock`, `Unlock`, `Renew` and `Batch` calls between JSON and protobuf. The general
-//! conversion (`codec.rs`) uses reflection, which takes about a quarter of the leader's CPU time under load.
+//! A fast path for converting common `Lock`, `Unlock`, `Renew` and `Batch` calls between JSON and
+//! protobuf. The general conversion (`codec.rs`) uses reflection, which takes about a quarter of
+//! the leader's CPU time under load.
 //!
-//! [`decode`] and [`encode`] return `None` for anything unusual, including errors. Reflection then handles the message, so
-//! omitting a field from this file only costs speed.
+//! [`decode`] and [`encode`] return `None` for anything unusual, including errors. Reflection then
+//! handles the message, so omitting a field from this file only costs speed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -204,8 +205,9 @@ fn encode_batch(message: &[u8]) -> Option<Vec<u8>> {
     Some(json)
 }
 
-/// Splits a successful outcome into its method, message and `[fencing token, remaining_ms, lease version]`. Returns `None` if the
-/// operation failed, or if any other field is set.
+/// Splits a successful outcome into its method, message and
+/// `[fencing token, remaining_ms, lease version]`. Returns `None` if the operation failed, or if
+/// any other field is set.
 fn success(outcome: Outcome) -> Option<(&'static str, String, [u64; 3])> {
     match outcome {
         Outcome::Lock(mut lock) => {

@@ -1,8 +1,10 @@
-//! The JSON API, for clients without gRPC: `curl --json '{"resourceId":"job"}' localhost:50051/raftlock.v1.RaftLock/GetLock`.
+//! The JSON API, for clients without gRPC:
+//! `curl --json '{"resourceId":"job"}' localhost:50051/raftlock.v1.RaftLock/GetLock`.
 //!
-//! This is the [Connect protocol](https://connectrpc.com/docs/protocol) for unary and server-streaming methods, with JSON or
-//! protobuf in the body, over HTTP/1.1 and HTTP/2. Each request is translated to the equivalent gRPC request, and then passes
-//! through the same middleware and services.
+//! This is the [Connect protocol](https://connectrpc.com/docs/protocol) for unary and
+//! server-streaming methods, with JSON or protobuf in the body, over HTTP/1.1 and HTTP/2. Each
+//! request is translated to the equivalent gRPC request, and then passes through the same
+//! middleware and services.
 
 mod codec;
 mod error;
@@ -36,8 +38,9 @@ use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::api::ports::serve::is_grpc;
 use crate::net::RemoteEnd;
 
-/// Domain suffixes that an attacker cannot register. They are used for the local host, the local network, Docker and Kubernetes
-/// (<https://www.iana.org/assignments/special-use-domain-names>; ICANN reserved `internal` in 2024).
+/// Domain suffixes that an attacker cannot register. They are used for the local host, the local
+/// network, Docker and Kubernetes (<https://www.iana.org/assignments/special-use-domain-names>;
+/// ICANN reserved `internal` in 2024).
 const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".local", ".internal", ".svc"];
 
 /// How long a client may take to send a request body, which is only kilobytes in size.
@@ -52,13 +55,14 @@ pub struct Json {
 
 impl Step for Json {
     fn take<S: Inner>(&self, inner: &mut S, request: Request<Body>) -> StepFuture<S::Future> {
-        // gRPC requests skip `check_origin`, which keeps web pages out. A page could fake the gRPC content type, so also require
-        // HTTP/2, which browsers never use without TLS.
+        // gRPC requests skip `check_origin`, which keeps web pages out. A page could fake the gRPC
+        // content type, so also require HTTP/2, which browsers never use without TLS.
         if is_grpc(request.headers()) && request.version() == Version::HTTP_2 {
             return Either::Right(inner.call(request));
         }
         let (advertised, inner) = (self.advertised.clone(), inner.clone());
-        // If the client disconnects, the HTTP server drops this future, which cancels the call and any wait for a lock.
+        // If the client disconnects, the HTTP server drops this future, which cancels the call and
+        // any wait for a lock.
         let response = async move {
             let (head, body) = request.into_parts();
             Ok(match ContentKind::of(&head) {
@@ -177,12 +181,14 @@ fn uncompressed(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
     }
 }
 
-/// Rejects requests from browsers. Otherwise a web page that is open on this machine could release locks through 127.0.0.1.
+/// Rejects requests from browsers. Otherwise a web page that is open on this machine could release
+/// locks through 127.0.0.1.
 ///
-/// The first check is for the `origin` header, which browsers add. The second prevents DNS rebinding, in which an attacker points
-/// the page's own host name at this server, so that the page can also read the responses. The request's host name must therefore
-/// be one that an attacker cannot control. TLS connections skip the second check, because the server's certificate would not
-/// match the attacker's name.
+/// The first check is for the `origin` header, which browsers add. The second prevents DNS
+/// rebinding, in which an attacker points the page's own host name at this server, so that the page
+/// can also read the responses. The request's host name must therefore be one that an attacker
+/// cannot control. TLS connections skip the second check, because the server's certificate would
+/// not match the attacker's name.
 fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
     let forbidden = |text| Err(CallError::new(StatusCode::FORBIDDEN, Code::PermissionDenied, text));
     if head.headers.contains_key(ORIGIN) {

@@ -1,6 +1,7 @@
-//! Server-streaming responses of the JSON API. Generated clients for the Connect RPC protocol get length-prefixed messages,
-//! called envelopes. All other clients get newline-delimited JSON, which any language can read without a library. If the stream
-//! fails, its last message has an `error` field.
+//! Server-streaming responses of the JSON API. Generated clients for the Connect RPC protocol get
+//! length-prefixed messages, called envelopes. All other clients get newline-delimited JSON, which
+//! any language can read without a library. If the stream fails, its last message has an
+//! `error` field.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -23,7 +24,8 @@ use super::error;
 /// The flag of the last envelope, which holds the outcome in JSON, whatever the codec.
 const END_STREAM: u8 = 2;
 
-/// Translates a gRPC response stream. Reads `grpc` only as fast as the client reads the response, and for at most `limit`.
+/// Translates a gRPC response stream. Reads `grpc` only as fast as the client reads the response,
+/// and for at most `limit`.
 pub fn of(
     kind: ContentKind,
     method: MethodDescriptor,

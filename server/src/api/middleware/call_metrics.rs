@@ -14,7 +14,8 @@ use tonic::body::Body;
 use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::system::histogram::Histogram;
 
-/// The method labels of the metrics. Clients can send arbitrary method names, so all remaining methods count as `other`.
+/// The method labels of the metrics. Clients can send arbitrary method names, so all remaining
+/// methods count as `other`.
 const METHODS: [&str; 9] =
     ["Lock", "Unlock", "Renew", "Annotate", "Revoke", "GetLock", "ListLocks", "History", "other"];
 
@@ -110,7 +111,8 @@ impl Step for CountCalls {
     }
 }
 
-/// A call's lock name and owner, for its log line. The handler sets them, because the middleware does not decode requests.
+/// A call's lock name and owner, for its log line. The handler sets them, because the middleware
+/// does not decode requests.
 #[derive(Clone, Default)]
 pub(crate) struct CallSubject(Arc<OnceLock<[String; 2]>>);
 

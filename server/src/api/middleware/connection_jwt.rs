@@ -1,8 +1,10 @@
-//! Tracks the JWT that a connection has used last, so that the connection can be closed when that token expires.
+//! Tracks the JWT that a connection has used last, so that the connection can be closed when that
+//! token expires.
 //!
-//! Closing the connection makes the Rust SDK and the CLI pick up a new token, because they read their token file only when they
-//! connect. A client that has already sent a newer token keeps its connection, and only its calls and streams with the old token
-//! fail. A proxy that sends many clients' tokens over one connection sets [`SHARED_CONNECTION_KEY`], and is never disconnected.
+//! Closing the connection makes the Rust SDK and the CLI pick up a new token, because they read
+//! their token file only when they connect. A client that has already sent a newer token keeps its
+//! connection, and only its calls and streams with the old token fail. A proxy that sends many
+//! clients' tokens over one connection sets [`SHARED_CONNECTION_KEY`], and is never disconnected.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -15,7 +17,8 @@ use tonic::body::Body;
 
 use crate::auth::{AccessDenied, Requester, VerifiedJwt};
 
-/// The state of a connection's latest JWT. Shared between the connection and any of its requests that may carry a JWT.
+/// The state of a connection's latest JWT. Shared between the connection and any of its requests
+/// that may carry a JWT.
 #[derive(Clone, Default)]
 pub(crate) struct ConnectionJwt(watch::Sender<LastJwt>);
 
@@ -28,8 +31,9 @@ enum LastJwt {
 }
 
 impl ConnectionJwt {
-    /// Adds this tracker to the extensions of a request that may carry a JWT. A JWT always contains dots, and a static auth token
-    /// never does. Skipping requests without a dot saves an allocation.
+    /// Adds this tracker to the extensions of a request that may carry a JWT. A JWT always contains
+    /// dots, and a static auth token never does. Skipping requests without a dot saves
+    /// an allocation.
     pub fn attach(&self, request: &mut Request<Body>) {
         let has_jwt = request
             .headers()
@@ -40,7 +44,8 @@ impl ConnectionJwt {
         }
     }
 
-    /// Records on the request's connection whether the request's JWT, if any, was accepted or has expired.
+    /// Records on the request's connection whether the request's JWT, if any, was accepted or
+    /// has expired.
     pub fn note(request: &Request<Body>, requester: &Result<Requester, AccessDenied>) {
         let new = match requester.as_ref().map(Requester::jwt) {
             Ok(Some(jwt)) => LastJwt::Accepted(jwt.clone()),

@@ -22,8 +22,8 @@ use crate::net::RemoteEnd;
 /// The path prefix of health checks, which need no credentials.
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
-/// How long a client may take to send a health check request. Without a timeout, unauthenticated clients could keep any number of
-/// these calls open.
+/// How long a client may take to send a health check request. Without a timeout, unauthenticated
+/// clients could keep any number of these calls open.
 const HEALTH_LIMIT: Duration = Duration::from_secs(5);
 
 /// Adds the [`Requester`] to each request. Rejects requests whose credentials match no principal.
@@ -67,8 +67,8 @@ impl Step for Identify {
     }
 }
 
-/// Reloads the keys of `issuer`, and then authenticates and serves the request. Used when a JWT is signed with an unknown key,
-/// which the issuer may have just published.
+/// Reloads the keys of `issuer`, and then authenticates and serves the request. Used when a JWT is
+/// signed with an unknown key, which the issuer may have just published.
 async fn after_reload(
     acl: &Arc<Acl>,
     edge: &Edge,
@@ -85,8 +85,9 @@ async fn after_reload(
         }
         Err(denial) => {
             let mut status = status::access_denied(&denial);
-            // The key may still appear, so the client should retry. But a client that is connecting for the first time retries
-            // only if it knows that it has reached a cluster. The cluster ID tells it so.
+            // The key may still appear, so the client should retry. But a client that is connecting
+            // for the first time retries only if it knows that it has reached a cluster. The
+            // cluster ID tells it so.
             if let (AccessDenied::NewKey(_), Some(cluster)) = (&denial, edge.cluster()) {
                 status.metadata_mut().insert(CLUSTER_ID_KEY, cluster.clone());
             }
@@ -100,9 +101,10 @@ fn identified(
     requester: Result<Requester, AccessDenied>,
 ) -> Result<Request<Body>, AccessDenied> {
     ConnectionJwt::note(&request, &requester);
-    // The errors below are normally sent as `UNAVAILABLE`, so that the client retries. A proxy that shares one connection among
-    // its clients would take that code for a server failure, and drop the connection for all of them. So on a shared connection,
-    // send the non-retryable equivalents.
+    // The errors below are normally sent as `UNAVAILABLE`, so that the client retries. A proxy that
+    // shares one connection among its clients would take that code for a server failure, and drop
+    // the connection for all of them. So on a shared connection, send the non-retryable
+    // equivalents.
     let is_shared = || request.headers().contains_key(SHARED_CONNECTION_KEY);
     let requester = requester.map_err(|denial| match denial {
         AccessDenied::Expiring(why) if is_shared() => AccessDenied::Expired(why),

@@ -1,6 +1,7 @@
 //! Decides, without decoding a request, in which of the pacer's lanes it waits.
 //!
-//! A wrong guess only affects the order in which requests run, so malformed input needs no special handling.
+//! A wrong guess only affects the order in which requests run, so malformed input needs no
+//! special handling.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use raftlock_proto::SESSION_REQUEST_BYTES_MAX;
 use tokio::time::timeout;
 use tonic::body::Body;
 
-/// The methods that have their own lanes. All others, such as `Status` and health checks, share one.
+/// The methods that have their own lanes. All others, such as `Status` and health checks,
+/// share one.
 const METHODS: [&str; 11] = [
     "Lock",
     "Unlock",
@@ -39,9 +41,11 @@ pub struct PacerLane {
     method: Option<&'static str>,
     /// For a `Batch`: which of the [`OPERATIONS`] it contains.
     operations: [bool; 3],
-    /// For a `Batch` or a session stream: the size of its messages, which quadruples from one lane to the next.
+    /// For a `Batch` or a session stream: the size of its messages, which quadruples from one lane
+    /// to the next.
     size: u32,
-    /// The session stream has sent only its first message, which is small even in a flood of large messages.
+    /// The session stream has sent only its first message, which is small even in a flood of
+    /// large messages.
     is_new_stream: bool,
 }
 
@@ -68,8 +72,8 @@ impl PacerLane {
 
     /// Reads the body of a `Batch` call, and returns its lane and the unchanged body.
     ///
-    /// Reading all of the body also frees the connection's flow-control window. Otherwise a follower's waiting acquires would
-    /// fill that window, and block its renewals.
+    /// Reading all of the body also frees the connection's flow-control window. Otherwise a
+    /// follower's waiting acquires would fill that window, and block its renewals.
     pub async fn of_batch(self, mut body: Body) -> (PacerLane, Body) {
         let (mut bytes, mut end) = (BytesMut::new(), None);
         let read = async {
@@ -96,7 +100,8 @@ fn operations(body: &[u8]) -> [bool; 3] {
         _ => body,
     };
     let mut found = [false; 3];
-    // In protobuf, each operation is field 1 of the request, and consists of one field. The Redis gateway mixes methods.
+    // In protobuf, each operation is field 1 of the request, and consists of one field. The Redis
+    // gateway mixes methods.
     let mut rest = message;
     while let [0x0a, field @ ..] = rest {
         rest = field;
@@ -108,7 +113,8 @@ fn operations(body: &[u8]) -> [bool; 3] {
         rest = next;
     }
     if found == [false; 3] && message.trim_ascii_start().starts_with(b"{") {
-        // Searching all of the JSON would be slow, so only the first operation counts: `{"operations":[{"renew":`.
+        // Searching all of the JSON would be slow, so only the first operation counts:
+        // `{"operations":[{"renew":`.
         let first = message.split(|byte| *byte == b'"').nth(3);
         found = OPERATIONS.map(|name| Some(name) == first);
     }

@@ -1,4 +1,5 @@
-//! Middleware for the services of a port. Each [`Step`] can modify the request and the response, or respond by itself.
+//! Middleware for the services of a port. Each [`Step`] can modify the request and the response, or
+//! respond by itself.
 //!
 //! ```text
 //! pacing          limits how long client requests occupy a thread, so that they cannot stall Raft

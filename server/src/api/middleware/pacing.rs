@@ -1,14 +1,18 @@
-//! Limits how long the client requests of a port may occupy a thread before they yield to other tasks.
+//! Limits how long the client requests of a port may occupy a thread before they yield to
+//! other tasks.
 //!
-//! With `--threads 1`, Raft shares its thread with every client request, and tokio runs ready tasks in FIFO order. With a
-//! thousand expensive requests ready, each step of a heartbeat would wait for all of them, and the followers would elect a new
-//! leader. So every poll of a request's future is timed. Once the polls have used up a time slice ([`SLICE`]), further polls wait
-//! here instead of in tokio's run queue, and are resumed in groups after all other tasks have run.
+//! With `--threads 1`, Raft shares its thread with every client request, and tokio runs ready tasks
+//! in FIFO order. With a thousand expensive requests ready, each step of a heartbeat would wait for
+//! all of them, and the followers would elect a new leader. So every poll of a request's future is
+//! timed. Once the polls have used up a time slice ([`SLICE`]), further polls wait here instead of
+//! in tokio's run queue, and are resumed in groups after all other tasks have run.
 //!
-//! Waiting polls are sorted into queues called lanes, by what their request is (`lane.rs`). The lanes are served round-robin, so
-//! renewals never wait behind acquires or reads. Within a lane, the oldest call goes first, so a call waits for its turn only once.
+//! Waiting polls are sorted into queues called lanes, by what their request is (`lane.rs`). The
+//! lanes are served round-robin, so renewals never wait behind acquires or reads. Within a lane,
+//! the oldest call goes first, so a call waits for its turn only once.
 //!
-//! Pacing never rejects a request or delays its cancellation. It has no effect in simulation tests, where polls take no time.
+//! Pacing never rejects a request or delays its cancellation. It has no effect in simulation tests,
+//! where polls take no time.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -34,12 +38,12 @@ use crate::api::middleware::{Inner, Step, StepFuture};
 use crate::system::backlog::RequestBacklog;
 use crate::system::mutex::lock;
 
-/// How long client requests may run before they yield to Raft. Raft's tasks must be scheduled about ten times per commit, and may
-/// wait this long each time.
+/// How long client requests may run before they yield to Raft. Raft's tasks must be scheduled about
+/// ten times per commit, and may wait this long each time.
 const SLICE: Duration = Duration::from_millis(2);
 
-/// The maximum number of polls resumed per slice. Enough to fill a slice with ordinary requests. Running them together lets their
-/// responses share network packets.
+/// The maximum number of polls resumed per slice. Enough to fill a slice with ordinary requests.
+/// Running them together lets their responses share network packets.
 const GROUP_MAX: usize = 64;
 
 /// The path prefix of the peer protocol, which is never paced.
@@ -63,7 +67,8 @@ struct PacerState {
     slice: u64,
     /// How long requests have run in this slice.
     spent: Duration,
-    /// The lanes in which polls wait. [`Pacer::dispatch`] runs while there are any, and until it ends, only resumed polls run.
+    /// The lanes in which polls wait. [`Pacer::dispatch`] runs while there are any, and until it
+    /// ends, only resumed polls run.
     lanes: BTreeMap<PacerLane, LaneQueue>,
     serial: u64,
 }
@@ -193,7 +198,8 @@ pub fn age() -> Duration {
         .map_or(Duration::ZERO, |arrived| arrived.elapsed())
 }
 
-/// Makes a loop yield periodically even if its input is always ready, because the pacer cannot interrupt a poll.
+/// Makes a loop yield periodically even if its input is always ready, because the pacer cannot
+/// interrupt a poll.
 pub struct Breaks {
     last: Instant,
 }
@@ -203,8 +209,9 @@ impl Breaks {
         Breaks { last: Instant::now() }
     }
 
-    /// Returns the loop's next input. If the input was not ready, the task has yielded by waiting, so the time until the next
-    /// forced yield starts over. Needless yields are costly: they split commands that arrived together across two log entries.
+    /// Returns the loop's next input. If the input was not ready, the task has yielded by waiting,
+    /// so the time until the next forced yield starts over. Needless yields are costly: they split
+    /// commands that arrived together across two log entries.
     pub async fn next_input<T>(&mut self, input: impl Future<Output = T>) -> T {
         let (mut input, mut polls) = (pin!(input), 0u64);
         let input = poll_fn(|context| {
@@ -231,8 +238,8 @@ struct PacedTask {
     call: Arc<PacedCall>,
     /// Where a delayed poll waits. The dispatcher resumes the poll by removing that entry.
     position: Option<(PacerLane, LanePosition)>,
-    /// The slice in which the task last ran. Within that slice, it may be polled again without queueing, for example to send
-    /// the body of its response.
+    /// The slice in which the task last ran. Within that slice, it may be polled again without
+    /// queueing, for example to send the body of its response.
     slice: Option<u64>,
 }
 
@@ -295,7 +302,8 @@ impl PacerState {
     }
 }
 
-/// A paced response body. Responses are encoded as the body is polled, so those polls use CPU time too.
+/// A paced response body. Responses are encoded as the body is polled, so those polls use CPU
+/// time too.
 struct PacedBody {
     body: Body,
     paced: PacedTask,

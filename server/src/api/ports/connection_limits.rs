@@ -1,7 +1,8 @@
 //! Connection limits of a port: in total, per address, and the time allowed for the HTTP/2 preface.
 //!
-//! Neither tonic nor hyper limits the number of connections, or how long one may stay open before it sends HTTP/2. Without
-//! limits, one client's idle connections could use up the file descriptors that the store and the peer connections also need.
+//! Neither tonic nor hyper limits the number of connections, or how long one may stay open before
+//! it sends HTTP/2. Without limits, one client's idle connections could use up the file descriptors
+//! that the store and the peer connections also need.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,23 +20,24 @@ use crate::net::{Connection, RemoteEnd};
 use crate::system::host;
 use crate::system::mutex::lock;
 
-/// How long a newly accepted connection has to complete its TLS handshake and send the HTTP/2 preface. After that, pings detect
-/// dead connections ([`super::serve::PING_INTERVAL`]).
+/// How long a newly accepted connection has to complete its TLS handshake and send the HTTP/2
+/// preface. After that, pings detect dead connections ([`super::serve::PING_INTERVAL`]).
 pub const PREFACE_LIMIT: Duration = Duration::from_secs(5);
 
 /// The maximum total size of a request's headers.
 pub const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-/// The length of the HTTP/2 preface (RFC 9113, section 3.4). Any bytes count toward it, so an HTTP/1 client meets the deadline by
-/// sending its first request, which is longer.
+/// The length of the HTTP/2 preface (RFC 9113, section 3.4). Any bytes count toward it, so an
+/// HTTP/1 client meets the deadline by sending its first request, which is longer.
 const PREFACE_BYTES: usize = 24;
 
-/// The maximum number of bytes that an HTTP/1 client may send before it receives a response. Twice the largest request, because
-/// the server may read the next request before responding to the current one. HTTP/2 relies on flow control instead.
+/// The maximum number of bytes that an HTTP/1 client may send before it receives a response. Twice
+/// the largest request, because the server may read the next request before responding to the
+/// current one. HTTP/2 relies on flow control instead.
 const READ_AHEAD_MAX: usize = 2 * (HEADER_BYTES_MAX as usize + SESSION_REQUEST_BYTES_MAX);
 
-/// The maximum number of connections per port, regardless of the file descriptor limit. Each connection uses tens of kilobytes,
-/// so the total is a few gigabytes.
+/// The maximum number of connections per port, regardless of the file descriptor limit. Each
+/// connection uses tens of kilobytes, so the total is a few gigabytes.
 const CONNECTIONS_MAX: usize = 100_000;
 
 /// Counts the connections of a port, and rejects those that exceed its limits.
@@ -44,7 +46,8 @@ pub struct Gate {
     port: &'static str,
     /// The limit on the total number of connections.
     max: usize,
-    /// The limit per remote address. Usually half of the total, so that no single address can exhaust the port.
+    /// The limit per remote address. Usually half of the total, so that no single address can
+    /// exhaust the port.
     max_per_address: usize,
     open: Mutex<Open>,
 }
@@ -61,8 +64,8 @@ struct Open {
 #[derive(Debug, Default)]
 struct Count {
     connections: usize,
-    /// Whether connections are being rejected and a warning has been logged. Suppresses further warnings until there is room
-    /// again.
+    /// Whether connections are being rejected and a warning has been logged. Suppresses further
+    /// warnings until there is room again.
     is_rejecting: bool,
 }
 
@@ -72,13 +75,15 @@ impl Gate {
         Gate::new("public", host::descriptors_max() / 8 * 5)
     }
 
-    /// The gate of the peer port, which gets a quarter of the descriptors. The last eighth is for files and outgoing connections.
+    /// The gate of the peer port, which gets a quarter of the descriptors. The last eighth is for
+    /// files and outgoing connections.
     pub fn peers() -> Arc<Gate> {
         Gate::new("peer", host::descriptors_max() / 4)
     }
 
-    /// The gate of the port for probes and metrics, which a few monitors poll every few seconds. The per-address limit is low, so
-    /// that one misbehaving client cannot take the connections that the monitors need.
+    /// The gate of the port for probes and metrics, which a few monitors poll every few seconds.
+    /// The per-address limit is low, so that one misbehaving client cannot take the connections
+    /// that the monitors need.
     pub fn http() -> Arc<Gate> {
         Gate { max_per_address: 32, ..Gate::of("http", 256) }.into()
     }
@@ -92,7 +97,8 @@ impl Gate {
         Gate { port, max, max_per_address: max / 2, open: Mutex::default() }
     }
 
-    /// Returns the port's name, the number of open connections, and the number rejected since the server started.
+    /// Returns the port's name, the number of open connections, and the number rejected since the
+    /// server started.
     pub fn counts(&self) -> (&'static str, usize, u64) {
         let open = lock(&self.open);
         (self.port, open.all.connections, open.rejected)
@@ -156,7 +162,8 @@ impl Count {
 
     fn leave(&mut self, max: usize) {
         self.connections -= 1;
-        // Reset only when the count is an eighth below the limit. Otherwise churn at the limit would flood the log with warnings.
+        // Reset only when the count is an eighth below the limit. Otherwise churn at the limit
+        // would flood the log with warnings.
         self.is_rejecting &= self.connections >= max - max / 8;
     }
 }
@@ -180,7 +187,8 @@ impl Drop for ConnectionSlot {
     }
 }
 
-/// An admitted connection. Enforces the deadline for the preface, and the size limit for HTTP/1 requests.
+/// An admitted connection. Enforces the deadline for the preface, and the size limit for
+/// HTTP/1 requests.
 pub struct LimitedConnection {
     stream: Connection,
     remote: RemoteEnd,
@@ -200,7 +208,8 @@ enum HttpVersion {
     Two,
 }
 
-/// How many bytes of the preface are missing, and the deadline for them. The HTTP/2 server checks the content.
+/// How many bytes of the preface are missing, and the deadline for them. The HTTP/2 server checks
+/// the content.
 struct PrefaceDeadline {
     missing: usize,
     closes: Pin<Box<Sleep>>,
@@ -220,7 +229,8 @@ impl LimitedConnection {
         self.remote.clone()
     }
 
-    /// Fails if the preface is overdue. Otherwise arranges for the task to be woken at the deadline.
+    /// Fails if the preface is overdue. Otherwise arranges for the task to be woken at
+    /// the deadline.
     fn check_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let is_overdue = self
             .preface
@@ -271,7 +281,8 @@ impl AsyncRead for LimitedConnection {
 }
 
 impl AsyncWrite for LimitedConnection {
-    /// The preface deadline also applies to writes. A write waits for the TLS handshake, which a silent client never completes.
+    /// The preface deadline also applies to writes. A write waits for the TLS handshake, which a
+    /// silent client never completes.
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -282,8 +293,8 @@ impl AsyncWrite for LimitedConnection {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
-    /// The server flushes a connection before closing it. Like a write, the flush waits for the TLS handshake, so it needs the
-    /// deadline too.
+    /// The server flushes a connection before closing it. Like a write, the flush waits for the TLS
+    /// handshake, so it needs the deadline too.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_deadline(cx)?;
         Pin::new(&mut self.stream).poll_flush(cx)

@@ -1,9 +1,10 @@
 //! Serves the peer port, to which the other servers connect.
 //!
-//! Each connection starts on the thread that runs Raft, so that heartbeats and appends never wait behind client traffic. A
-//! follower forwards its clients' requests on separate connections (`Lane` in `peers/links.rs`). Such a connection is recognized
-//! by its first request, and then moves to one of the threads that serve clients. Its socket stays registered with Raft's
-//! runtime, which only has to wake the other thread when the socket is ready.
+//! Each connection starts on the thread that runs Raft, so that heartbeats and appends never wait
+//! behind client traffic. A follower forwards its clients' requests on separate connections (`Lane`
+//! in `peers/links.rs`). Such a connection is recognized by its first request, and then moves to
+//! one of the threads that serve clients. Its socket stays registered with Raft's runtime, which
+//! only has to wake the other thread when the socket is ready.
 
 use std::sync::Arc;
 
@@ -24,8 +25,8 @@ use crate::api::ports::port_threads::PortThreads;
 use crate::api::ports::serve::{self, HttpServer};
 use crate::net::Listen;
 
-/// Accepts connections until `stop` is canceled, and then waits for the open ones to close. The caller must put a timeout on that
-/// wait.
+/// Accepts connections until `stop` is canceled, and then waits for the open ones to close. The
+/// caller must put a timeout on that wait.
 pub async fn serve(
     server: HttpServer,
     service: impl Inner,
@@ -60,8 +61,9 @@ async fn serve_peer(
 ) {
     let forwards = Arc::new(Notify::new());
     let noted = forwards.clone();
-    // Each thread has a pacer, which limits how long client requests occupy it. With several threads, this connection's thread is
-    // not known yet, so the connection gets a pacer of its own.
+    // Each thread has a pacer, which limits how long client requests occupy it. With several
+    // threads, this connection's thread is not known yet, so the connection gets a pacer of
+    // its own.
     let service = Around(threads.only_pacer().unwrap_or_default()).layer(service);
     let service = service.map_request(move |request: Request<Body>| {
         if is_for_clients(request.uri().path()) {

@@ -32,13 +32,15 @@ impl PortThreads {
         PortThreads(runtimes.iter().map(thread).collect())
     }
 
-    /// If there is exactly one thread, returns its [`Pacer`], which limits how long requests occupy the thread.
+    /// If there is exactly one thread, returns its [`Pacer`], which limits how long requests occupy
+    /// the thread.
     pub fn only_pacer(&self) -> Option<Pacer> {
         if let [only] = &self.0[..] { Some(only.pacer.clone()) } else { None }
     }
 
-    /// Returns the thread with the fewest open connections. Round-robin would not do: if long-lived clients and brief health
-    /// checks connected alternately, one of two threads would get all the clients.
+    /// Returns the thread with the fewest open connections. Round-robin would not do: if long-lived
+    /// clients and brief health checks connected alternately, one of two threads would get all
+    /// the clients.
     pub fn least_loaded(&self) -> PortThread {
         let least = self.0.iter().min_by_key(|thread| Arc::strong_count(&thread.connections));
         least.expect("there is at least one thread").clone()

@@ -1,8 +1,10 @@
-//! Serves the client port. Retires client connections while this server is unready, so that clients behind a load balancer
-//! reconnect to another server. Also retires a connection whose JWT has expired: see `api/middleware/connection_jwt.rs`.
+//! Serves the client port. Retires client connections while this server is unready, so that clients
+//! behind a load balancer reconnect to another server. Also retires a connection whose JWT has
+//! expired: see `api/middleware/connection_jwt.rs`.
 //!
-//! Retiring is a graceful shutdown of one connection: GOAWAY on HTTP/2, `connection: close` on HTTP/1.1. Open calls and streams
-//! continue, and new connections are still accepted: during a full outage, a client may have nowhere else to go.
+//! Retiring is a graceful shutdown of one connection: GOAWAY on HTTP/2, `connection: close` on
+//! HTTP/1.1. Open calls and streams continue, and new connections are still accepted: during a full
+//! outage, a client may have nowhere else to go.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +24,12 @@ use crate::api::ports::port_threads::{PortThread, PortThreads};
 use crate::api::ports::serve::{self, HttpServer};
 use crate::net::Listen;
 
-/// How long a server must be unready before it retires connections. Longer than an election, so a failover causes no reconnects.
+/// How long a server must be unready before it retires connections. Longer than an election, so a
+/// failover causes no reconnects.
 const UNREADY_LIMIT: Duration = Duration::from_secs(3);
 
-/// The minimum time between a connection's first request and its retirement. Limits how often a client reconnects during a full
-/// outage.
+/// The minimum time between a connection's first request and its retirement. Limits how often a
+/// client reconnects during a full outage.
 const USE_MIN: Duration = Duration::from_secs(1);
 
 const SESSION_PATH: &str = "/raftlock.v1.RaftLock/Session";
@@ -34,17 +37,19 @@ const SESSION_PATH: &str = "/raftlock.v1.RaftLock/Session";
 /// What a connection has carried so far.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Usage {
-    /// No request yet. Such a connection is not retired, because closing it now would amount to rejecting it.
+    /// No request yet. Such a connection is not retired, because closing it now would amount to
+    /// rejecting it.
     Unused,
     Calls,
-    /// A session stream. Such a connection is not retired during an outage. A `Draining` event on the stream asks the client to
-    /// switch servers instead. A GOAWAY would forbid new calls on the connection, but the SDKs already released keep sending
-    /// their reads there for as long as the stream stays open. All those reads would fail.
+    /// A session stream. Such a connection is not retired during an outage. A `Draining` event on
+    /// the stream asks the client to switch servers instead. A GOAWAY would forbid new calls on the
+    /// connection, but the SDKs already released keep sending their reads there for as long as the
+    /// stream stays open. All those reads would fail.
     Session,
 }
 
-/// Accepts connections until `stop` is canceled, and then waits for the open ones to close. The caller must put a timeout on that
-/// wait.
+/// Accepts connections until `stop` is canceled, and then waits for the open ones to close. The
+/// caller must put a timeout on that wait.
 pub async fn serve(
     server: HttpServer,
     service: impl Inner,
@@ -63,7 +68,8 @@ pub async fn serve(
             while connections.try_join_next().is_some() {}
             let (server, service, runtime) =
                 (server.clone(), service.clone(), thread.runtime.clone());
-            // Every poll of a cancellation token locks a mutex inside it. A child token per connection avoids contention.
+            // Every poll of a cancellation token locks a mutex inside it. A child token per
+            // connection avoids contention.
             let served = serve_client(
                 server,
                 service,
@@ -84,7 +90,8 @@ pub async fn serve(
     while open.join_next().await.is_some() {}
 }
 
-/// Sets `retiring` while the server has been unready for [`UNREADY_LIMIT`]. Returns when the sender of `ready` is dropped.
+/// Sets `retiring` while the server has been unready for [`UNREADY_LIMIT`]. Returns when the sender
+/// of `ready` is dropped.
 async fn follow_readiness(mut ready: watch::Receiver<bool>, retiring: watch::Sender<bool>) {
     while ready.wait_for(|ready| !ready).await.is_ok() {
         if timeout(UNREADY_LIMIT, ready.wait_for(|ready| *ready)).await.is_err() {
@@ -142,7 +149,8 @@ async fn due(
     tokio::select! {
         biased;
         () = unready => {}
-        // Here, a connection with a session stream is retired too. The stream uses the same JWT, so it is closing anyway.
+        // Here, a connection with a session stream is retired too. The stream uses the same JWT, so
+        // it is closing anyway.
         () = jwt.expired() => {}
     }
 }

@@ -1,8 +1,9 @@
 //! Accepts connections, and serves HTTP/1 and HTTP/2 on them.
 //!
-//! Also corrects some of tonic's error responses. A content type other than gRPC gets HTTP status 415, as the gRPC over HTTP/2
-//! specification requires. An oversized message gets RESOURCE_EXHAUSTED, not OUT_OF_RANGE. Invalid protobuf or invalid UTF-8 gets
-//! INVALID_ARGUMENT, not INTERNAL.
+//! Also corrects some of tonic's error responses. A content type other than gRPC gets HTTP status
+//! 415, as the gRPC over HTTP/2 specification requires. An oversized message gets
+//! RESOURCE_EXHAUSTED, not OUT_OF_RANGE. Invalid protobuf or invalid UTF-8 gets INVALID_ARGUMENT,
+//! not INTERNAL.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -30,35 +31,40 @@ use crate::api::ports::connection_limits::{Gate, HEADER_BYTES_MAX, LimitedConnec
 use crate::leader::status;
 use crate::net::Listen;
 
-/// Idle time after which a connection is pinged. With the default TTL, renewals are at most 11 s apart, so a connection that carries them
-/// needs no pings.
+/// Idle time after which a connection is pinged. With the default TTL, renewals are at most 11 s
+/// apart, so a connection that carries them needs no pings.
 pub const PING_INTERVAL: Duration = Duration::from_secs(12);
 
 /// A connection that does not respond to a ping within this time is half-open, and is closed.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of headers in a request. RaftLock's clients send fewer than ten, and proxies add a few. Each header takes
-/// about 100 bytes of memory until the whole request has arrived.
+/// The maximum number of headers in a request. RaftLock's clients send fewer than ten, and proxies
+/// add a few. Each header takes about 100 bytes of memory until the whole request has arrived.
 const HEADERS_MAX: usize = 64;
 
-/// Pause after a connection could not be accepted, for example because the process has no file descriptors left.
+/// Pause after a connection could not be accepted, for example because the process has no file
+/// descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The maximum number of streams per connection to the HTTP port, which serves probes and metrics. With this value, the
-/// flow-control window that [`builder`] computes is HTTP/2's default of 64 KiB.
+/// The maximum number of streams per connection to the HTTP port, which serves probes and metrics.
+/// With this value, the flow-control window that [`builder`] computes is HTTP/2's default
+/// of 64 KiB.
 const HTTP_STREAMS: u32 = 128;
 
-/// How long a connection to the HTTP port may stay open, so that a client that leaks connections cannot lock out health probes.
+/// How long a connection to the HTTP port may stay open, so that a client that leaks connections
+/// cannot lock out health probes.
 const HTTP_CONNECTION_AGE: Duration = Duration::from_secs(10);
 
 /// The HTTP settings of a port.
 pub type HttpServer = auto::Builder<TokioExecutor>;
 
-/// Returns an HTTP server with RaftLock's limits, which allows at most `streams` streams per connection.
+/// Returns an HTTP server with RaftLock's limits, which allows at most `streams` streams
+/// per connection.
 ///
-/// The connection's flow-control window is sized so that ordinary load does not trigger the flood protection of the h2 crate. h2
-/// charges each small unread DATA frame up to 256 bytes (256 minus its payload), and closes the connection when the charges
-/// exceed half the window. A window of `2 * 256 * streams` thus lets every stream have one such frame.
+/// The connection's flow-control window is sized so that ordinary load does not trigger the flood
+/// protection of the h2 crate. h2 charges each small unread DATA frame up to 256 bytes (256 minus
+/// its payload), and closes the connection when the charges exceed half the window. A window of
+/// `2 * 256 * streams` thus lets every stream have one such frame.
 pub fn builder(streams: u32) -> HttpServer {
     let mut server = HttpServer::new(TokioExecutor::new());
     // Without a timer, hyper does not limit the time for the headers of a request.
@@ -69,16 +75,19 @@ pub fn builder(streams: u32) -> HttpServer {
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .max_concurrent_streams(streams)
-        // h2 can close a connection after a number of stream resets, but it counts them over the connection's whole lifetime. The
-        // long-lived connection of a follower or a proxy would eventually reach any limit.
+        // h2 can close a connection after a number of stream resets, but it counts them over the
+        // connection's whole lifetime. The long-lived connection of a follower or a proxy would
+        // eventually reach any limit.
         .max_local_error_reset_streams(None)
         .initial_connection_window_size(2 * 256 * streams)
-        // h2 rejects larger headers without an explanation, so leave room for `Corrected` to report the limit.
+        // h2 rejects larger headers without an explanation, so leave room for `Corrected` to report
+        // the limit.
         .max_header_list_size(2 * HEADER_BYTES_MAX);
     server
 }
 
-/// Serves one connection until it closes. After `shutdown`, open requests complete, but no new ones are accepted.
+/// Serves one connection until it closes. After `shutdown`, open requests complete, but no new ones
+/// are accepted.
 ///
 /// Requests run as tasks on the runtime that polls this future.
 pub async fn serve_connection(
@@ -115,7 +124,8 @@ pub async fn serve_connection(
     }
 }
 
-/// Serves plain HTTP/1 and HTTP/2, without gRPC, until the future is dropped. `handler` produces the response to each request.
+/// Serves plain HTTP/1 and HTTP/2, without gRPC, until the future is dropped. `handler` produces
+/// the response to each request.
 pub async fn run_http<A>(
     mut port: Box<dyn Listen>,
     gate: Arc<Gate>,
@@ -137,7 +147,8 @@ pub async fn run_http<A>(
     }
 }
 
-/// Returns the next connection that `gate` admits. Its socket is registered with `runtime`, which should serve it. Cancel safe.
+/// Returns the next connection that `gate` admits. Its socket is registered with `runtime`, which
+/// should serve it. Cancel safe.
 pub async fn accept(
     port: &mut dyn Listen,
     gate: &Arc<Gate>,
@@ -166,8 +177,8 @@ pub struct Corrected;
 
 impl Step for Corrected {
     fn take<S: Inner>(&self, inner: &mut S, mut request: Request<Body>) -> StepFuture<S::Future> {
-        // Some clients accept compressed responses by default. Compression costs more than it saves, so use it only for clients
-        // that also compress their requests.
+        // Some clients accept compressed responses by default. Compression costs more than it
+        // saves, so use it only for clients that also compress their requests.
         if !request.headers().contains_key("grpc-encoding") {
             request.headers_mut().remove("grpc-accept-encoding");
         }
@@ -201,7 +212,8 @@ fn no_grpc() -> Response<Body> {
     response
 }
 
-/// The prefixes of tonic's error messages for a malformed request, percent-encoded as in the `grpc-message` header.
+/// The prefixes of tonic's error messages for a malformed request, percent-encoded as in the
+/// `grpc-message` header.
 const MALFORMED_PREFIXES: [&str; 3] = [
     "failed%20to%20decode%20Protobuf",
     "Error%20decompressing",

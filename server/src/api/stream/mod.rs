@@ -1,8 +1,9 @@
 //! Serves session streams: authorizes each message, and sends it to the leader.
 //!
-//! A client's stream stays open while the leader changes. Its messages follow the current [`Route`]: to this server's own lock
-//! table while it leads, to another leader, or nowhere during an election. After each change of the route, the client receives
-//! a `Moved` event. It then resumes its sessions on the same stream, which attaches them to the new leader and returns their
+//! A client's stream stays open while the leader changes. Its messages follow the
+//! current [`Route`]: to this server's own lock table while it leads, to another leader, or nowhere
+//! during an election. After each change of the route, the client receives a `Moved` event. It then
+//! resumes its sessions on the same stream, which attaches them to the new leader and returns their
 //! state. Messages in flight may be lost, so the client retries them.
 
 mod wait_gate;
@@ -27,12 +28,14 @@ use crate::raft::RaftHandle;
 use crate::responses::event_queue::{Ending, EventQueue};
 use crate::responses::streams::StreamId;
 
-/// How long [`Edge::admit_all`] waits for this server's lock table to catch up with the leader, including the ReadIndex. The
-/// stream's later messages wait too, including its renewals, so the limit is half of the shortest TTL.
+/// How long [`Edge::admit_all`] waits for this server's lock table to catch up with the leader,
+/// including the ReadIndex. The stream's later messages wait too, including its renewals, so the
+/// limit is half of the shortest TTL.
 const STREAM_CATCH_UP_LIMIT: Duration = Duration::from_millis(500);
 
 impl Edge {
-    /// Serves a session stream and returns its responses. If `forwards` is false, the stream closes when the route changes.
+    /// Serves a session stream and returns its responses. If `forwards` is false, the stream closes
+    /// when the route changes.
     ///
     /// # Errors
     /// There are [`STREAMS_MAX`](super::edge::STREAMS_MAX) streams already.
@@ -73,8 +76,8 @@ impl Edge {
         Ok(responses)
     }
 
-    /// Sends a stream's requests to the current leader until the stream closes. `cancels` carries the requests with which the
-    /// [`WaitGate`] cancels acquires that are no longer permitted.
+    /// Sends a stream's requests to the current leader until the stream closes. `cancels` carries
+    /// the requests with which the [`WaitGate`] cancels acquires that are no longer permitted.
     async fn take_requests(
         &self,
         mut incoming: Streaming<SessionRequest>,
@@ -126,10 +129,11 @@ impl Edge {
         ending
     }
 
-    /// Removes the operations that the requester is not permitted to perform, and returns their error responses.
+    /// Removes the operations that the requester is not permitted to perform, and returns their
+    /// error responses.
     ///
-    /// A client that has lost a permission may still retry an acquire that was already granted. Recognizing such a retry requires
-    /// the lock table.
+    /// A client that has lost a permission may still retry an acquire that was already granted.
+    /// Recognizing such a retry requires the lock table.
     async fn admit_all(
         &self,
         requester: &Requester,
@@ -142,18 +146,21 @@ impl Edge {
         let Some(raft) = raft.filter(|_| needs_table) else {
             return Ok(access.admit_all(message, slot, None));
         };
-        // Continue even if catching up fails. A stale table cannot cause harm: a retry that is wrongly admitted is not executed a
-        // second time, and a retry that is wrongly denied does not revoke a grant that was already sent.
+        // Continue even if catching up fails. A stale table cannot cause harm: a retry that is
+        // wrongly admitted is not executed a second time, and a retry that is wrongly denied does
+        // not revoke a grant that was already sent.
         let _ =
             tokio::time::timeout(STREAM_CATCH_UP_LIMIT, Box::pin(self.caught_up(Some(raft)))).await;
         Ok(raft.machine().read(|table| access.admit_all(message, slot, Some(table))).await)
     }
 }
 
-/// Decides how to close a stream whose next request could not be read, because it was invalid or the connection broke.
+/// Decides how to close a stream whose next request could not be read, because it was invalid or
+/// the connection broke.
 fn ending_of(status: &Status) -> Ending {
     match status.code() {
-        // tonic reports an oversized message as `OutOfRange`, or as `ResourceExhausted` if the message was compressed.
+        // tonic reports an oversized message as `OutOfRange`, or as `ResourceExhausted` if the
+        // message was compressed.
         tonic::Code::OutOfRange | tonic::Code::ResourceExhausted => {
             Ending::Failed(status::too_large())
         }
@@ -164,8 +171,8 @@ fn ending_of(status: &Status) -> Ending {
     }
 }
 
-/// The maximum number of requests per stream that are queued for the leader. At the limit, the server stops reading, and HTTP/2
-/// flow control makes the client wait.
+/// The maximum number of requests per stream that are queued for the leader. At the limit, the
+/// server stops reading, and HTTP/2 flow control makes the client wait.
 const REQUESTS_QUEUED_MAX: usize = 4;
 
 /// Where one stream's requests go.
@@ -195,10 +202,12 @@ impl StreamRoute {
     async fn send(&self, request: SessionRequest) {
         match self {
             StreamRoute::Here { leader, stream } => leader.take(*stream, request).await,
-            // An error means that the connection to the leader broke. The route then changes, and `Moved` makes the client retry.
+            // An error means that the connection to the leader broke. The route then changes, and
+            // `Moved` makes the client retry.
             StreamRoute::There { requests, .. } => drop(requests.send(request).await),
-            // The request is dropped without a response. Once there is a route again, the client receives `Moved`, resumes and
-            // retries. If the outage lasts, the client is asked to switch servers ([`Edge::drain_when_leaderless`]).
+            // The request is dropped without a response. Once there is a route again, the client
+            // receives `Moved`, resumes and retries. If the outage lasts, the client is asked to
+            // switch servers ([`Edge::drain_when_leaderless`]).
             StreamRoute::Nowhere => {}
         }
     }
@@ -212,7 +221,8 @@ impl StreamRoute {
         }
     }
 
-    /// Detaches after the client has closed the stream. Requests that were already sent still reach the leader.
+    /// Detaches after the client has closed the stream. Requests that were already sent still reach
+    /// the leader.
     fn finish(self) {
         match self {
             StreamRoute::There { relay, .. } => drop(relay.detach()),

@@ -1,17 +1,20 @@
-//! Cancels the waiting acquires of a session stream when its principal loses the permission for them. `api/unary/wait.rs` does
-//! the same for unary calls. Each acquire is identified by its ticket, which is its number within the session.
+//! Cancels the waiting acquires of a session stream when its principal loses the permission for
+//! them. `api/unary/wait.rs` does the same for unary calls. Each acquire is identified by its
+//! ticket, which is its number within the session.
 //!
-//! The leader may grant the lock just before the `Cancel` arrives, and the `Cancel` then releases it. A client that saw this
-//! grant would believe that it holds a lock that others can acquire. So [`WaitGate`] filters the stream's outgoing events, and
-//! cancels only tickets that the client last saw as queued:
+//! The leader may grant the lock just before the `Cancel` arrives, and the `Cancel` then releases
+//! it. A client that saw this grant would believe that it holds a lock that others can acquire. So
+//! [`WaitGate`] filters the stream's outgoing events, and cancels only tickets that the client last
+//! saw as queued:
 //!
 //! 1. It marks the ticket as denied, and sends the client `PERMISSION_DENIED`.
-//! 2. From then on it withholds the ticket's grant. That includes the list of held tickets that the client gets when it resumes
-//!    its session after a leader change.
+//! 2. From then on it withholds the ticket's grant. That includes the list of held tickets that the
+//!    client gets when it resumes its session after a leader change.
 //! 3. It sends `Cancel` to the leader, and retries until the ticket has finished.
 //!
-//! The client may meanwhile resume its session on another stream, which this gate does not filter. That is safe: the leader
-//! either rejects the `Cancel`, or applies it before reporting the session's state (`responses/streams.rs`).
+//! The client may meanwhile resume its session on another stream, which this gate does not filter.
+//! That is safe: the leader either rejects the `Cancel`, or applies it before reporting the
+//! session's state (`responses/streams.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,12 +34,13 @@ use crate::raft::Machine;
 use crate::responses::convert::ticket_error;
 use crate::responses::event_queue::{Ending, EventQueue};
 
-/// The delay before a new waiter's permission is checked. The check reads the waiter from this server's lock table, so
-/// replication needs time to deliver it. Also the delay before a `Cancel` is retried.
+/// The delay before a new waiter's permission is checked. The check reads the waiter from this
+/// server's lock table, so replication needs time to deliver it. Also the delay before a `Cancel`
+/// is retried.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The maximum number of tickets that one [`WaitGate::round`] checks or cancels, so that it locks the table only briefly and its
-/// errors fit into the event queue.
+/// The maximum number of tickets that one [`WaitGate::round`] checks or cancels, so that it locks
+/// the table only briefly and its errors fit into the event queue.
 const ROUND_MAX: usize = 128;
 
 /// A session and one of its tickets.
@@ -53,8 +57,8 @@ pub struct WaitGate {
 }
 
 impl WaitGate {
-    /// Returns the gate, and a receiver of the `Cancel` requests to send to the leader. `None` if no ACL file applies to the
-    /// requester.
+    /// Returns the gate, and a receiver of the `Cancel` requests to send to the leader. `None` if
+    /// no ACL file applies to the requester.
     pub fn open(
         requester: &Requester,
         machine: &Machine,
@@ -107,8 +111,8 @@ impl WaitGate {
         }
     }
 
-    /// Checks or cancels up to [`ROUND_MAX`] tickets that are due. If that succeeds for all of them, the next round follows
-    /// immediately, and otherwise after [`PAUSE`].
+    /// Checks or cancels up to [`ROUND_MAX`] tickets that are due. If that succeeds for all of
+    /// them, the next round follows immediately, and otherwise after [`PAUSE`].
     async fn round(&mut self, queue: &EventQueue) {
         let tickets: Vec<TicketKey> = self.waits.due.iter().take(ROUND_MAX).copied().collect();
         self.check(&tickets, queue).await;
@@ -117,8 +121,9 @@ impl WaitGate {
         let cancel = |&(session, ticket): &TicketKey| SessionOp {
             op: Some(Op::Cancel(v1::Cancel { session, ticket, acked: 0 })),
         };
-        // Waiting for room in `cancels` could deadlock. On a follower, that channel drains only while the leader reads the
-        // stream's requests. The leader may in turn be waiting for this task to consume its events.
+        // Waiting for room in `cancels` could deadlock. On a follower, that channel drains only
+        // while the leader reads the stream's requests. The leader may in turn be waiting for this
+        // task to consume its events.
         if !denied.is_empty()
             && self
                 .cancels
@@ -132,8 +137,8 @@ impl WaitGate {
         tokio::task::yield_now().await;
     }
 
-    /// Permits or denies each of these tickets that is still unchecked. A ticket that is not in this server's table stays
-    /// unchecked.
+    /// Permits or denies each of these tickets that is still unchecked. A ticket that is not in
+    /// this server's table stays unchecked.
     async fn check(&mut self, tickets: &[TicketKey], queue: &EventQueue) {
         for part in tickets.chunks(ROUND_MAX) {
             let read = |table: &LockTable| {
@@ -149,8 +154,8 @@ impl WaitGate {
                         self.waits.set((session, ticket), WaitStanding::Denied);
                         queue.push(ticket_error(session, ticket, denial.op_error()));
                     }
-                    // Other errors mean that the credentials were removed, which closes the stream. The waiter stays queued,
-                    // because the client may return with a new auth token.
+                    // Other errors mean that the credentials were removed, which closes the stream.
+                    // The waiter stays queued, because the client may return with a new auth token.
                     Ok(()) | Err(_) => self.waits.set((session, ticket), WaitStanding::Permitted),
                 }
             }
@@ -158,8 +163,8 @@ impl WaitGate {
     }
 }
 
-/// Reconstructs the lock names and mode of a ticket's acquire, which determine the permission that it needs. They never change,
-/// so a stale table is good enough.
+/// Reconstructs the lock names and mode of a ticket's acquire, which determine the permission that
+/// it needs. They never change, so a stale table is good enough.
 fn acquire_of(table: &LockTable, (session, ticket): TicketKey) -> Option<Op> {
     let (names, mode) = table.locks_of(SessionId::new(session), Ticket::new(ticket))?;
     let mode = if mode == LockMode::Shared { v1::Mode::Shared } else { v1::Mode::Exclusive };
@@ -175,7 +180,8 @@ enum WaitStanding {
     Denied,
 }
 
-/// The tickets that the client last saw queued. Each one was in the lock table, so the table's limits bound their number.
+/// The tickets that the client last saw queued. Each one was in the lock table, so the table's
+/// limits bound their number.
 #[derive(Debug, Default)]
 struct QueuedTickets {
     all: BTreeMap<TicketKey, WaitStanding>,
@@ -244,7 +250,8 @@ impl QueuedTickets {
         granted
     }
 
-    /// Records the ticket states in an outgoing message, and removes any report that a denied ticket is queued or granted.
+    /// Records the ticket states in an outgoing message, and removes any report that a denied
+    /// ticket is queued or granted.
     fn filter(&mut self, message: &mut SessionResponse) {
         message.events.retain_mut(|event| {
             match &mut event.event {
@@ -256,8 +263,8 @@ impl QueuedTickets {
                     return self.passes((*session, *ticket), outcome);
                 }
                 Some(Event::Resumed(part)) => self.filter_resumed(part),
-                // With key 0, this stream has lost the session. With any other key, the event only reports that the resume
-                // request with that key failed.
+                // With key 0, this stream has lost the session. With any other key, the event only
+                // reports that the resume request with that key failed.
                 Some(Event::Lost(lost)) if lost.key == 0 => {
                     let tickets = self.all.range((lost.session, 0)..=(lost.session, u64::MAX));
                     tickets
@@ -266,8 +273,8 @@ impl QueuedTickets {
                         .into_iter()
                         .for_each(|key| self.forget(key));
                 }
-                // The leader changed, so events may have been lost. The client will resume its sessions, and the responses list
-                // the remaining tickets.
+                // The leader changed, so events may have been lost. The client will resume its
+                // sessions, and the responses list the remaining tickets.
                 Some(Event::Moved(_)) => {
                     self.all.retain(|_, standing| *standing == WaitStanding::Denied);
                     self.due.clear();
@@ -291,7 +298,8 @@ impl QueuedTickets {
             Outcome::Error(error) if self.is_denied(key) => {
                 self.due.extend((error.retry_after_ms > 0).then_some(key));
             }
-            // The client retried its waiting acquire, and the retry was denied. The original is still queued, so cancel it.
+            // The client retried its waiting acquire, and the retry was denied. The original is
+            // still queued, so cancel it.
             Outcome::Error(error)
                 if error.reason == reason::PERMISSION_DENIED && self.all.contains_key(&key) =>
             {
@@ -307,8 +315,8 @@ impl QueuedTickets {
         true
     }
 
-    /// Rewrites the response to a resume so that it lists denied tickets as finished. Also cancels them again, because the first
-    /// `Cancel` may have been lost in a leader change.
+    /// Rewrites the response to a resume so that it lists denied tickets as finished. Also cancels
+    /// them again, because the first `Cancel` may have been lost in a leader change.
     fn filter_resumed(&mut self, part: &mut v1::SessionResumed) {
         let v1::SessionResumed { session, held, queued, finished, acked, .. } = part;
         finished.iter().for_each(|ticket| self.forget((*session, *ticket)));

@@ -1,7 +1,9 @@
-//! `Batch`: many `Lock`, `Unlock` and `Renew` operations in one call, for clients that have no session stream.
+//! `Batch`: many `Lock`, `Unlock` and `Renew` operations in one call, for clients that have no
+//! session stream.
 //!
-//! Each operation takes the same path as its unary call, so permissions, quotas and retries need no second implementation. All operations
-//! run in one task. Dropping the response stream cancels exactly those that have no result yet.
+//! Each operation takes the same path as its unary call, so permissions, quotas and retries need no
+//! second implementation. All operations run in one task. Dropping the response stream cancels
+//! exactly those that have no result yet.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -29,26 +31,30 @@ use crate::api::unary::forward::{BatchRelay, metadata_bytes};
 use crate::auth::Requester;
 use crate::leader::status;
 
-/// The maximum number of concurrent operations per port, which equals the capacity of the leader's proposal queue. Each takes a
-/// few kilobytes. The first operation of each call does not count, because the connection's stream limit already covers it.
+/// The maximum number of concurrent operations per port, which equals the capacity of the leader's
+/// proposal queue. Each takes a few kilobytes. The first operation of each call does not count,
+/// because the connection's stream limit already covers it.
 const RUNNING_MAX: usize = 65_536;
 
-/// No more results are added to a response once their metadata takes this much memory. Encoding a response of that size as JSON
-/// takes about a millisecond.
+/// No more results are added to a response once their metadata takes this much memory. Encoding a
+/// response of that size as JSON takes about a millisecond.
 const RESPONSE_BYTES_MAX: usize = 128 * 1024;
 
-/// The memory limit for the metadata in one call's unread results. Enough for 256 results with a few metadata entries each.
+/// The memory limit for the metadata in one call's unread results. Enough for 256 results with a
+/// few metadata entries each.
 const UNREAD_BYTES_MAX: usize = 256 * 1024;
 
-/// How long a client may stay at [`UNREAD_BYTES_MAX`] without reading. Equals the default timeout of a call without a deadline.
+/// How long a client may stay at [`UNREAD_BYTES_MAX`] without reading. Equals the default timeout
+/// of a call without a deadline.
 const UNREAD_LIMIT: Duration = Duration::from_secs(10);
 
-/// New acquires are rejected if their call has waited this long for its turn: half the time after which clients give up an attempt.
-/// Rejecting them is so much cheaper than executing them that the queue then stays about this short.
+/// New acquires are rejected if their call has waited this long for its turn: half the time after
+/// which clients give up an attempt. Rejecting them is so much cheaper than executing them that the
+/// queue then stays about this short.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Limits the concurrent operations of a port. Acquires can wait for minutes, so they have a separate limit and cannot crowd out
-/// renewals and releases.
+/// Limits the concurrent operations of a port. Acquires can wait for minutes, so they have a
+/// separate limit and cannot crowd out renewals and releases.
 #[derive(Debug)]
 pub struct BatchRoom {
     acquires: Semaphore,
@@ -67,13 +73,14 @@ pub(crate) struct BatchCall {
     pub room: Arc<BatchRoom>,
     pub requester: Requester,
     pub options: CallOptions<'static>,
-    /// The call metrics. `None` for a forwarded call, whose operations the follower has already counted.
+    /// The call metrics. `None` for a forwarded call, whose operations the follower has
+    /// already counted.
     pub counts: Option<Arc<CallCounts>>,
 }
 
 impl BatchCall {
-    /// Starts all operations. Returning sends the response headers, so this waits for the first results, which can then share a
-    /// network packet with the headers.
+    /// Starts all operations. Returning sends the response headers, so this waits for the first
+    /// results, which can then share a network packet with the headers.
     pub async fn start(
         self,
         request: BatchRequest,
@@ -113,8 +120,9 @@ impl BatchCall {
         Ok(stream::iter(first).chain(stream::iter(rest).flatten()).map(Ok).boxed())
     }
 
-    /// Returns which operations to reject, or an empty list if the call has not waited for [`AGE_MAX`]. Only acquires of free locks
-    /// are rejected, because any other acquire may be the retry of a holder or a waiter.
+    /// Returns which operations to reject, or an empty list if the call has not waited for
+    /// [`AGE_MAX`]. Only acquires of free locks are rejected, because any other acquire may be the
+    /// retry of a holder or a waiter.
     fn to_shed(&self, request: &BatchRequest) -> Vec<bool> {
         let Some(raft) = self.calls.raft.get().filter(|_| pacing::age() > AGE_MAX) else {
             return Vec::new();
@@ -176,11 +184,12 @@ impl BatchCall {
     }
 }
 
-/// Keeps the operations running even if the client does not read its responses. Otherwise they would hold their [`BatchRoom`]
-/// permits forever.
+/// Keeps the operations running even if the client does not read its responses. Otherwise they
+/// would hold their [`BatchRoom`] permits forever.
 ///
-/// If the unread results reach [`UNREAD_BYTES_MAX`], the operations pause. After [`UNREAD_LIMIT`] they are canceled, and each one
-/// that has no result yet (`is_open`) reports an unknown outcome, which clients retry.
+/// If the unread results reach [`UNREAD_BYTES_MAX`], the operations pause. After [`UNREAD_LIMIT`]
+/// they are canceled, and each one that has no result yet (`is_open`) reports an unknown outcome,
+/// which clients retry.
 fn in_background(
     mut responses: BoxStream<'static, BatchResponse>,
     mut is_open: Vec<bool>,
@@ -222,7 +231,8 @@ fn unknown_outcomes(is_open: &[bool]) -> BatchResponse {
     }
 }
 
-/// Runs the operations, and yields the results that are ready together as one response, up to [`RESPONSE_BYTES_MAX`].
+/// Runs the operations, and yields the results that are ready together as one response, up to
+/// [`RESPONSE_BYTES_MAX`].
 fn responses(
     mut running: FuturesUnordered<impl Future<Output = BatchResult>>,
     relay: Option<Arc<BatchRelay>>,
@@ -234,8 +244,8 @@ fn responses(
             bytes += metadata_bytes(&result);
             results.push(result);
             if bytes >= RESPONSE_BYTES_MAX {
-                // The response is full. On a follower, skip reading more results from the leader, so that they do not pile up in
-                // this server's memory.
+                // The response is full. On a follower, skip reading more results from the leader,
+                // so that they do not pile up in this server's memory.
                 return Poll::Ready(Some(BatchResponse { results }));
             }
         }

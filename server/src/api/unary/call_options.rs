@@ -34,8 +34,8 @@ impl CallOptions<'static> {
     pub fn of(metadata: &MetadataMap) -> Self {
         let forwarding = match metadata.contains_key(NO_FORWARD_KEY) {
             false => Forwarding::Allowed,
-            // Only calls that a follower has forwarded carry this key. Such a call is also canceled if the follower crashes, so
-            // give the client time to retry through another server.
+            // Only calls that a follower has forwarded carry this key. Such a call is also canceled
+            // if the follower crashes, so give the client time to retry through another server.
             true if metadata.contains_key(ENVELOPE_METADATA) => {
                 Forwarding::Forbidden { grace: ABANDON_GRACE }
             }

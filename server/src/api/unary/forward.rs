@@ -1,7 +1,9 @@
-//! Forwards `Lock`, `Unlock` and `Renew` to the leader: the operations of a `Batch` together, and all others one by one.
+//! Forwards `Lock`, `Unlock` and `Renew` to the leader: the operations of a `Batch` together, and
+//! all others one by one.
 //!
-//! After a leader change, each operation of a `Batch` is retried independently. Retries that are ready at the same moment are
-//! again forwarded together. A leader that runs an older release without `Batch` receives unary calls instead.
+//! After a leader change, each operation of a `Batch` is retried independently. Retries that are
+//! ready at the same moment are again forwarded together. A leader that runs an older release
+//! without `Batch` receives unary calls instead.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -61,8 +63,8 @@ batchable! {
     Renew renew RenewRequest RenewResponse;
 }
 
-/// Forwards a request to the leader, together with the other operations of `batch`, if any. `limit` is the time until the
-/// deadline.
+/// Forwards a request to the leader, together with the other operations of `batch`, if any. `limit`
+/// is the time until the deadline.
 pub async fn forward<Q: Batchable>(
     link: Arc<RelayLink>,
     batch: Option<&BatchRelay>,
@@ -93,7 +95,8 @@ pub struct BatchRelay {
     cancel: Mutex<CancellationToken>,
 }
 
-/// Delivers an operation's result, or `None` if the leader does not support `Batch` and therefore executed nothing.
+/// Delivers an operation's result, or `None` if the leader does not support `Batch` and therefore
+/// executed nothing.
 type ResultSender = oneshot::Sender<Option<Result<Outcome, Status>>>;
 
 struct PendingOperation {
@@ -104,7 +107,8 @@ struct PendingOperation {
 }
 
 impl BatchRelay {
-    /// Removes the pending operations that are addressed to the same leader as the first one, and returns them as one call.
+    /// Removes the pending operations that are addressed to the same leader as the first one, and
+    /// returns them as one call.
     pub fn next_call(&self) -> Option<ForwardedBatch> {
         let mut pending = lock(&self.pending);
         let link = pending.first()?.link.clone();
@@ -112,9 +116,9 @@ impl BatchRelay {
         Some(ForwardedBatch { link, operations, cancel: lock(&self.cancel).clone() })
     }
 
-    /// Cancels all forwarded calls. Used when one waiting operation loses its permission, because gRPC can cancel only a whole
-    /// call. The other operations get an unknown outcome. Any that were waiting for a lock are resent, and keep their queue
-    /// positions.
+    /// Cancels all forwarded calls. Used when one waiting operation loses its permission, because
+    /// gRPC can cancel only a whole call. The other operations get an unknown outcome. Any that
+    /// were waiting for a lock are resent, and keep their queue positions.
     pub fn cancel_calls(&self) {
         std::mem::take(&mut *lock(&self.cancel)).cancel();
     }
@@ -178,8 +182,9 @@ async fn deliver_results(
     while let Some(response) = responses.message().await? {
         missing = missing.saturating_sub(response.results.len());
         if missing == 0 {
-            // Read the trailers before delivering the last result. That result completes the client's call and drops this stream,
-            // which causes an HTTP/2 reset if the stream has not been read to the end.
+            // Read the trailers before delivering the last result. That result completes the
+            // client's call and drops this stream, which causes an HTTP/2 reset if the stream has
+            // not been read to the end.
             let _ = responses.message().await;
         }
         let has_metadata = response.results.iter().any(|result| metadata_bytes(result) > 0);
@@ -191,7 +196,8 @@ async fn deliver_results(
                 outcome => Ok(outcome),
             }));
         }
-        // Results can be large, so let the operations consume them before the next message is decoded.
+        // Results can be large, so let the operations consume them before the next message
+        // is decoded.
         if has_metadata {
             tokio::task::yield_now().await;
         }
@@ -199,8 +205,8 @@ async fn deliver_results(
     Ok(Response::new(BatchSupport::Present))
 }
 
-/// Estimates the memory used by a result's metadata, the only part of a result that can be large. A `Lock` result has metadata
-/// only if an earlier holder marked the lock as done.
+/// Estimates the memory used by a result's metadata, the only part of a result that can be large. A
+/// `Lock` result has metadata only if an earlier holder marked the lock as done.
 pub(crate) fn metadata_bytes(result: &BatchResult) -> usize {
     const ENTRY_BYTES: usize = 100;
     let Some(Outcome::Lock(response)) = &result.outcome else { return 0 };

@@ -1,6 +1,6 @@
-//! Handles `Lock`, `Unlock` and `Renew` on the server that the client is connected to, whether they arrive as separate calls or
-//! in a `Batch`. Authorizes each request, and routes it to the leader. A holder needs no permission for a lock that it already
-//! holds.
+//! Handles `Lock`, `Unlock` and `Renew` on the server that the client is connected to, whether they
+//! arrive as separate calls or in a `Batch`. Authorizes each request, and routes it to the leader.
+//! A holder needs no permission for a lock that it already holds.
 //!
 //! ```text
 //! call_options  a call's deadline, and whether it may be forwarded
@@ -90,7 +90,8 @@ impl UnaryCalls {
         redacted(requester, &name, while_known(requester, pin!(response)).await)
     }
 
-    /// Authorizes a call. If the permission is missing, checks the lock table to see whether the caller is exempt as a holder.
+    /// Authorizes a call. If the permission is missing, checks the lock table to see whether the
+    /// caller is exempt as a holder.
     async fn admit(
         &self,
         requester: &Requester,
@@ -131,9 +132,10 @@ impl UnaryCalls {
         self.write(request, options, local).await
     }
 
-    /// Serves a retried `Lock` from a client that already holds the lock, but has since lost the permission to acquire it. If the
-    /// lock expires or is released just before the retry is applied, the retry acquires it again. That new grant is not
-    /// permitted, so this function releases the lock and returns `denial`.
+    /// Serves a retried `Lock` from a client that already holds the lock, but has since lost the
+    /// permission to acquire it. If the lock expires or is released just before the retry is
+    /// applied, the retry acquires it again. That new grant is not permitted, so this function
+    /// releases the lock and returns `denial`.
     async fn retry_as_holder(
         &self,
         request: v1::LockRequest,
@@ -157,7 +159,8 @@ impl UnaryCalls {
     }
 }
 
-/// Executes an authorized request on the leader: calls `local` if this server is the leader, and otherwise `remote`.
+/// Executes an authorized request on the leader: calls `local` if this server is the leader, and
+/// otherwise `remote`.
 pub(crate) async fn route<Q, A>(
     edge: &Edge,
     options: CallOptions<'_>,
@@ -170,17 +173,19 @@ pub(crate) async fn route<Q, A>(
         Route::There(relay) if options.forwarding != Forwarding::Allowed => {
             Err(status::not_leader(Some(&relay.leader)))
         }
-        // Boxed, because this future is large. Unboxed, it would enlarge the future of every call, forwarded or not.
+        // Boxed, because this future is large. Unboxed, it would enlarge the future of every call,
+        // forwarded or not.
         Route::There(relay) => Box::pin(remote(relay, request)).await,
         Route::Nowhere(why) => Err(why.status()),
     }
 }
 
-/// Awaits `response`, unless the requester's credentials are removed from the ACL file first. `response` is a pinned reference to
-/// save memory: an async function stores a future that it takes by value twice.
+/// Awaits `response`, unless the requester's credentials are removed from the ACL file first.
+/// `response` is a pinned reference to save memory: an async function stores a future that it takes
+/// by value twice.
 ///
-/// An expiring JWT does not cancel the call, because the call may already be committed. Expiry ends only a wait in a lock's
-/// queue: see `wait.rs`.
+/// An expiring JWT does not cancel the call, because the call may already be committed. Expiry ends
+/// only a wait in a lock's queue: see `wait.rs`.
 pub(crate) async fn while_known<A>(
     requester: &Requester,
     response: Pin<&mut impl Future<Output = Result<A, Status>>>,
@@ -188,7 +193,8 @@ pub(crate) async fn while_known<A>(
     tokio::select! {
         biased;
         response = response => response,
-        // The call may have been waiting for a long time. Dropping it releases any lock that it is granted.
+        // The call may have been waiting for a long time. Dropping it releases any lock that it
+        // is granted.
         denial = requester.expelled() => Err(denied(denial)),
     }
 }

@@ -1,14 +1,16 @@
-//! Serves `Lock` calls that wait for their lock, including across leader changes and server shutdowns.
+//! Serves `Lock` calls that wait for their lock, including across leader changes and
+//! server shutdowns.
 //!
-//! The lock table keeps a call's queue position for a few seconds after the leader fails. The server that the client is connected
-//! to resends the call to the next leader, where it reclaims that position. A server that shuts down tells its clients to retry
-//! on another server.
+//! The lock table keeps a call's queue position for a few seconds after the leader fails. The
+//! server that the client is connected to resends the call to the next leader, where it reclaims
+//! that position. A server that shuts down tells its clients to retry on another server.
 //!
-//! A client that cannot tell a long wait from a frozen server uses long polling: each call returns after `answer_ms`, and the
-//! next call continues from the same queue position.
+//! A client that cannot tell a long wait from a frozen server uses long polling: each call returns
+//! after `answer_ms`, and the next call continues from the same queue position.
 //!
-//! If the client's JWT expires, its call fails with `UNAVAILABLE`, and the queue position is kept for a retry with a current JWT.
-//! If the client loses its permission, the call fails with `PERMISSION_DENIED` and leaves the queue.
+//! If the client's JWT expires, its call fails with `UNAVAILABLE`, and the queue position is kept
+//! for a retry with a current JWT. If the client loses its permission, the call fails with
+//! `PERMISSION_DENIED` and leaves the queue.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
@@ -32,18 +34,20 @@ use crate::leader::{OUTCOME_WAIT, status};
 use crate::raft::Machine;
 use crate::responses::{convert, schedule};
 
-/// How long this server looks for the next leader before it fails the call. That allows for several elections. If this server is
-/// partitioned, the client still has time to reclaim its queue position through another server.
+/// How long this server looks for the next leader before it fails the call. That allows for several
+/// elections. If this server is partitioned, the client still has time to reclaim its queue
+/// position through another server.
 const SEARCH_LIMIT: Duration = Duration::from_secs(3);
 
-/// An attempt that lasted this long must have reached a leader. If it then fails, [`SEARCH_LIMIT`] starts over.
+/// An attempt that lasted this long must have reached a leader. If it then fails, [`SEARCH_LIMIT`]
+/// starts over.
 const SERVED: Duration = Duration::from_secs(1);
 
 /// Pause before the next attempt: the route may still name the old leader.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The timeout of the last poll, which [`send_until_expiry`] sends to keep the queue position. It is short, so that the client
-/// gets a response before it gives up on its own call.
+/// The timeout of the last poll, which [`send_until_expiry`] sends to keep the queue position. It
+/// is short, so that the client gets a response before it gives up on its own call.
 const KEEP_POSITION_LIMIT: Duration = Duration::from_secs(1);
 
 /// A `Lock` call that may wait, on the server that its client is connected to.
@@ -91,11 +95,12 @@ impl Guarded for WaitingCall {
 
 /// Serves a `Lock` call with a positive `wait_ms`.
 ///
-/// A call needs a slot in its principal's `streams` quota only if it actually waits. So if that quota is set, the call first
-/// tries to acquire the lock without waiting in two cases:
+/// A call needs a slot in its principal's `streams` quota only if it actually waits. So if that
+/// quota is set, the call first tries to acquire the lock without waiting in two cases:
 ///
 /// - The lock seems available, so that no slot is likely to be needed.
-/// - No slot is free. The call must still succeed if it is a retry and the client already holds the lock.
+/// - No slot is free. The call must still succeed if it is a retry and the client already holds
+///   the lock.
 ///
 /// Cancel safe: dropping the future gives up the queue position.
 pub async fn lock(
@@ -105,14 +110,15 @@ pub async fn lock(
     call: WaitingCall,
     mut options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
-    // Reject long polls before state machine version 2. The leader might not know `answer_ms`, and a client could not cancel its
-    // wait between two polls.
+    // Reject long polls before state machine version 2. The leader might not know `answer_ms`, and
+    // a client could not cancel its wait between two polls.
     if options.forwarding == Forwarding::Allowed
         && call
             .is_long_poll_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
     {
         return Err(status::invalid(
-            // Do not reword: released Go, JavaScript and Java clients look for `answerMs` in this message.
+            // Do not reword: released Go, JavaScript and Java clients look for `answerMs` in
+            // this message.
             "answer_ms: long polling requires state machine version 2 (`rules` in `raftlock status`); retry without answerMs",
         ));
     }
@@ -153,8 +159,9 @@ pub async fn lock(
 
 /// Like [`send_until_expiry`], but also stops waiting when the requester loses its permission.
 ///
-/// In that case the call is dropped, which does not affect any retry of the same request. Sending an `Unlock` instead would be
-/// unsafe: it could release a lock that the client has meanwhile acquired by retrying through another server.
+/// In that case the call is dropped, which does not affect any retry of the same request. Sending
+/// an `Unlock` instead would be unsafe: it could release a lock that the client has meanwhile
+/// acquired by retrying through another server.
 async fn send_while_permitted(
     edge: &Edge,
     requester: &Requester,
@@ -183,11 +190,13 @@ async fn send_while_permitted(
     Err(status::access_denied(&denial))
 }
 
-/// Like [`send`], but stops waiting when `jwt` expires. In that case it also returns the error for the client.
+/// Like [`send`], but stops waiting when `jwt` expires. In that case it also returns the error for
+/// the client.
 ///
-/// The client needs time to reconnect with a new JWT, but a dropped call loses its queue position within two seconds. So before
-/// the call is dropped, the request is sent once more, as a long poll that returns immediately. This last poll renews the lease
-/// of the queue position. It also supersedes the first call, so the lock table ignores that call's cancellation. If the last poll
+/// The client needs time to reconnect with a new JWT, but a dropped call loses its queue position
+/// within two seconds. So before the call is dropped, the request is sent once more, as a long poll
+/// that returns immediately. This last poll renews the lease of the queue position. It also
+/// supersedes the first call, so the lock table ignores that call's cancellation. If the last poll
 /// is granted the lock, the client gets the grant instead of the error.
 async fn send_until_expiry(
     edge: &Edge,
@@ -203,7 +212,8 @@ async fn send_until_expiry(
         response = &mut waiting => return Ok((response?, None)),
         denial = jwt.expired() => denial,
     };
-    // Without a request ID, the lock table could not tell that the last poll continues the first call.
+    // Without a request ID, the lock table could not tell that the last poll continues the
+    // first call.
     if last_poll.request_id.is_empty() {
         return Err(status::access_denied(&denial));
     }
@@ -220,8 +230,8 @@ async fn send_until_expiry(
     }
 }
 
-/// Sends the request to the leader. The request is borrowed to keep the future small: each nested async function that took it by
-/// value would store two more copies.
+/// Sends the request to the leader. The request is borrowed to keep the future small: each nested
+/// async function that took it by value would store two more copies.
 async fn send(
     edge: &Edge,
     request: &mut LockRequest,
@@ -244,7 +254,8 @@ async fn follow_leaders(
     options: CallOptions<'_>,
 ) -> Result<LockResponse, Status> {
     let answer_ms = request.answer_ms;
-    // The leader rejects longer waits. Clamp the value here too, because tonic panics on an excessive timeout.
+    // The leader rejects longer waits. Clamp the value here too, because tonic panics on an
+    // excessive timeout.
     let wait = Duration::from_millis(request.wait_ms.clamp(0, convert::WAIT_MS_CEILING) as u64);
     let began = Instant::now();
     let end = began + options.limit.unwrap_or(wait + OUTCOME_WAIT);
@@ -268,14 +279,15 @@ async fn follow_leaders(
                 let found = timeout_at(find_by.min(end), edge.wait_for_leader()).await;
                 route = found.map_err(|_| status)?;
             }
-            // An earlier attempt acquired the lock, so the resent request reports "already held". The client knows nothing of
-            // these attempts, and expects "acquired".
+            // An earlier attempt acquired the lock, so the resent request reports "already held".
+            // The client knows nothing of these attempts, and expects "acquired".
             Ok(response) if find_by.is_some() && response.message == convert::ALREADY_HELD => {
                 return Ok(LockResponse { message: convert::ACQUIRED.to_owned(), ..response });
             }
             response => return response,
         }
-        // Keep `wait_ms` positive. With 0, the call would return immediately, while the earlier attempt stayed in the queue.
+        // Keep `wait_ms` positive. With 0, the call would return immediately, while the earlier
+        // attempt stayed in the queue.
         if !wait.is_zero() {
             request.wait_ms = wait.saturating_sub(began.elapsed()).as_millis().max(1) as i64;
         }

@@ -1,7 +1,7 @@
 //! Caches accepted JWTs by their hash, so that each signature is verified only once.
 //!
-//! When the cache is full, it evicts from the principal with the most cached tokens. So one principal with many tokens cannot
-//! displace the tokens of the others.
+//! When the cache is full, it evicts from the principal with the most cached tokens. So one
+//! principal with many tokens cannot displace the tokens of the others.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -18,14 +18,15 @@ use crate::auth::{AUDIT, READ_INTERVAL};
 use crate::config::IssuerKeys;
 use crate::system::mutex::lock;
 
-/// The minimum interval between reads of the file, because anyone can trigger a read by sending a token with an unknown key ID.
+/// The minimum interval between reads of the file, because anyone can trigger a read by sending a
+/// token with an unknown key ID.
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
 /// How long a request waits for the JWKS file to be reread. The file system may hang.
 const READ_LIMIT: Duration = Duration::from_secs(1);
 
-/// A public key. Verified tokens refer to this object to learn of the key's removal, so reloads reuse it for as long as the file
-/// lists the key.
+/// A public key. Verified tokens refer to this object to learn of the key's removal, so reloads
+/// reuse it for as long as the file lists the key.
 pub(super) struct IssuerKey {
     pub algorithm: Algorithm,
     pub decoding: DecodingKey,
@@ -62,8 +63,8 @@ pub(super) struct Issuer {
 
 #[derive(Default)]
 struct IssuerState {
-    /// Each key with its ID. The keys in the file come first. Removed keys follow, and are kept for about [`GRACE`] so that their
-    /// tokens get a retryable error.
+    /// Each key with its ID. The keys in the file come first. Removed keys follow, and are kept for
+    /// about [`GRACE`] so that their tokens get a retryable error.
     keys: Vec<(Option<String>, Arc<IssuerKey>)>,
     /// Why the last read failed.
     error: Option<String>,
@@ -73,8 +74,8 @@ struct IssuerState {
 }
 
 impl Issuer {
-    /// Loads the issuer's keys. An invalid file is not fatal: a running server tolerates it, so it must not prevent a restart
-    /// either.
+    /// Loads the issuer's keys. An invalid file is not fatal: a running server tolerates it, so it
+    /// must not prevent a restart either.
     pub fn open(config: &IssuerKeys) -> Issuer {
         let issuer = Issuer {
             name: config.issuer.clone(),
@@ -98,7 +99,8 @@ impl Issuer {
         matching.map(|(_, key)| key.clone()).collect()
     }
 
-    /// Whether this unknown key ID was first seen recently, so that the file may just not have been updated yet.
+    /// Whether this unknown key ID was first seen recently, so that the file may just not have been
+    /// updated yet.
     pub fn may_be_new(&self, id: &str) -> bool {
         lock(&self.state).unknown.may_be_new(id)
     }
@@ -113,7 +115,8 @@ impl Issuer {
         state.error.is_some() || state.malformed.is_some()
     }
 
-    /// Waits for a read of the file that starts after this call. Returns false if that takes too long. Cancel safe.
+    /// Waits for a read of the file that starts after this call. Returns false if that takes too
+    /// long. Cancel safe.
     pub async fn reload(&self) -> bool {
         let started = self.reads_started.load(Ordering::SeqCst);
         let mut finished = self.reads_finished.subscribe();
@@ -121,10 +124,11 @@ impl Issuer {
         timeout(READ_LIMIT, finished.wait_for(|finished| *finished > started)).await.is_ok()
     }
 
-    /// Reads the file periodically and on demand. Never returns. With `inline`, reads on the caller's thread.
+    /// Reads the file periodically and on demand. Never returns. With `inline`, reads on the
+    /// caller's thread.
     ///
-    /// There is no need to wait for a writer to finish: a partly written file is not valid JSON, so the previous keys stay in
-    /// use.
+    /// There is no need to wait for a writer to finish: a partly written file is not valid JSON, so
+    /// the previous keys stay in use.
     pub async fn keep_current(&self, inline: bool) {
         loop {
             let _ = timeout(READ_INTERVAL, self.read_wanted.notified()).await;
@@ -173,8 +177,9 @@ impl Issuer {
 }
 
 impl IssuerState {
-    /// Replaces the keys with `published`, and returns whether any was added or removed. If the entry of an existing key has
-    /// become malformed, the key does not count as removed, and its previous version stays in use.
+    /// Replaces the keys with `published`, and returns whether any was added or removed. If the
+    /// entry of an existing key has become malformed, the key does not count as removed, and its
+    /// previous version stays in use.
     fn replace(&mut self, published: Vec<PublishedKey>, malformed_ids: &[String]) -> bool {
         let old = std::mem::take(&mut self.keys);
         let mut has_changed = false;

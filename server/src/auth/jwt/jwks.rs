@@ -1,8 +1,8 @@
 //! Parses a JWKS file (RFC 7517): the public keys of one issuer.
 //!
-//! Issuers also publish encryption keys and key types that are not supported here, so such keys are skipped. A malformed key is
-//! reported as an error, but is skipped too (RFC 7517, section 5). Rejecting the whole file would leave retired keys trusted, and
-//! new keys unusable.
+//! Issuers also publish encryption keys and key types that are not supported here, so such keys are
+//! skipped. A malformed key is reported as an error, but is skipped too (RFC 7517, section 5).
+//! Rejecting the whole file would leave retired keys trusted, and new keys unusable.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -12,7 +12,8 @@ use serde_json::Value;
 
 use crate::auth::table::{Sha256, sha256_of_parts};
 
-/// The maximum number of signing keys per issuer. A token without a key ID is checked against all of them.
+/// The maximum number of signing keys per issuer. A token without a key ID is checked against all
+/// of them.
 const KEYS_MAX: usize = 64;
 
 /// The RSA modulus sizes that `jsonwebtoken` accepts, in bytes.
@@ -67,7 +68,8 @@ enum UnusableKey {
 }
 
 impl KeySet {
-    /// Parses a JWKS document. Errors never quote the text, in case the file contains an auth token or a private key by mistake.
+    /// Parses a JWKS document. Errors never quote the text, in case the file contains an auth token
+    /// or a private key by mistake.
     pub fn parse(text: &str) -> Result<KeySet, String> {
         let json: JwksJson = serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
             let problem = if error.is_data() { "unexpected structure" } else { "invalid JSON" };
@@ -112,8 +114,8 @@ impl KeySet {
 }
 
 impl JwkJson {
-    /// Parses one key. A key ID (`kid`) that is not a string is an error. Ignoring it would leave the key without an ID, and such
-    /// a key is tried for every token.
+    /// Parses one key. A key ID (`kid`) that is not a string is an error. Ignoring it would leave
+    /// the key without an ID, and such a key is tried for every token.
     fn read(jwk: &Value) -> Result<JwkJson, UnusableKey> {
         let read = JwkJson::deserialize(jwk).ok().filter(|_| jwk.is_object());
         read.ok_or_else(|| {
@@ -182,7 +184,8 @@ fn decoded(field: &str, text: &str) -> Result<Vec<u8>, UnusableKey> {
     bytes.ok_or_else(|| UnusableKey::Damaged(format!("`{field}` is missing or is not base64url")))
 }
 
-/// Decodes a big-endian integer, and strips the leading zero byte that some issuers add (RFC 7518, 6.3.1.1).
+/// Decodes a big-endian integer, and strips the leading zero byte that some issuers add (RFC
+/// 7518, 6.3.1.1).
 fn integer(field: &str, text: &str) -> Result<Vec<u8>, UnusableKey> {
     Ok(decoded(field, text)?.into_iter().skip_while(|byte| *byte == 0).collect())
 }

@@ -9,8 +9,8 @@
 //! cache         accepted tokens, so that each is verified once
 //! ```
 //!
-//! Each request maps its token to a principal again, so changes to the ACL file apply to cached tokens. The wall clock decides only
-//! whether a token is valid, never how long a lease lasts.
+//! Each request maps its token to a principal again, so changes to the ACL file apply to cached
+//! tokens. The wall clock decides only whether a token is valid, never how long a lease lasts.
 
 pub(super) mod cache;
 mod issuer;
@@ -40,17 +40,21 @@ use crate::config::IssuerKeys;
 use crate::system::clock::Clock;
 use crate::system::mutex::lock;
 
-/// For this long after a token expires or its key is removed, new requests are rejected with a retryable error instead of a final
-/// one. Clients cache their token file for a second, so their first retries can still carry the old token.
+/// For this long after a token expires or its key is removed, new requests are rejected with a
+/// retryable error instead of a final one. Clients cache their token file for a second, so their
+/// first retries can still carry the old token.
 pub(super) const GRACE: Duration = Duration::from_secs(5);
 
-/// How far the issuer's clock may be ahead of this server's when the `nbf` (not before) claim is checked.
+/// How far the issuer's clock may be ahead of this server's when the `nbf` (not before) claim
+/// is checked.
 pub(super) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
-/// The maximum number of audiences in a token. Bounds the size of a cache entry, and the number of lookups per request.
+/// The maximum number of audiences in a token. Bounds the size of a cache entry, and the number of
+/// lookups per request.
 const AUDIENCES_MAX: usize = 32;
 
-/// The cache capacity: one token per session stream at the server's stream limit. An entry takes a few hundred bytes.
+/// The cache capacity: one token per session stream at the server's stream limit. An entry takes a
+/// few hundred bytes.
 const CACHED_MAX: usize = 65_536;
 
 /// Verifies the JWTs of the issuers in `--jwks`.
@@ -63,8 +67,9 @@ pub struct JwtVerifier {
 
 impl JwtVerifier {
     pub(super) fn open(issuers: &[IssuerKeys], clock: Arc<dyn Clock>) -> JwtVerifier {
-        // `jsonwebtoken` panics without a crypto provider, and selects one by itself only if exactly one is compiled in. An
-        // application that embeds this server may compile in a second one, so select it explicitly.
+        // `jsonwebtoken` panics without a crypto provider, and selects one by itself only if
+        // exactly one is compiled in. An application that embeds this server may compile in a
+        // second one, so select it explicitly.
         if !issuers.is_empty() && CryptoProvider::try_get_default().is_none() {
             let _ = aws_lc::DEFAULT_PROVIDER.install_default();
         }
@@ -94,7 +99,8 @@ impl JwtVerifier {
         self.verifications.load(Ordering::Relaxed)
     }
 
-    /// Accepts a token that is valid now and belongs to a principal of `file`. `hash` is the token's hash.
+    /// Accepts a token that is valid now and belongs to a principal of `file`. `hash` is the
+    /// token's hash.
     pub(super) fn accept(
         &self,
         token: &[u8],
@@ -106,7 +112,8 @@ impl JwtVerifier {
             if cached.is_valid() && file.by_jwt(cached.identities()).is_ok() {
                 return Ok(cached);
             }
-            // Verify the token from scratch. Its key may have been added again; if not, the checks below report the cause.
+            // Verify the token from scratch. Its key may have been added again; if not, the checks
+            // below report the cause.
             lock(&self.cache).remove(&hash);
         }
         if token.len() > TOKEN_BYTES_MAX {
@@ -117,8 +124,8 @@ impl JwtVerifier {
         let unverified = UnverifiedJwt::parse(token).map_err(AccessDenied::Unknown)?;
         let keys = self.keys_for(&unverified)?;
         self.verifications.fetch_add(1, Ordering::Relaxed);
-        // Report a bad signature as `UnknownKey`, so that the JWKS file is reread. The token may be signed with a new key, and
-        // have either no key ID or the ID of an old key.
+        // Report a bad signature as `UnknownKey`, so that the JWKS file is reread. The token may be
+        // signed with a new key, and have either no key ID or the ID of an old key.
         let (claims, key) =
             unverified.verify(keys).map_err(|problem| AccessDenied::UnknownKey {
                 issuer: unverified.issuer.clone(),
@@ -218,7 +225,8 @@ impl JwtVerifier {
         }
     }
 
-    /// Reloads the JWKS files and forgets expired tokens. Never returns, unless there are no issuers.
+    /// Reloads the JWKS files and forgets expired tokens. Never returns, unless there are
+    /// no issuers.
     pub(super) async fn keep_current(&self, inline: bool) {
         if self.issuers.is_empty() {
             return;

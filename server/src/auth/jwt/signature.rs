@@ -1,8 +1,8 @@
 //! Verifies the signature of a JWT, and extracts its claims.
 //!
-//! Before verification, only `iss` and `kid` are used, to select keys from the JWKS files. The key determines the algorithm. Keys
-//! and URLs in the token (`jwk`, `jku`, `x5c`, `x5u`) are never used. Errors never include the token, or messages from
-//! `jsonwebtoken`, which can quote it.
+//! Before verification, only `iss` and `kid` are used, to select keys from the JWKS files. The key
+//! determines the algorithm. Keys and URLs in the token (`jwk`, `jku`, `x5c`, `x5u`) are never
+//! used. Errors never include the token, or messages from `jsonwebtoken`, which can quote it.
 
 use std::sync::Arc;
 

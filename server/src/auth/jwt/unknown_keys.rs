@@ -1,6 +1,7 @@
 //! Tracks key IDs that appear in JWTs but are missing from the JWKS file.
 //!
-//! Some issuers sign with a key as soon as they publish it, so its first tokens arrive before the file is updated.
+//! Some issuers sign with a key as soon as they publish it, so its first tokens arrive before the
+//! file is updated.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,12 +10,12 @@ use tokio::time::Instant;
 
 use crate::auth::table::{Sha256, sha256};
 
-/// The grace period, during which tokens with an unknown key ID get a retryable error. Long enough for a job that updates the
-/// file every minute.
+/// The grace period, during which tokens with an unknown key ID get a retryable error. Long enough
+/// for a job that updates the file every minute.
 pub(in crate::auth) const NEW_KEY_GRACE: Duration = Duration::from_secs(120);
 
-/// The maximum number of tracked IDs, since anyone can send invented ones. A full map is cleared, which merely restarts the grace
-/// periods.
+/// The maximum number of tracked IDs, since anyone can send invented ones. A full map is cleared,
+/// which merely restarts the grace periods.
 const IDS_MAX: usize = 1_024;
 
 /// When the grace period of each key ID ends.
@@ -22,7 +23,8 @@ const IDS_MAX: usize = 1_024;
 pub(super) struct UnknownKeys(HashMap<Sha256, Instant>);
 
 impl UnknownKeys {
-    /// Whether the key may still be added to the file. The first call for an ID starts its grace period.
+    /// Whether the key may still be added to the file. The first call for an ID starts its
+    /// grace period.
     pub fn may_be_new(&mut self, id: &str) -> bool {
         let now = Instant::now();
         now < *self.grace_end(id, now + NEW_KEY_GRACE)

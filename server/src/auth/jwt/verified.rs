@@ -14,7 +14,8 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the server remembers of a JWT. It contains neither the token nor its claims.
 pub struct VerifiedJwt {
-    /// The keys for looking up the token's principal: a hash of (issuer, audience, subject) for each of its audiences.
+    /// The keys for looking up the token's principal: a hash of (issuer, audience, subject) for
+    /// each of its audiences.
     pub(super) identities: Vec<Sha256>,
     /// The `exp` claim, in Unix milliseconds.
     pub(super) expires_ms: i64,
@@ -50,8 +51,8 @@ impl VerifiedJwt {
             .map(|(since, why)| (since, format!("{why}; retry with a current token")))
     }
 
-    /// Checks the token of a new request. The error is retryable for [`GRACE`] after the token becomes invalid, and final after
-    /// that.
+    /// Checks the token of a new request. The error is retryable for [`GRACE`] after the token
+    /// becomes invalid, and final after that.
     pub(super) fn check_new(&self) -> Result<(), AccessDenied> {
         match self.lapse() {
             None => Ok(()),
@@ -60,8 +61,8 @@ impl VerifiedJwt {
         }
     }
 
-    /// Checks the token of an open call or stream. The error is always retryable, no matter how late the server notices the
-    /// expiry.
+    /// Checks the token of an open call or stream. The error is always retryable, no matter how
+    /// late the server notices the expiry.
     pub(in crate::auth) fn check_open(&self) -> Result<(), AccessDenied> {
         self.lapse().map_or(Ok(()), |(_, why)| Err(AccessDenied::Expiring(why)))
     }

@@ -1,6 +1,6 @@
-//! One round of discovery: sends `Hello` to every seed, and summarizes the responses. No state is carried over between rounds.
-//! To bootstrap a cluster, one server *proposes* it, and each proposed member *promises* to join it. The parent module describes
-//! the protocol.
+//! One round of discovery: sends `Hello` to every seed, and summarizes the responses. No state is
+//! carried over between rounds. To bootstrap a cluster, one server *proposes* it, and each proposed
+//! member *promises* to join it. The parent module describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::peers::identity::ClusterId;
 use crate::peers::links::{Lane, PeerCallError, PeerLinks};
 use crate::raft::Member;
 
-/// The timeout for a `Hello` call. A round's calls run concurrently, so its responses are at most this far apart.
+/// The timeout for a `Hello` call. A round's calls run concurrently, so its responses are at most
+/// this far apart.
 pub(super) const RESPONSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// The result of one round of `Hello` calls.
@@ -49,20 +50,22 @@ pub struct MemberSeen {
     pub cluster: ClusterId,
     /// The IDs of all members of the server's cluster, including its own.
     pub ids: BTreeSet<u64>,
-    /// Whether the server is serving requests. A server of an older release does not report this, and is assumed to be serving.
+    /// Whether the server is serving requests. A server of an older release does not report this,
+    /// and is assumed to be serving.
     pub serves: bool,
 }
 
 impl Seen {
-    /// Whether `expect` servers are a majority of the possible initial members, so that two disjoint groups cannot both
-    /// bootstrap. The possible members are the seeds plus this server, which need not be a seed itself.
+    /// Whether `expect` servers are a majority of the possible initial members, so that two
+    /// disjoint groups cannot both bootstrap. The possible members are the seeds plus this server,
+    /// which need not be a seed itself.
     pub fn is_majority(&self, expect: usize) -> bool {
         expect * 2 > self.seeds + usize::from(!self.among_seeds)
     }
 
-    /// With `--grant-after`, this server is meant to replace a lost cluster. It must not join the survivors of that cluster,
-    /// which will never serve again. So if none of `members` is serving and this server has made no promise, clears `members` and
-    /// returns the name of one of them.
+    /// With `--grant-after`, this server is meant to replace a lost cluster. It must not join the
+    /// survivors of that cluster, which will never serve again. So if none of `members` is serving
+    /// and this server has made no promise, clears `members` and returns the name of one of them.
     pub fn leave_out_lost_cluster(&mut self) -> Option<String> {
         if self.promise.is_some() || self.members.iter().any(|member| member.serves) {
             return None;
@@ -72,8 +75,8 @@ impl Seen {
 }
 
 impl Bootstrap {
-    /// Sends `Hello` to the seeds. If this server has promised to join a proposed cluster, also asks the proposed members, to
-    /// learn whether that cluster was created.
+    /// Sends `Hello` to the seeds. If this server has promised to join a proposed cluster, also
+    /// asks the proposed members, to learn whether that cluster was created.
     pub(super) async fn ask(&self, plan: &BootstrapPlan, links: &PeerLinks) -> Seen {
         let mut seen = Seen { promise: self.active_promise(), ..Seen::default() };
         let mut names = plan.seeds.clone();
@@ -108,7 +111,8 @@ impl Bootstrap {
         // The error already names the address.
         let failure = if name == address { error.to_string() } else { format!("{name}: {error}") };
 
-        // With TLS, a client port just stays silent, because it waits for the caller to speak first.
+        // With TLS, a client port just stays silent, because it waits for the caller to
+        // speak first.
         let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
         if port(address) == port(&self.me().1.client_address) {
             return format!("{failure} (this is probably a client port, but {remedy})");
@@ -116,7 +120,8 @@ impl Bootstrap {
         failure
     }
 
-    /// Adds one response to `seen`. `name` is the configured name, and `address` is the resolved address that was called.
+    /// Adds one response to `seen`. `name` is the configured name, and `address` is the resolved
+    /// address that was called.
     fn note(
         &self,
         seen: &mut Seen,
@@ -168,7 +173,8 @@ impl Bootstrap {
             return;
         }
         match hello.promise {
-            // The seed has promised to join another proposal, so there is no point in asking it for a promise.
+            // The seed has promised to join another proposal, so there is no point in asking it for
+            // a promise.
             Some(given) if seen.promise.as_ref() != Some(&given) => {
                 seen.bound.push(format!("{} (to {})", server.name, proposer_of(&given).name));
             }
@@ -189,7 +195,8 @@ pub(super) async fn hello_all(links: &PeerLinks, name: &str, limit: Duration) ->
     join_all(hellos).await
 }
 
-/// Asks the server at `address` to identify itself and, if `proposal` is given, to promise to join it.
+/// Asks the server at `address` to identify itself and, if `proposal` is given, to promise to
+/// join it.
 pub async fn hello(
     links: &PeerLinks,
     address: &str,
@@ -207,9 +214,9 @@ pub async fn hello(
         .await
 }
 
-/// The number of servers behind one seed. An unresponsive address counts as a server. But a server with an IPv4 and an IPv6
-/// address may listen on only one, and must not count twice. So each address family is counted separately, and the larger count
-/// is used.
+/// The number of servers behind one seed. An unresponsive address counts as a server. But a server
+/// with an IPv4 and an IPv6 address may listen on only one, and must not count twice. So each
+/// address family is counted separately, and the larger count is used.
 fn count_servers(responses: &[SeedResponse]) -> usize {
     let (mut ids, mut servers) = (BTreeSet::new(), [BTreeSet::new(), BTreeSet::new()]);
     for (address, response) in responses {

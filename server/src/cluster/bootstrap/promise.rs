@@ -1,5 +1,6 @@
-//! A server's bootstrap state: which proposed cluster it has promised to join, and which cluster it belongs to. Both are written
-//! to disk before they are reported to a peer. This file makes no network calls. The parent module describes the protocol.
+//! A server's bootstrap state: which proposed cluster it has promised to join, and which cluster it
+//! belongs to. Both are written to disk before they are reported to a peer. This file makes no
+//! network calls. The parent module describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,8 +19,9 @@ use crate::store::{Store, StoreError};
 use crate::system::advice::FOLLOW_RUNBOOK;
 use crate::system::mutex::lock;
 
-/// The maximum number of abandoned proposals to remember. A server proposes only before it belongs to a cluster, and a proposal
-/// that gets no responses takes ten seconds to fail, so the list grows slowly.
+/// The maximum number of abandoned proposals to remember. A server proposes only before it belongs
+/// to a cluster, and a proposal that gets no responses takes ten seconds to fail, so the list
+/// grows slowly.
 const ABANDONED_MAX: usize = 1_024;
 
 // Keys in the store.
@@ -36,7 +38,8 @@ pub struct Bootstrap {
     /// The configured cluster name, which is the same on every member.
     pub cluster_name: String,
     me: (u64, Member),
-    /// A random number, generated at each start and never stored. It distinguishes this server from a copy of its data directory.
+    /// A random number, generated at each start and never stored. It distinguishes this server from
+    /// a copy of its data directory.
     pub(super) nonce: u64,
     /// The index of the last log entry at startup.
     pub(super) last_log: u64,
@@ -57,31 +60,37 @@ struct PromiseState {
     asked: bool,
     /// How much of `--grant-after` remains. The server makes no promise until this is zero.
     waits_for: Duration,
-    /// The name of a surviving server of the lost cluster that this server is to replace (`--grant-after`).
+    /// The name of a surviving server of the lost cluster that this server is to replace
+    /// (`--grant-after`).
     has_lost_data: Option<String>,
-    /// A member of a running cluster has responded since startup. That cluster may still be serving even if it becomes
-    /// unreachable.
+    /// A member of a running cluster has responded since startup. That cluster may still be serving
+    /// even if it becomes unreachable.
     knows_cluster: bool,
     /// Why the latest round of the search ended without a cluster.
     wait_reason: Option<String>,
     disclosure: Disclosure,
-    /// During a split brain, the seed address and member name of the other cluster. Set only in a single-server cluster.
+    /// During a split brain, the seed address and member name of the other cluster. Set only in a
+    /// single-server cluster.
     other_cluster: Option<String>,
-    /// If `other_cluster` is gone, the reason why this server has not started serving in its place yet.
+    /// If `other_cluster` is gone, the reason why this server has not started serving in its
+    /// place yet.
     takeover: Option<String>,
 }
 
-/// How much a restarted member reveals about its cluster in `Hello` responses. A new server that sees a cluster id joins that
-/// cluster permanently. But this member may yet find a split brain and never serve, so it hides the id until it has checked.
+/// How much a restarted member reveals about its cluster in `Hello` responses. A new server that
+/// sees a cluster id joins that cluster permanently. But this member may yet find a split brain and
+/// never serve, so it hides the id until it has checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Disclosure {
     /// Reveals everything. Also the state of a server without a cluster.
     #[default]
     Open,
-    /// Reveals only that the server intends to serve, and its log length, which decides between competing servers. The server is
-    /// still loading its data, or probing its seeds for another cluster (`sole_member.rs`).
+    /// Reveals only that the server intends to serve, and its log length, which decides between
+    /// competing servers. The server is still loading its data, or probing its seeds for another
+    /// cluster (`sole_member.rs`).
     Probing,
-    /// Reveals only that a cluster exists. The server does not serve, because it has found a competing cluster.
+    /// Reveals only that a cluster exists. The server does not serve, because it has found a
+    /// competing cluster.
     Yielded,
 }
 
@@ -137,7 +146,8 @@ impl Bootstrap {
         lock(&self.state).disclosure = disclosure;
     }
 
-    /// Records that this server now participates in its cluster, and reveals the cluster in `Hello` responses.
+    /// Records that this server now participates in its cluster, and reveals the cluster in
+    /// `Hello` responses.
     pub fn takes_part(&self) {
         self.set_disclosure(Disclosure::Open);
     }
@@ -150,12 +160,14 @@ impl Bootstrap {
         lock(&self.state).takeover = why_not_yet;
     }
 
-    /// Explains to the operator why this server has not taken over yet, although the other cluster of a split brain is gone.
+    /// Explains to the operator why this server has not taken over yet, although the other cluster
+    /// of a split brain is gone.
     pub fn pending_takeover(&self) -> Option<String> {
         lock(&self.state).takeover.clone()
     }
 
-    /// During a split brain, the seed address and member name of the other cluster. Set only in a single-server cluster.
+    /// During a split brain, the seed address and member name of the other cluster. Set only in a
+    /// single-server cluster.
     pub fn other_cluster(&self) -> Option<String> {
         lock(&self.state).other_cluster.clone()
     }
@@ -170,8 +182,9 @@ impl Bootstrap {
         self.active_promise().filter(|promise| promise.proposer != self.me.0)
     }
 
-    /// Builds the response to a `Hello`, after making the requested promise if possible. `members` is the membership if Raft is
-    /// running, and `serves` says whether this server is serving requests.
+    /// Builds the response to a `Hello`, after making the requested promise if possible. `members`
+    /// is the membership if Raft is running, and `serves` says whether this server is
+    /// serving requests.
     pub async fn hello(
         &self,
         proposal: Option<Proposal>,
@@ -182,7 +195,8 @@ impl Bootstrap {
             let given =
                 self.promise_to_another().filter(|given| given.cluster_id == proposal.cluster_id);
             match given {
-                // The proposer announces that it has abandoned a proposal by resending it with `proposer` set to 0.
+                // The proposer announces that it has abandoned a proposal by resending it with
+                // `proposer` set to 0.
                 Some(given) if proposal.proposer == 0 => self.drop_promise(&given).await?,
                 _ => self.promise(proposal).await?,
             }
@@ -206,7 +220,8 @@ impl Bootstrap {
         })
     }
 
-    /// Promises to join the proposed cluster, if the proposal is valid and this server is free to do so.
+    /// Promises to join the proposed cluster, if the proposal is valid and this server is free to
+    /// do so.
     pub(super) async fn promise(&self, proposal: Proposal) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
         let is_free = {
@@ -233,8 +248,8 @@ impl Bootstrap {
             && ids.contains(&proposal.proposer)
     }
 
-    /// Drops this server's promise to join another server's proposal, once that proposal can no longer succeed. See point 2 in
-    /// the parent module's documentation.
+    /// Drops this server's promise to join another server's proposal, once that proposal can no
+    /// longer succeed. See point 2 in the parent module's documentation.
     pub(super) async fn drop_promise(&self, void: &Proposal) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
         if self.cluster().is_none() && self.active_promise().as_ref() == Some(void) {
@@ -244,21 +259,23 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Permanently abandons this server's own proposal. Peers may be told only after this has returned.
+    /// Permanently abandons this server's own proposal. Peers may be told only after this
+    /// has returned.
     pub(super) async fn abandon(&self, proposal: &Proposal) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
         let mut abandoned = lock(&self.state).abandoned.clone();
         abandoned.push(proposal.cluster_id.clone());
         abandoned.drain(..abandoned.len().saturating_sub(ABANDONED_MAX));
-        // This also voids this server's own promise. The promise stays on disk until it is overwritten, but `open` ignores it.
+        // This also voids this server's own promise. The promise stays on disk until it is
+        // overwritten, but `open` ignores it.
         self.store.put_value(ABANDONED, abandoned.concat().into()).await?;
         let mut state = lock(&self.state);
         (state.promise, state.abandoned) = (None, abandoned);
         Ok(())
     }
 
-    /// Records that this server belongs to `cluster`. Does nothing if it already belongs to a cluster, or has an active promise
-    /// for a different one.
+    /// Records that this server belongs to `cluster`. Does nothing if it already belongs to a
+    /// cluster, or has an active promise for a different one.
     pub(super) async fn belong_to(&self, cluster: ClusterId) -> Result<(), StoreError> {
         let _one_at_a_time = self.writing.lock().await;
         let is_free =
@@ -270,8 +287,8 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Handles a Raft message from `cluster`, which proves that the cluster exists. Joins it if this server promised a peer to do
-    /// so.
+    /// Handles a Raft message from `cluster`, which proves that the cluster exists. Joins it if
+    /// this server promised a peer to do so.
     pub async fn contacted(&self, cluster: ClusterId) {
         if self.promise_to_another().is_some_and(|promise| promise.cluster_id == cluster.0[..]) {
             // The result can be ignored, because a disk error stops the server anyway.
@@ -279,22 +296,23 @@ impl Bootstrap {
         }
     }
 
-    /// Records that every seed has been contacted. `found_cluster` is true if a member of a running cluster responded.
+    /// Records that every seed has been contacted. `found_cluster` is true if a member of a running
+    /// cluster responded.
     pub(super) fn asked_around(&self, found_cluster: bool) {
         let mut state = lock(&self.state);
         state.asked = true;
         state.knows_cluster |= found_cluster;
     }
 
-    /// Records how much of `--grant-after` is `left`. This server makes no promise until that is zero. `has_lost_data` names a
-    /// surviving server of the lost cluster, if any.
+    /// Records how much of `--grant-after` is `left`. This server makes no promise until that is
+    /// zero. `has_lost_data` names a surviving server of the lost cluster, if any.
     pub(super) fn waits_for(&self, left: Duration, has_lost_data: Option<String>) {
         let mut state = lock(&self.state);
         (state.waits_for, state.has_lost_data) = (left, has_lost_data);
     }
 
-    /// Explains to the operator why this server is delaying its bootstrap. `None` if it belongs to a cluster, or the delay is
-    /// over.
+    /// Explains to the operator why this server is delaying its bootstrap. `None` if it belongs to
+    /// a cluster, or the delay is over.
     pub(super) fn waits(&self) -> Option<String> {
         let state = lock(&self.state);
         let left = Duration::from_secs(state.waits_for.as_secs() + 1);
@@ -329,8 +347,8 @@ impl Bootstrap {
         lock(&self.state).knows_cluster
     }
 
-    /// The initial members of `cluster`, if this server proposed it. Also returned after a restart, because the server may have
-    /// crashed just before writing the first log entry.
+    /// The initial members of `cluster`, if this server proposed it. Also returned after a restart,
+    /// because the server may have crashed just before writing the first log entry.
     pub(super) fn initial_members(&self, cluster: ClusterId) -> Option<BTreeMap<u64, Member>> {
         let is_mine = |promise: &Proposal| {
             promise.proposer == self.me.0 && promise.cluster_id == cluster.0[..]

@@ -1,7 +1,9 @@
-//! Searches for an existing cluster, and bootstraps a new one if there is none. To bootstrap, one server *proposes* a cluster,
-//! and each proposed member *promises* to join it. The parent module describes the protocol.
+//! Searches for an existing cluster, and bootstraps a new one if there is none. To bootstrap, one
+//! server *proposes* a cluster, and each proposed member *promises* to join it. The parent module
+//! describes the protocol.
 //!
-//! Each round of the search contacts every seed once (`discovery.rs`), and `promise.rs` persists the resulting decisions.
+//! Each round of the search contacts every seed once (`discovery.rs`), and `promise.rs` persists
+//! the resulting decisions.
 
 use std::time::Duration;
 
@@ -23,8 +25,8 @@ pub(super) const ASK_EVERY: Duration = Duration::from_millis(250);
 /// How often a server that is waiting for a cluster logs the reason.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// How long a proposer requests promises before it abandons its proposal. A server that fails permanently before it promises
-/// therefore cannot block the others.
+/// How long a proposer requests promises before it abandons its proposal. A server that fails
+/// permanently before it promises therefore cannot block the others.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Bootstrap {
@@ -48,7 +50,8 @@ impl Bootstrap {
                 });
             }
             let mut seen = self.ask(plan, links).await;
-            // In disaster recovery, a server of the lost cluster may still be running. Do not join it, and restart `--grant-after`.
+            // In disaster recovery, a server of the lost cluster may still be running. Do not join
+            // it, and restart `--grant-after`.
             let lost =
                 if plan.grant_after.is_zero() { None } else { seen.leave_out_lost_cluster() };
             if lost.is_some() {
@@ -74,9 +77,11 @@ impl Bootstrap {
         }
     }
 
-    /// Acts on the result of a round: joins a running cluster, or drops a promise that has become void.
+    /// Acts on the result of a round: joins a running cluster, or drops a promise that has
+    /// become void.
     async fn learn(&self, seen: &Seen) -> Result<(), StoreError> {
-        // Join the running cluster that this server promised to join or, without a promise, any running cluster.
+        // Join the running cluster that this server promised to join or, without a promise, any
+        // running cluster.
         let is_ours = |member: &&MemberSeen| {
             seen.promise.as_ref().is_none_or(|promise| promise.cluster_id == member.cluster.0[..])
         };
@@ -103,7 +108,8 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// If this server is the proposer, requests the promises, and creates the cluster once it has all of them.
+    /// If this server is the proposer, requests the promises, and creates the cluster once it has
+    /// all of them.
     async fn propose(
         &self,
         plan: &BootstrapPlan,
@@ -122,7 +128,8 @@ impl Bootstrap {
             attempt.failure = None;
             return Ok(());
         };
-        // The timeout starts here, so that it excludes the fsync above and, after a restart, the first DNS lookups.
+        // The timeout starts here, so that it excludes the fsync above and, after a restart, the
+        // first DNS lookups.
         let deadline = *attempt.deadline.get_or_insert_with(|| Instant::now() + PROPOSAL_TIMEOUT);
         let round = match seen.members.first() {
             Some(member) => {
@@ -145,14 +152,14 @@ impl Bootstrap {
         self.abandon(&proposal).await?;
         tracing::info!(why, "abandoned this server's bootstrap proposal");
         attempt.failure = Some(why);
-        // Notify the others: `proposer: 0` marks the proposal as abandoned. They also poll this server, but that fails if its
-        // address has changed since it proposed.
+        // Notify the others: `proposer: 0` marks the proposal as abandoned. They also poll this
+        // server, but that fails if its address has changed since it proposed.
         self.ask_for_promises(&Proposal { proposer: 0, ..proposal }, links).await;
         Ok(())
     }
 
-    /// Creates a proposal if no seed belongs to a cluster or knows of one, enough new servers are free to join (`pristine`), and
-    /// this server has the smallest (name, ID) among them.
+    /// Creates a proposal if no seed belongs to a cluster or knows of one, enough new servers are
+    /// free to join (`pristine`), and this server has the smallest (name, ID) among them.
     fn proposal(&self, plan: &BootstrapPlan, seen: &Seen) -> Option<Proposal> {
         let expect = plan.expect?;
         let (me, server) = self.me();
@@ -177,7 +184,8 @@ impl Bootstrap {
         })
     }
 
-    /// Requests a promise from every proposed member, including those that promised in an earlier round.
+    /// Requests a promise from every proposed member, including those that promised in an
+    /// earlier round.
     async fn ask_for_promises(&self, proposal: &Proposal, links: &PeerLinks) -> Round {
         let others = proposal.members.iter().filter(|member| member.id != self.me().0);
         let others: Vec<_> =
@@ -213,11 +221,13 @@ impl Bootstrap {
         round
     }
 
-    /// Warns the operator while this initial member has received nothing from its new cluster. The proposer may have failed
-    /// permanently before it replicated the first log entry, which holds the membership. Without that entry, no server can lead.
+    /// Warns the operator while this initial member has received nothing from its new cluster. The
+    /// proposer may have failed permanently before it replicated the first log entry, which holds
+    /// the membership. Without that entry, no server can lead.
     ///
-    /// The warning advises emptying the data directory. That is safe if all other servers are running: any of them that had the
-    /// entry would become leader and contact this server. If none does, the cluster has never committed a write.
+    /// The warning advises emptying the data directory. That is safe if all other servers are
+    /// running: any of them that had the entry would become leader and contact this server. If none
+    /// does, the cluster has never committed a write.
     pub async fn report_unheard(&self, raft: &RaftHandle) {
         loop {
             tokio::time::sleep(LOG_EVERY).await;
@@ -459,7 +469,8 @@ mod tests {
     async fn a_proposer_replaces_a_proposed_member_that_never_responds() {
         let [proposer, frozen, spare] = three().await;
         let mut proposal = proposer.proposal(1, &[&frozen]);
-        // The port accepts connections and never responds, so every round waits for its calls to time out.
+        // The port accepts connections and never responds, so every round waits for its calls to
+        // time out.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let member = proposal.members[0].node.as_mut().expect("the frozen server");
         member.peer_address = silent.local_addr().expect("bound").to_string();
@@ -518,7 +529,8 @@ mod tests {
         one.search(&[], 2, |server| server.cluster() == Some(cluster(1))).await;
     }
 
-    /// A TCP network in which every name resolves to these addresses, like the DNS name of a service with several servers.
+    /// A TCP network in which every name resolves to these addresses, like the DNS name of a
+    /// service with several servers.
     #[derive(Debug)]
     struct OneName(Vec<String>);
 
@@ -594,7 +606,8 @@ mod tests {
         assert!(proposes(plan(5, 3), pristine(&["b", "c"])), "silent seeds are no obstacle");
         assert!(!proposes(plan(3, 3), pristine(&["b"])), "too few");
         assert!(!proposes(plan(3, 2), pristine(&["A"])), "another is smaller");
-        // This server is not a seed, so it and one seed are not a majority: the other two seeds could bootstrap as well.
+        // This server is not a seed, so it and one seed are not a majority: the other two seeds
+        // could bootstrap as well.
         let outside = Seen { among_seeds: false, ..pristine(&["b"]) };
         assert!(!proposes(plan(3, 2), outside));
         assert!(!proposes(plan(4, 2), pristine(&["b"])));

@@ -1,27 +1,32 @@
-//! Split brain protection for a *sole member*: a server that is the only member of its cluster. If another cluster is serving at
-//! one of its seeds, both would grant the same lock. That happens when servers ran standalone before they were given seeds, or
-//! when machines were cloned from the image of a server that had already run.
+//! Split brain protection for a *sole member*: a server that is the only member of its cluster. If
+//! another cluster is serving at one of its seeds, both would grant the same lock. That happens
+//! when servers ran standalone before they were given seeds, or when machines were cloned from the
+//! image of a server that had already run.
 //!
-//! A sole member probes its seeds before it serves, in rounds of `Hello` calls. If another cluster is serving there, it *yields*:
-//! it does not serve, and tells the operator what to do. If several sole members start together, the one with the longest log
-//! serves. A sole member keeps probing while it serves.
+//! A sole member probes its seeds before it serves, in rounds of `Hello` calls. If another cluster
+//! is serving there, it *yields*: it does not serve, and tells the operator what to do. If several
+//! sole members start together, the one with the longest log serves. A sole member keeps probing
+//! while it serves.
 //!
-//! A server that yields records the other cluster on disk, and keeps yielding even if that cluster stops responding. The cluster
-//! may only be restarting, with its locks still held. It counts as *gone* only when its server responds with an empty data
-//! directory, or when the operator removes its address from the seeds.
+//! A server that yields records the other cluster on disk, and keeps yielding even if that cluster
+//! stops responding. The cluster may only be restarting, with its locks still held. It counts
+//! as *gone* only when its server responds with an empty data directory, or when the operator
+//! removes its address from the seeds.
 //!
-//! Even then, the other cluster's clients may hold leases and fencing tokens that this server does not know. So the server first
-//! waits for `--grant-after`, which lets those leases expire. Then it *takes over*: `takeover.rs` raises its fencing tokens above
-//! the other cluster's and erases the record, and the server starts serving.
+//! Even then, the other cluster's clients may hold leases and fencing tokens that this server does
+//! not know. So the server first waits for `--grant-after`, which lets those leases expire. Then
+//! it *takes over*: `takeover.rs` raises its fencing tokens above the other cluster's and erases
+//! the record, and the server starts serving.
 //!
-//! A cluster with several members never probes. Otherwise it would stop if another cluster reused the address of one of its
-//! seeds.
+//! A cluster with several members never probes. Otherwise it would stop if another cluster reused
+//! the address of one of its seeds.
 //!
 //! # Why two sole members never both serve
 //!
-//! A server announces in its `Hello` responses that it is probing, before it begins the round in which it decides to serve. It
-//! serves only if that round finds no other server probing or serving. Of two such rounds, the one that began later finds the
-//! other server probing or serving. Two servers can therefore both serve only if they cannot reach each other.
+//! A server announces in its `Hello` responses that it is probing, before it begins the round in
+//! which it decides to serve. It serves only if that round finds no other server probing or
+//! serving. Of two such rounds, the one that began later finds the other server probing or serving.
+//! Two servers can therefore both serve only if they cannot reach each other.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -41,8 +46,9 @@ use crate::peers::links::PeerLinks;
 use crate::raft::RaftHandle;
 use crate::store::StoreError;
 
-/// How long a seed may be unresponsive or leaderless before it is ignored. Including the last round, this delays startup by at
-/// most five seconds, so locks with a TTL of ten seconds survive a restart.
+/// How long a seed may be unresponsive or leaderless before it is ignored. Including the last
+/// round, this delays startup by at most five seconds, so locks with a TTL of ten seconds survive
+/// a restart.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// The timeout for one probe. Each seed is probed several times.
@@ -51,15 +57,17 @@ const RESPONSE_LIMIT: Duration = Duration::from_secs(1);
 /// How often a server that has yielded logs a warning.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// How often a serving sole member probes its seeds. It logs a warning each time that it finds another cluster.
+/// How often a serving sole member probes its seeds. It logs a warning each time that it finds
+/// another cluster.
 const PROBE_EVERY: Duration = Duration::from_secs(15);
 
-/// The last log index, with the server's nonce (a random number chosen at startup) as a tiebreaker. Of several probing servers,
-/// the one with the highest rank serves.
+/// The last log index, with the server's nonce (a random number chosen at startup) as a tiebreaker.
+/// Of several probing servers, the one with the highest rank serves.
 type Rank = (u64, Reverse<u64>);
 
-/// The store key for the cluster to which this server has yielded. The value has two lines, the seed and the name of the member
-/// there, or is empty if the server has not yielded. Older releases read this format after a downgrade.
+/// The store key for the cluster to which this server has yielded. The value has two lines, the
+/// seed and the name of the member there, or is empty if the server has not yielded. Older releases
+/// read this format after a downgrade.
 const YIELDS_TO: &str = "gives_way_to";
 
 /// The result of probing one seed.
@@ -73,7 +81,8 @@ enum ProbeResult {
     Unclear,
     /// The server with this name has an empty data directory.
     Empty(String),
-    /// No competitor: the seed is this server, a server that has also yielded, or a cluster with a different name.
+    /// No competitor: the seed is this server, a server that has also yielded, or a cluster with a
+    /// different name.
     Nobody,
 }
 
@@ -81,7 +90,8 @@ enum ProbeResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Start {
     Ordinary,
-    /// The server had yielded to another cluster. That cluster is gone, and `--grant-after` has passed since.
+    /// The server had yielded to another cluster. That cluster is gone, and `--grant-after` has
+    /// passed since.
     Takeover,
 }
 
@@ -91,11 +101,13 @@ struct SoleMember {
     rank: Rank,
     /// Since when this server has been the only one probing. `None` while it yields.
     probing_since: Option<Instant>,
-    /// The seed at which another cluster was last seen serving, and the name of the member there. Only a takeover erases it.
+    /// The seed at which another cluster was last seen serving, and the name of the member there.
+    /// Only a takeover erases it.
     other: Option<(String, String)>,
     /// When this server found the other cluster gone, and therefore unable to grant or renew locks.
     gone_since: Option<Instant>,
-    /// The longest lease that the other cluster may have confirmed. Zero if `--grant-after` is not set.
+    /// The longest lease that the other cluster may have confirmed. Zero if `--grant-after` is
+    /// not set.
     grant_after: Duration,
 }
 
@@ -115,7 +127,8 @@ impl SoleMember {
         }
     }
 
-    /// Records the results of a round, and returns whether this server may serve. `round` is when the round began and ended.
+    /// Records the results of a round, and returns whether this server may serve. `round` is when
+    /// the round began and ended.
     fn take(
         &mut self,
         round: Range<Instant>,
@@ -129,7 +142,8 @@ impl SoleMember {
                 ProbeResult::Empty(name) => is_gone |= self.other == Some((seed, name)),
                 ProbeResult::Probing(theirs) => {
                     yields |= theirs > self.rank;
-                    // Wait even if the other server has a lower rank. It will find this server in its next round, and yield.
+                    // Wait even if the other server has a lower rank. It will find this server in
+                    // its next round, and yield.
                     others_probe = true;
                 }
                 ProbeResult::Unclear => is_unclear = true,
@@ -141,16 +155,17 @@ impl SoleMember {
         } else if is_gone {
             self.gone_since.get_or_insert(round.end);
         }
-        // Keep yielding until the other cluster's leases have expired. Then probe for one more full round before serving, so that
-        // servers that are about to take over at the same time find each other.
+        // Keep yielding until the other cluster's leases have expired. Then probe for one more full
+        // round before serving, so that servers that are about to take over at the same time find
+        // each other.
         let has_leases = self.other.is_some() && self.wait_left(round.end) != Some(Duration::ZERO);
         let probed_since = self.probing_since;
         self.probing_since = match yields || has_leases {
             true => None,
             false => probed_since.filter(|_| !others_probe).or(Some(round.end)),
         };
-        // A slow DNS lookup of one seed can prolong the round. The other seeds were probed only at its start, so the extra time
-        // must not count toward `SILENCE_MAX`.
+        // A slow DNS lookup of one seed can prolong the round. The other seeds were probed only at
+        // its start, so the extra time must not count toward `SILENCE_MAX`.
         let heard_until = round.end.min(round.start + RESPONSE_LIMIT);
         let is_patient = probed_since.is_none_or(|since| heard_until - since < SILENCE_MAX);
         probed_since.is_some()
@@ -200,7 +215,8 @@ impl Bootstrap {
             grant_after,
             Instant::now(),
         );
-        // By removing the seed, the operator declares that the other cluster was gone before this start.
+        // By removing the seed, the operator declares that the other cluster was gone before
+        // this start.
         if sole_member.other.as_ref().is_some_and(|(seed, _)| !seeds.contains(seed)) {
             sole_member.gone_since = Some(Instant::now());
         }
@@ -269,8 +285,9 @@ impl Bootstrap {
                     _ => None,
                 });
             } else if members > 1 && self.split_brain().is_some() {
-                // A cluster with several members needs no record of a split brain, but an older release could leave one behind.
-                // The result can be ignored, because a disk error stops the server anyway.
+                // A cluster with several members needs no record of a split brain, but an older
+                // release could leave one behind. The result can be ignored, because a disk error
+                // stops the server anyway.
                 let _ = self.forget_split_brain().await;
             }
             if let Some(other) = &other {
@@ -315,9 +332,10 @@ impl Bootstrap {
                 ProbeResult::Empty(name)
             };
         };
-        // A seed that runs an older release sends no nonce, and does not report whether it serves. Assume that it serves if it
-        // belongs to another cluster, or is a clone with this server's id. Otherwise it is no competitor: it was removed from
-        // this server's cluster, or is waiting to join it.
+        // A seed that runs an older release sends no nonce, and does not report whether it serves.
+        // Assume that it serves if it belongs to another cluster, or is a clone with this server's
+        // id. Otherwise it is no competitor: it was removed from this server's cluster, or is
+        // waiting to join it.
         let says_nothing = hello.nonce == 0;
         let is_other = Some(cluster) != self.cluster() || me.id == self.me().0;
         let serves = hello.serves || (says_nothing && is_other && !hello.members.is_empty());
@@ -326,8 +344,9 @@ impl Bootstrap {
         }
         match hello.members.iter().filter(|member| member.id != me.id).count() {
             0 => ProbeResult::Serves(name),
-            // A cluster counts as gone when a server with the recorded name responds with an empty data directory. One wiped
-            // member must not make a larger cluster count as gone, so record a name that never matches.
+            // A cluster counts as gone when a server with the recorded name responds with an empty
+            // data directory. One wiped member must not make a larger cluster count as gone, so
+            // record a name that never matches.
             others => ProbeResult::Serves(format!("{name} and {others} more")),
         }
     }
@@ -388,8 +407,9 @@ mod tests {
         assert!(!server.round(later, at("a:1", ProbeResult::Probing(worse))));
         assert!(!server.round(later + SILENCE_MAX - MS, at("a:1", ProbeResult::Unclear)));
         assert!(server.clone().round(later + SILENCE_MAX, at("a:1", ProbeResult::Unclear)));
-        // This server yields to one with a higher rank, which then stops competing. The reason may be a third cluster that this
-        // server has not seen yet, so it must probe for another full round.
+        // This server yields to one with a higher rank, which then stops competing. The reason may
+        // be a third cluster that this server has not seen yet, so it must probe for another
+        // full round.
         assert!(!server.round(later, at("a:1", ProbeResult::Probing(better))));
         assert_eq!(server.probing_since, None);
         assert!(!server.round(later, at("a:1", ProbeResult::Nobody)));
@@ -446,8 +466,8 @@ mod tests {
         let start = Instant::now();
         let mut server = yielded(GRANT_AFTER, start);
         assert!(!server.round(start, emptied()));
-        // n1 gets its data back and serves again. The wait starts over, although the same seed also resolves to an empty server
-        // named n1.
+        // n1 gets its data back and serves again. The wait starts over, although the same seed also
+        // resolves to an empty server named n1.
         let later = start + 10 * GRANT_AFTER;
         let serves = at("a:1", ProbeResult::Serves("n1".to_owned()));
         assert!(!server.round(later, serves.into_iter().chain(emptied())));
@@ -512,7 +532,8 @@ mod tests {
         let another =
             HelloReply { cluster_name: "d".into(), serves: true, ..hello(8, 80, Some(theirs)) };
         assert_eq!(read(another), ProbeResult::Nobody);
-        // A server of an older release sends no `nonce`, `serves` or `asks`, and lists members only if its cluster is running.
+        // A server of an older release sends no `nonce`, `serves` or `asks`, and lists members only
+        // if its cluster is running.
         let older =
             |id, cluster| HelloReply { members: vec![member(id)], ..hello(id, 0, Some(cluster)) };
         assert_eq!(read(older(8, theirs)), serves());
@@ -547,8 +568,8 @@ mod tests {
         log: u64,
     }
 
-    /// Simulates servers whose rounds overlap arbitrarily: they start late, restart, lose their data, and probe at random
-    /// moments.
+    /// Simulates servers whose rounds overlap arbitrarily: they start late, restart, lose their
+    /// data, and probe at random moments.
     #[tokio::test(start_paused = true)]
     async fn at_most_one_server_serves_and_one_eventually_does_in_any_interleaving() {
         const HOSTS: usize = 4;
@@ -602,7 +623,8 @@ mod tests {
                 }
                 let host = &mut hosts[me];
                 let Some(server) = &mut host.server else {
-                    // A starting server reports that it is probing while it loads its data, even if it had yielded before.
+                    // A starting server reports that it is probing while it loads its data, even if
+                    // it had yielded before.
                     host.reported = Reported::Probing;
                     host.server = Some(SoleMember::new(
                         (host.log, Reverse(me as u64)),

@@ -1,14 +1,18 @@
-//! The log entries that the only member of a cluster commits before it serves. `sole_member.rs` decides when it may serve.
+//! The log entries that the only member of a cluster commits before it serves. `sole_member.rs`
+//! decides when it may serve.
 //!
-//! An ordinary start applies `--token-floor`, the value that all new fencing tokens must exceed. A *takeover* follows a split
-//! brain: this server had stopped serving in favor of another cluster, which is now gone. It takes three steps:
+//! An ordinary start applies `--token-floor`, the value that all new fencing tokens must exceed.
+//! A *takeover* follows a split brain: this server had stopped serving in favor of another cluster,
+//! which is now gone. It takes three steps:
 //!
 //! 1. Raise the token floor above the other cluster's fencing tokens.
 //! 2. Advance cluster time, so that the leases that this server granted earlier expire.
-//! 3. Erase the record of the split brain from disk. This comes last, so that the takeover runs again after a crash.
+//! 3. Erase the record of the split brain from disk. This comes last, so that the takeover runs
+//!    again after a crash.
 //!
-//! Meanwhile, the server accepts no requests, so no lock is granted below the floor. It accepts no new members either: committing
-//! the floor can upgrade the state machine to a version that they might not support.
+//! Meanwhile, the server accepts no requests, so no lock is granted below the floor. It accepts no
+//! new members either: committing the floor can upgrade the state machine to a version that they
+//! might not support.
 
 use std::time::Duration;
 
@@ -23,7 +27,8 @@ use crate::store::StoreError;
 use crate::system::clock::{Clock, TICK};
 
 impl Bootstrap {
-    /// Waits until this server may serve as the only member of its cluster. Never returns if Raft stops first. Cancel safe.
+    /// Waits until this server may serve as the only member of its cluster. Never returns if Raft
+    /// stops first. Cancel safe.
     pub async fn start_alone(
         &self,
         plan: &BootstrapPlan,
@@ -51,8 +56,9 @@ impl Bootstrap {
     }
 }
 
-/// Commits `floor` if it is above the last fencing token. The commit can upgrade the state machine version, which rules out a
-/// downgrade. So nothing is committed for an obsolete `--token-floor` that was left in the settings.
+/// Commits `floor` if it is above the last fencing token. The commit can upgrade the state machine
+/// version, which rules out a downgrade. So nothing is committed for an obsolete `--token-floor`
+/// that was left in the settings.
 async fn raise_floor(raft: &RaftHandle, floor: Token) {
     loop {
         let serving = lead(raft).await;
@@ -65,8 +71,9 @@ async fn raise_floor(raft: &RaftHandle, floor: Token) {
     }
 }
 
-/// Advances cluster time by `waited`. Cluster time stopped when this server stopped serving, so its old leases have not expired.
-/// A retried `Lock` could otherwise get such a lock back, with a fencing token below those of the other cluster.
+/// Advances cluster time by `waited`. Cluster time stopped when this server stopped serving, so its
+/// old leases have not expired. A retried `Lock` could otherwise get such a lock back, with a
+/// fencing token below those of the other cluster.
 async fn expire_own_leases(raft: &RaftHandle, waited: Duration) {
     let machine = raft.machine();
     lead(raft).await;

@@ -28,7 +28,8 @@ impl fmt::Display for WaitReason {
 }
 
 impl Bootstrap {
-    /// `proposal_failure` says why this server's own proposal has not succeeded, if it has made one.
+    /// `proposal_failure` says why this server's own proposal has not succeeded, if it has
+    /// made one.
     pub(super) fn wait_reason(
         &self,
         plan: &BootstrapPlan,

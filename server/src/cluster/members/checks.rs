@@ -4,8 +4,9 @@ use lock_table::Limits;
 
 use crate::raft::{ChangeRejected, Member, MembershipState};
 
-/// Rejects an attempt to set a limit on requests, such as `ttl_ms_max`, to a looser value than its default. That would have no
-/// effect, because servers and clients check each request against the defaults first.
+/// Rejects an attempt to set a limit on requests, such as `ttl_ms_max`, to a looser value than its
+/// default. That would have no effect, because servers and clients check each request against the
+/// defaults first.
 pub fn check_limit(name: &str, value: u64) -> Result<(), ChangeRejected> {
     const NARROWER: [&str; 7] = [
         "name_bytes_max",
@@ -55,8 +56,8 @@ pub fn check_only_voter(
     }
 }
 
-/// Validates the name and addresses that a server reports when it joins or restarts, because all members will use and display
-/// them.
+/// Validates the name and addresses that a server reports when it joins or restarts, because all
+/// members will use and display them.
 pub fn check_member(member: &Member) -> Result<(), ChangeRejected> {
     const TEXT_BYTES_MAX: usize = 255;
     let fields = [
@@ -116,8 +117,9 @@ pub fn find(membership: &MembershipState, who: &str) -> Result<Named, ChangeReje
     }
 }
 
-/// Finds the old and the new member of a replacement, by name or id. A server that comes back with an empty disk joins as a new
-/// member under its old name. So if both names are the same, the live member is taken as the new one.
+/// Finds the old and the new member of a replacement, by name or id. A server that comes back with
+/// an empty disk joins as a new member under its old name. So if both names are the same, the live
+/// member is taken as the new one.
 pub fn find_pair(
     membership: &MembershipState,
     old: &str,

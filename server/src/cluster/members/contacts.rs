@@ -1,7 +1,9 @@
-//! Derives the liveness of each member from the time of its last response. Pure: the time is an argument.
+//! Derives the liveness of each member from the time of its last response. Pure: the time is
+//! an argument.
 //!
-//! Silence is measured on an internal clock, which each call of [`Contacts::look`] advances by at most [`STEP_MAX`]. Time in
-//! which this server was frozen therefore barely counts, and the server does not report the others as dead when it resumes.
+//! Silence is measured on an internal clock, which each call of [`Contacts::look`] advances by at
+//! most [`STEP_MAX`]. Time in which this server was frozen therefore barely counts, and the server
+//! does not report the others as dead when it resumes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +19,8 @@ pub const PING_EVERY: Duration = Duration::from_millis(250);
 /// A member that has not responded for this long is suspect: three ping intervals.
 pub const SUSPECT_AFTER: Duration = Duration::from_millis(750);
 
-/// A member that has not responded for this long is dead: six ping intervals. It is reported within two seconds.
+/// A member that has not responded for this long is dead: six ping intervals. It is reported within
+/// two seconds.
 pub const DEAD_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The maximum by which one call of [`Contacts::look`] advances the time.
@@ -53,7 +56,8 @@ pub struct Contacted {
     pub last_log: Option<u64>,
     /// The state of the member's disk in its latest response.
     pub disk: DiskState,
-    /// The median round-trip time of recent pings. `None` until there are enough samples, and while the member is dead.
+    /// The median round-trip time of recent pings. `None` until there are enough samples, and while
+    /// the member is dead.
     pub round_trip: Option<Duration>,
     /// Whether a server with another ID responded to the latest ping at the member's address.
     pub is_address_taken: bool,

@@ -1,8 +1,8 @@
 //! Membership changes. Only the leader makes them, one at a time.
 //!
-//! The operator's changes and the automatic ones (see [`plan`](super::plan)) take the same mutex. Each change names the leader's
-//! term and the membership that it is based on; if either has changed, openraft rejects it. The next leader finishes a change
-//! that was interrupted.
+//! The operator's changes and the automatic ones (see [`plan`](super::plan)) take the same mutex.
+//! Each change names the leader's term and the membership that it is based on; if either has
+//! changed, openraft rejects it. The next leader finishes a change that was interrupted.
 //!
 //! Each change runs in its own task, so it completes even if its caller is gone.
 
@@ -41,13 +41,16 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// A member's log is near the leader's if it is at most this many entries behind.
 const NEAR_ENTRIES: u64 = 100;
 
-/// A learner is caught up once its log has been near the leader's for this long. As a voter, it would not delay commits.
+/// A learner is caught up once its log has been near the leader's for this long. As a voter, it
+/// would not delay commits.
 const NEAR_FOR: Duration = Duration::from_secs(1);
 
-/// How long an operator's call without a deadline waits for the previous change to finish, or for a learner to catch up.
+/// How long an operator's call without a deadline waits for the previous change to finish, or for a
+/// learner to catch up.
 const OPERATOR_WAIT: Duration = Duration::from_secs(60);
 
-/// The timeout of one change. It is only a backstop: a leader that loses its quorum stops serving sooner than this.
+/// The timeout of one change. It is only a backstop: a leader that loses its quorum stops serving
+/// sooner than this.
 const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Makes the membership changes while this server leads.
@@ -64,7 +67,8 @@ struct ControllerShared {
     election_max: Duration,
     /// Held by the task that changes the membership.
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// Since when each member's log has been near the leader's. Reset whenever this server starts serving as leader.
+    /// Since when each member's log has been near the leader's. Reset whenever this server starts
+    /// serving as leader.
     near: Mutex<Near>,
     recent_voters: Mutex<RecentVoters>,
 }
@@ -131,9 +135,9 @@ impl Controller {
         }
     }
 
-    /// Upgrades the state machine version once all members have supported a newer one for a day. All must be alive, because an
-    /// unreachable member may come back downgraded. The caller holds the `turn` mutex, so no server of an older release can join
-    /// in the meantime.
+    /// Upgrades the state machine version once all members have supported a newer one for a day.
+    /// All must be alive, because an unreachable member may come back downgraded. The caller holds
+    /// the `turn` mutex, so no server of an older release can join in the meantime.
     async fn upgrade_version(&self, membership: &MembershipState) -> Result<(), ChangeRejected> {
         let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
         let Some(rules) = membership.rules().filter(|rules| *rules > used) else { return Ok(()) };
@@ -146,8 +150,8 @@ impl Controller {
             return Ok(());
         }
         self.0.proposer.upgrade_version(rules);
-        // The upgrade takes effect with the next batch, so force one by rewriting the settings. Otherwise `status` on an idle
-        // cluster would still report that a downgrade is possible.
+        // The upgrade takes effect with the next batch, so force one by rewriting the settings.
+        // Otherwise `status` on an idle cluster would still report that a downgrade is possible.
         self.set(self.settings()?).await?;
         tracing::info!(
             rules,
@@ -156,7 +160,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Adds a server as a learner. Idempotent. A removed server is not readmitted, and learns of its removal from its next ping.
+    /// Adds a server as a learner. Idempotent. A removed server is not readmitted, and learns of
+    /// its removal from its next ping.
     ///
     /// Cancel safe: a change that has begun completes.
     pub async fn join(&self, id: u64, member: Member) -> Result<(), ChangeRejected> {
@@ -171,7 +176,8 @@ impl Controller {
         .await
     }
 
-    /// Waits until no other change is running, and then runs `change` in its own task, for at most [`CHANGE_LIMIT`].
+    /// Waits until no other change is running, and then runs `change` in its own task, for at most
+    /// [`CHANGE_LIMIT`].
     async fn in_turn<T: Send + 'static>(
         &self,
         change: impl Future<Output = Result<T, ChangeRejected>> + Send + 'static,
@@ -193,8 +199,9 @@ impl Controller {
         let (serving, membership) = self.settled().await?;
         if let Some(known) = membership.members.get(&id) {
             if known.peer_address != member.peer_address {
-                // The server's address changed before it received the membership, so it knows no peers to announce the change to.
-                // Ping it at the new address, which is accepted once it responds there.
+                // The server's address changed before it received the membership, so it knows no
+                // peers to announce the change to. Ping it at the new address, which is accepted
+                // once it responds there.
                 self.ask_at([(id, member)]);
             }
             return Ok(());
@@ -232,8 +239,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Makes the change that an operator requested, and returns a description of what was done. `force` allows a change that
-    /// leaves a single voter, or replaces the only voter.
+    /// Makes the change that an operator requested, and returns a description of what was done.
+    /// `force` allows a change that leaves a single voter, or replaces the only voter.
     ///
     /// Cancel safe: a change that has begun completes, and a retry finds it done.
     pub async fn execute(
@@ -300,9 +307,10 @@ impl Controller {
         ))
     }
 
-    /// If this server is the one to be removed, transfers the leadership and returns `NotLeader`, so that the request is retried
-    /// on the next leader. A leader must not remove itself: if it crashed partway through, the cluster could be left unable to
-    /// elect a leader (openraft issue 2091).
+    /// If this server is the one to be removed, transfers the leadership and returns `NotLeader`,
+    /// so that the request is retried on the next leader. A leader must not remove itself: if it
+    /// crashed partway through, the cluster could be left unable to elect a leader (openraft
+    /// issue 2091).
     async fn hand_over_before_removal(
         &self,
         removed: u64,
@@ -322,14 +330,16 @@ impl Controller {
                 .members
                 .iter()
                 .filter(|member| member.id != removed && member.dead_for.is_none());
-            // Prefer a member that is caught up. Any other member has to catch up as a voter, which delays the change.
+            // Prefer a member that is caught up. Any other member has to catch up as a voter, which
+            // delays the change.
             let successor = others.max_by_key(|member| member.caught_up).ok_or_else(|| {
                 ChangeRejected::Not("no other live member can take over as leader".to_owned())
             })?;
             let voters = [removed, successor.id].into();
             self.0.raft.set_voters(serving, membership, voters, BTreeSet::new()).await?;
         } else if let Change::Voters { voters, .. } = change {
-            // Check the change first, so that leadership is not transferred for a removal that the next leader would reject.
+            // Check the change first, so that leadership is not transferred for a removal that the
+            // next leader would reject.
             self.check_quorum(membership, voters)?;
         }
         self.hand_over(None).await?;
@@ -429,7 +439,8 @@ impl Controller {
         }
     }
 
-    /// Transfers leadership to the member `to` or, if `to` is empty, to the most suitable voter (see [`LeaderRank`]).
+    /// Transfers leadership to the member `to` or, if `to` is empty, to the most suitable voter
+    /// (see [`LeaderRank`]).
     async fn transfer(&self, to: &str) -> Result<ChangeProgress, ChangeRejected> {
         self.serving().ok_or(ChangeRejected::NotLeader)?;
         let membership = self.0.raft.membership();
@@ -503,7 +514,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Rejects a set of voters without a live majority, because neither this change nor any later entry could be committed.
+    /// Rejects a set of voters without a live majority, because neither this change nor any later
+    /// entry could be committed.
     fn check_quorum(
         &self,
         membership: &MembershipState,
@@ -520,8 +532,9 @@ impl Controller {
         )))
     }
 
-    /// Waits until every member that stays has either responded again or counts as dead, which takes at most 2 s. Otherwise a
-    /// change could rely on a server that has just stopped. `silent_for` lags by one ping interval, or more on a busy server.
+    /// Waits until every member that stays has either responded again or counts as dead, which
+    /// takes at most 2 s. Otherwise a change could rely on a server that has just stopped.
+    /// `silent_for` lags by one ping interval, or more on a busy server.
     async fn refresh_liveness(&self, membership: &MembershipState, leaving: u64) {
         let (began, staying) =
             (Instant::now(), membership.members.keys().filter(|id| **id != leaving));
@@ -533,7 +546,8 @@ impl Controller {
         }
     }
 
-    /// Waits until the previous change is committed and has left joint consensus. Returns the term and the resulting membership.
+    /// Waits until the previous change is committed and has left joint consensus. Returns the term
+    /// and the resulting membership.
     async fn settled(&self) -> Result<(ServingTerm, MembershipState), ChangeRejected> {
         loop {
             let membership = self.0.raft.membership();
@@ -574,8 +588,8 @@ impl Controller {
         }
     }
 
-    /// Records which members' logs are near the leader's. Starts over in each serving term, because another leader may have
-    /// truncated those logs in between.
+    /// Records which members' logs are near the leader's. Starts over in each serving term, because
+    /// another leader may have truncated those logs in between.
     fn note_near_members(&self, serving: ServingTerm) {
         let (positions, now) = (self.0.raft.positions(), self.0.clock.monotonic());
         let mut near = lock(&self.0.near);
@@ -594,8 +608,8 @@ impl Controller {
         self.0.roster.contact(id).map_or(Liveness::Alive, |contact| contact.liveness)
     }
 
-    /// The term in which this server is serving as leader, if any. Also `None` until the lock table has its settings, because
-    /// changes depend on the configured number of voters.
+    /// The term in which this server is serving as leader, if any. Also `None` until the lock table
+    /// has its settings, because changes depend on the configured number of voters.
     fn serving(&self) -> Option<ServingTerm> {
         let serving = self.0.raft.leadership().borrow().serving;
         serving.filter(|_| self.settings().is_ok())

@@ -1,7 +1,8 @@
-//! Membership events, computed as the difference between two views. A *view* is the list of members and their states at one time.
+//! Membership events, computed as the difference between two views. A *view* is the list of members
+//! and their states at one time.
 //!
-//! Each listener keeps the last view that it saw, and compares it with the current one. So nothing is queued for a slow listener,
-//! but it misses a member that joined and left in between.
+//! Each listener keeps the last view that it saw, and compares it with the current one. So nothing
+//! is queued for a slow listener, but it misses a member that joined and left in between.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -36,7 +37,8 @@ pub enum MemberEvent {
     LeaderChanged(Option<MemberView>),
 }
 
-/// The differences between two views: removed members first, then the others by id, then the leader.
+/// The differences between two views: removed members first, then the others by id, then
+/// the leader.
 pub fn events(before: &[MemberView], after: &[MemberView]) -> Vec<MemberEvent> {
     let (old, new) = (by_id(before), by_id(after));
     let mut events = Vec::new();
@@ -55,7 +57,8 @@ pub fn events(before: &[MemberView], after: &[MemberView]) -> Vec<MemberEvent> {
             }
             Some(_) => {}
         }
-        // A new member is treated as previously alive, so one that is already dead also gets a `Dead` event.
+        // A new member is treated as previously alive, so one that is already dead also gets a
+        // `Dead` event.
         let was = known.map_or(Liveness::Alive, |known| known.liveness);
         if was != member.liveness {
             events.push(match member.liveness {
@@ -77,7 +80,8 @@ fn by_id(views: &[MemberView]) -> BTreeMap<u64, &MemberView> {
     views.iter().map(|member| (member.id, member)).collect()
 }
 
-/// A stream of membership changes. It starts with one `Joined` for each current member, and closes when the server stops.
+/// A stream of membership changes. It starts with one `Joined` for each current member, and closes
+/// when the server stops.
 pub struct MemberEvents(BoxStream<'static, MemberEvent>);
 
 impl MemberEvents {

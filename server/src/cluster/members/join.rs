@@ -1,11 +1,12 @@
-//! How a new server joins a running cluster: it asks a member, follows the redirect to the leader, and retries until a committed
-//! membership lists it.
+//! How a new server joins a running cluster: it asks a member, follows the redirect to the leader,
+//! and retries until a committed membership lists it.
 //!
-//! The server stores the cluster id on its own disk before it asks. `bootstrap` relies on this: a server that a membership lists
-//! can no longer join another cluster.
+//! The server stores the cluster id on its own disk before it asks. `bootstrap` relies on this: a
+//! server that a membership lists can no longer join another cluster.
 //!
-//! The request is idempotent, and is retried after a lost response. If the server was removed in the meantime, the retry reports
-//! success but does not readmit it. The server then learns of its removal when it pings the leader (`roster.rs`).
+//! The request is idempotent, and is retried after a lost response. If the server was removed in
+//! the meantime, the retry reports success but does not readmit it. The server then learns of its
+//! removal when it pings the leader (`roster.rs`).
 
 use std::time::Duration;
 
@@ -22,11 +23,12 @@ use crate::system::advice::{CHECK_QUORUM_FIRST, FOLLOW_RUNBOOK};
 /// The timeout of one request. The leader responds only once the new membership is committed.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(12);
 
-/// How long to wait for a connection before asking the next seed. The dial continues, and the next round can use its result.
+/// How long to wait for a connection before asking the next seed. The dial continues, and the next
+/// round can use its result.
 const DIAL_WAIT: Duration = Duration::from_secs(1);
 
-/// The maximum number of servers to ask per seed: a member, the leader that it names, and one more if the leader has changed
-/// since.
+/// The maximum number of servers to ask per seed: a member, the leader that it names, and one more
+/// if the leader has changed since.
 const HOPS_MAX: usize = 3;
 
 /// Pause between two rounds.
@@ -35,21 +37,23 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 /// The minimum time between two warnings that the server has not joined yet.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// A leader of an older release does not say which cluster has admitted this server, so only the replicated membership can
-/// confirm the join. The server waits this long for it before asking again, since a large snapshot takes seconds to arrive.
+/// A leader of an older release does not say which cluster has admitted this server, so only the
+/// replicated membership can confirm the join. The server waits this long for it before asking
+/// again, since a large snapshot takes seconds to arrive.
 const ENTRIES_WAIT: Duration = Duration::from_secs(2);
 
 /// Key in the store. It exists once a committed membership has listed this server.
 const MEMBER: &str = "member";
 
-/// Whether a committed membership has ever listed the server of this data directory. Only such a server can have been
-/// removed. An uncommitted membership does not count: the next leader may not have it.
+/// Whether a committed membership has ever listed the server of this data directory. Only such a
+/// server can have been removed. An uncommitted membership does not count: the next leader may not
+/// have it.
 pub fn was_member(store: &Store) -> bool {
     store.value(MEMBER).is_some()
 }
 
-/// Asks the seeds until a committed membership lists this server, and stores that fact. Does nothing if the server was a
-/// member before: a removed server must not rejoin by itself.
+/// Asks the seeds until a committed membership lists this server, and stores that fact. Does
+/// nothing if the server was a member before: a removed server must not rejoin by itself.
 pub async fn run(
     raft: &RaftHandle,
     links: &PeerLinks,
@@ -74,7 +78,8 @@ pub async fn run(
         let mut pause = ASK_EVERY;
         for address in links.resolve_all(&others).await {
             match ask(links, &request, address).await {
-                // Record the admission without waiting for a log entry, because the server may be removed before one arrives.
+                // Record the admission without waiting for a log entry, because the server may be
+                // removed before one arrives.
                 Ok(cluster) if cluster == bootstrap.cluster() => {
                     return store.put_value(MEMBER, vec![1].into()).await;
                 }
@@ -108,8 +113,9 @@ pub async fn run(
     }
 }
 
-/// Asks the member at `address`, then the leader that it names. Returns the id of the cluster that admitted this server, or
-/// `None` if the leader's release does not report it. An error explains why the server was not admitted.
+/// Asks the member at `address`, then the leader that it names. Returns the id of the cluster that
+/// admitted this server, or `None` if the leader's release does not report it. An error explains
+/// why the server was not admitted.
 async fn ask(
     links: &PeerLinks,
     request: &JoinRequest,

@@ -12,9 +12,9 @@
 //! version_upgrade  how long all members have supported a newer state machine version
 //! ```
 //!
-//! Liveness never affects locks. A dead member is removed only if the operator asked for it (`--remove-dead-after`), or if
-//! its server came back at the same address with an empty disk. All changes go through Raft, so misjudging liveness can
-//! affect availability, but never safety.
+//! Liveness never affects locks. A dead member is removed only if the operator asked for it
+//! (`--remove-dead-after`), or if its server came back at the same address with an empty disk. All
+//! changes go through Raft, so misjudging liveness can affect availability, but never safety.
 
 mod checks;
 mod contacts;
@@ -50,8 +50,8 @@ pub struct MemberView {
     pub leader: bool,
     /// Whether the member responds to pings.
     pub liveness: Liveness,
-    /// The time since the member last responded to this server. `None` for this server itself, and before the first
-    /// response.
+    /// The time since the member last responded to this server. `None` for this server itself, and
+    /// before the first response.
     pub last_contact: Option<Duration>,
     /// The member's Raft `matchIndex`. Known only on the leader.
     pub matched: Option<u64>,
@@ -82,8 +82,8 @@ impl Liveness {
     }
 }
 
-/// The id and addresses reported by the sender of a ping or a ping response. Call this only after `PeerGuard` has verified the
-/// sender's identity.
+/// The id and addresses reported by the sender of a ping or a ping response. Call this only after
+/// `PeerGuard` has verified the sender's identity.
 pub(crate) fn introduced(
     sender: Option<&peer::Envelope>,
     node: Option<&peer::Node>,

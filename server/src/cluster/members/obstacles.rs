@@ -1,5 +1,5 @@
-//! Conditions that delay or prevent an operator's membership change, and their error messages. Nothing here changes the
-//! membership.
+//! Conditions that delay or prevent an operator's membership change, and their error messages.
+//! Nothing here changes the membership.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,10 +7,12 @@ use std::time::Duration;
 use super::plan::{ClusterView, KnownMember};
 use crate::raft::ChangeRejected;
 
-/// How long a change waits for a dead member. A server that has just restarted counts as dead until it responds to a ping.
+/// How long a change waits for a dead member. A server that has just restarted counts as dead until
+/// it responds to a ping.
 const DEAD_WAIT: Duration = Duration::from_secs(2);
 
-/// A change stops waiting this long before its deadline, so that the caller gets an error that names the obstacle, not a timeout.
+/// A change stops waiting this long before its deadline, so that the caller gets an error that
+/// names the obstacle, not a timeout.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
 /// Why a change cannot start yet, with the name of the member that it needs.
@@ -21,7 +23,8 @@ pub enum ChangeObstacle {
 }
 
 impl ChangeObstacle {
-    /// Fails if the call should stop waiting for this obstacle to clear. `limit` is the call's timeout.
+    /// Fails if the call should stop waiting for this obstacle to clear. `limit` is the
+    /// call's timeout.
     pub fn check_wait(&self, waited: Duration, limit: Duration) -> Result<(), ChangeRejected> {
         let is_late = waited >= limit - RESPONSE_MARGIN.min(limit / 2);
         match self {
@@ -41,9 +44,10 @@ impl ChangeObstacle {
 
 /// The last two sets of voters that this server has seen.
 ///
-/// If the leader fails during `members replace OLD NEW`, the next leader finishes promoting NEW, but keeps OLD as a learner. A
-/// retry of the request then asks to replace a learner with a voter. That is normally rejected, because the operator has probably
-/// swapped the two names. The previous set of voters shows that OLD's vote has just moved to NEW, so the retry can be accepted. A
+/// If the leader fails during `members replace OLD NEW`, the next leader finishes promoting NEW,
+/// but keeps OLD as a learner. A retry of the request then asks to replace a learner with a voter.
+/// That is normally rejected, because the operator has probably swapped the two names. The previous
+/// set of voters shows that OLD's vote has just moved to NEW, so the retry can be accepted. A
 /// restart loses that set, and the retry is then rejected.
 #[derive(Debug, Default)]
 pub struct RecentVoters {
@@ -73,14 +77,15 @@ pub fn check_replacement(
 ) -> Result<Option<ChangeObstacle>, ChangeRejected> {
     let (old_name, new_name) = (&old.name, &new.name);
     let (old_word, new_word) = (argument(old, new), argument(new, old));
-    // A voter may replace a learner in two cases. Either an interrupted replacement has already moved the vote from `old` to
-    // `new`. Or a server has rejoined as `new` with a wiped data directory, and `old` is its dead former identity.
+    // A voter may replace a learner in two cases. Either an interrupted replacement has already
+    // moved the vote from `old` to `new`. Or a server has rejoined as `new` with a wiped data
+    // directory, and `old` is its dead former identity.
     let is_leftover = recent.vote_moved(old.id, new.id)
         || old.name == new.name && old.dead_for.is_some() && new.dead_for.is_none();
     match (old.voter, new.voter) {
         (false, true) if is_leftover => Ok(None),
-        // `force` does not override this check. An operator who replaces the only voter must always pass `force`, and still needs
-        // protection against swapped names.
+        // `force` does not override this check. An operator who replaces the only voter must always
+        // pass `force`, and still needs protection against swapped names.
         (false, true) => Err(ChangeRejected::Not(format!(
             "{old_name} is a learner and {new_name} is a voter. Did you mean `members replace {new_word} {old_word}`? \
              To remove {old_name}, use `members remove {old_word}`"
@@ -103,7 +108,8 @@ fn argument(member: &KnownMember, other: &KnownMember) -> String {
     }
 }
 
-/// Explains why the cluster cannot reach the target number of voters yet. `None` if nothing prevents it.
+/// Explains why the cluster cannot reach the target number of voters yet. `None` if nothing
+/// prevents it.
 pub fn voters_delay(view: &ClusterView) -> Option<String> {
     let wanted = view.voters_wanted;
     if view.members.iter().filter(|member| member.voter).count() == wanted {

@@ -1,16 +1,19 @@
-//! Decides the next automatic membership change. Pure: everything it depends on is in a [`ClusterView`].
+//! Decides the next automatic membership change. Pure: everything it depends on is in a
+//! [`ClusterView`].
 //!
 //! The first rule that applies decides:
 //! - Finish a joint configuration.
 //! - If a member restarted at another address, record the new address.
-//! - If a server came back with an empty disk, it has joined as a learner with a new id. Its old id is still listed, as a dead
-//!   member with the same name and address. Replace that member with the learner.
-//! - With `--remove-dead-after`: replace a voter that has been dead for that long with a learner, and remove a learner that has
-//!   been dead for that long.
-//! - Promote learners up to the target number of voters, but only to an odd number. While a voter is dead, no member is promoted
-//!   or demoted just to reach the target.
-//! - Demote voters only if the operator asks for fewer, never just to get an odd number. If one of three voters is removed, the
-//!   other two stay voters, so that every acknowledged entry is on two disks.
+//! - If a server came back with an empty disk, it has joined as a learner with a new id. Its old id
+//!   is still listed, as a dead member with the same name and address. Replace that member with
+//!   the learner.
+//! - With `--remove-dead-after`: replace a voter that has been dead for that long with a learner,
+//!   and remove a learner that has been dead for that long.
+//! - Promote learners up to the target number of voters, but only to an odd number. While a voter
+//!   is dead, no member is promoted or demoted just to reach the target.
+//! - Demote voters only if the operator asks for fewer, never just to get an odd number. If one of
+//!   three voters is removed, the other two stay voters, so that every acknowledged entry is on
+//!   two disks.
 //!
 //! Every change keeps the leader a voter. No change promotes a server that is not caught up.
 
@@ -28,7 +31,8 @@ pub struct ClusterView {
     /// Whether the membership is a joint configuration.
     pub joint: bool,
     pub members: Vec<KnownMember>,
-    /// The current details of each member whose entry in the Raft membership is outdated, for example after an address change.
+    /// The current details of each member whose entry in the Raft membership is outdated, for
+    /// example after an address change.
     pub moved: BTreeMap<u64, Member>,
     /// How long a member may be dead before it is removed.
     pub remove_dead_after: Option<Duration>,
@@ -131,7 +135,8 @@ impl ClusterView {
         })
     }
 
-    /// The set of voters that comes closest to the target number, or `None` if that is the current set.
+    /// The set of voters that comes closest to the target number, or `None` if that is the
+    /// current set.
     fn counted(&self) -> Option<BTreeSet<u64>> {
         let voters = self.voters();
         let within_reach = odd((voters.len() + self.candidates().count()).min(self.voters_wanted));
@@ -146,7 +151,8 @@ impl ClusterView {
         (next != voters).then_some(next)
     }
 
-    /// The voters in order of preference for keeping them: the leader, then live voters, then by name.
+    /// The voters in order of preference for keeping them: the leader, then live voters, then
+    /// by name.
     fn by_preference(&self) -> impl Iterator<Item = u64> {
         let mut voters: Vec<&KnownMember> =
             self.members.iter().filter(|member| member.voter).collect();
@@ -156,13 +162,15 @@ impl ClusterView {
         voters.into_iter().map(|member| member.id)
     }
 
-    /// The other members with the same name and address: one server, before and after its disk was wiped.
+    /// The other members with the same name and address: one server, before and after its disk
+    /// was wiped.
     fn twins(&self, of: &KnownMember) -> impl Iterator<Item = &KnownMember> {
         let others = self.members.iter().filter(|other| other.id != of.id);
         others.filter(|other| other.name == of.name && other.peer_address == of.peer_address)
     }
 
-    /// Learners that can be promoted, sorted by name. A wiped server can only replace its old id, which may not count as dead yet.
+    /// Learners that can be promoted, sorted by name. A wiped server can only replace its old id,
+    /// which may not count as dead yet.
     fn candidates(&self) -> impl Iterator<Item = &KnownMember> {
         let fit =
             |member: &&KnownMember| is_fit_learner(member) && self.twins(member).next().is_none();
@@ -185,7 +193,8 @@ fn odd(count: usize) -> usize {
 mod tests {
     use super::*;
 
-    /// `v1 v2 l3` is two voters and a learner. The suffix `+` means caught up, and `!` dead for a minute. Server 1 is the leader.
+    /// `v1 v2 l3` is two voters and a learner. The suffix `+` means caught up, and `!` dead for a
+    /// minute. Server 1 is the leader.
     fn view(voters_wanted: usize, text: &str) -> ClusterView {
         let member = |word: &str| {
             let id: u64 = word[1..].trim_end_matches(['+', '!']).parse().expect("a number");

@@ -1,11 +1,14 @@
-//! Tracks the liveness and addresses of all members, by pinging each of them a few times per second.
+//! Tracks the liveness and addresses of all members, by pinging each of them a few times
+//! per second.
 //!
-//! Followers ping too, because each side of a partition sees different members, and a server whose leader died must know who else
-//! is alive. The responses also tell a server that it was removed from the cluster.
+//! Followers ping too, because each side of a partition sees different members, and a server whose
+//! leader died must know who else is alive. The responses also tell a server that it was removed
+//! from the cluster.
 //!
-//! Pings and their responses contain the sender's address, so a server that restarts at another address is found quickly. A new
-//! address is accepted only once the server responds to a ping there, so a wrong address never replaces a working one. While a
-//! member is unresponsive, this server asks the seeds and other members for that member's address. The members therefore find
+//! Pings and their responses contain the sender's address, so a server that restarts at another
+//! address is found quickly. A new address is accepted only once the server responds to a ping
+//! there, so a wrong address never replaces a working one. While a member is unresponsive, this
+//! server asks the seeds and other members for that member's address. The members therefore find
 //! each other even if all their addresses change at the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,10 +32,12 @@ use crate::raft::{Member, RaftHandle};
 use crate::system::clock::{Clock, ticker};
 use crate::system::mutex::lock;
 
-/// The number of ping rounds between two searches for an unresponsive member's address. This amounts to one search per second.
+/// The number of ping rounds between two searches for an unresponsive member's address. This
+/// amounts to one search per second.
 const SEARCH_EVERY_ROUNDS: usize = 4;
 
-/// How long a search waits for a seed or member. A slower DNS lookup or dial continues, and the next search uses its result.
+/// How long a search waits for a seed or member. A slower DNS lookup or dial continues, and the
+/// next search uses its result.
 const SEARCH_LIMIT: Duration = Duration::from_secs(1);
 
 /// All members, and which of them are alive. Empty until [`Roster::run`].
@@ -58,8 +63,8 @@ impl Roster {
         lock(&self.0.contacts).of(id)
     }
 
-    /// Pings each of these servers once in the next round, at the given address. The address is accepted if the server responds
-    /// there.
+    /// Pings each of these servers once in the next round, at the given address. The address is
+    /// accepted if the server responds there.
     pub(crate) fn ask_at(&self, servers: impl IntoIterator<Item = (u64, Member)>) {
         let mut hints = lock(&self.0.hints);
         for (id, server) in servers {
@@ -70,12 +75,13 @@ impl Roster {
         }
     }
 
-    /// Pings every member every [`PING_EVERY`]. Returns only when the leader reports that this server was removed. A server that
-    /// is still joining is missing from the membership too, so the report counts only if `was_member` was true when the ping was
-    /// sent.
+    /// Pings every member every [`PING_EVERY`]. Returns only when the leader reports that this
+    /// server was removed. A server that is still joining is missing from the membership too, so
+    /// the report counts only if `was_member` was true when the ping was sent.
     ///
-    /// A server that was removed while it was down may not know the current leader. So a peer whose membership does not list this
-    /// server names the leader in its response, and this server then pings that leader too.
+    /// A server that was removed while it was down may not know the current leader. So a peer whose
+    /// membership does not list this server names the leader in its response, and this server then
+    /// pings that leader too.
     pub async fn run(
         &self,
         raft: &RaftHandle,
@@ -117,8 +123,9 @@ impl Roster {
                 _ = tick.tick() => {
                     let was_member = was_member();
                     let mut others = self.publish(raft, clock, me);
-                    // A server that has joined but has received no log entry knows no members. It must find them through the
-                    // seeds: if it has changed its address or been removed since, the leader will never contact it.
+                    // A server that has joined but has received no log entry knows no members. It
+                    // must find them through the seeds: if it has changed its address or been
+                    // removed since, the leader will never contact it.
                     let is_lost = was_member && others.is_empty();
                     others.retain(|view| view.id != me);
                     rounds += 1;
@@ -203,9 +210,9 @@ impl Roster {
     }
 }
 
-/// The servers to ask for the addresses of unresponsive members: the seeds, and one live member in rotation. Asking all live
-/// members would cost too much in a large cluster. Returns `None` if all members respond. `is_lost` means that this server knows
-/// no members at all, and forces a search.
+/// The servers to ask for the addresses of unresponsive members: the seeds, and one live member in
+/// rotation. Asking all live members would cost too much in a large cluster. Returns `None` if all
+/// members respond. `is_lost` means that this server knows no members at all, and forces a search.
 fn servers_to_ask(
     seeds: &[String],
     others: &[MemberView],
@@ -238,8 +245,8 @@ async fn ask_around(links: &ClusterLinks, names: Vec<String>) -> Vec<(u64, Membe
     ours.flat_map(|hello| hello.me.into_iter().chain(hello.members)).filter_map(named).collect()
 }
 
-/// Pings server `id` at `address`, and tells it the addresses of this server, `me`. Also returns the round-trip time, without the
-/// dial.
+/// Pings server `id` at `address`, and tells it the addresses of this server, `me`. Also returns
+/// the round-trip time, without the dial.
 async fn ping(
     links: ClusterLinks,
     me: Member,

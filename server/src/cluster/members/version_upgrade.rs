@@ -1,9 +1,10 @@
-//! The countdown to a state machine version upgrade, which happens a day after all members support the newer version. Stored
-//! data, the protocol and `status` call this version `rules`.
+//! The countdown to a state machine version upgrade, which happens a day after all members support
+//! the newer version. Stored data, the protocol and `status` call this version `rules`.
 //!
-//! After the upgrade, older releases cannot read the log. Until then, an operator can downgrade from a bad release, one server at
-//! a time. Each server runs its own countdown, whether or not it is the leader, and only while it is up. The progress is stored,
-//! so a restart loses little of it, and a new leader does not start from zero. The leader performs the upgrade (`controller.rs`).
+//! After the upgrade, older releases cannot read the log. Until then, an operator can downgrade
+//! from a bad release, one server at a time. Each server runs its own countdown, whether or not it
+//! is the leader, and only while it is up. The progress is stored, so a restart loses little of it,
+//! and a new leader does not start from zero. The leader performs the upgrade (`controller.rs`).
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::store::{Store, StoreError};
 use crate::system::clock::Clock;
 use crate::system::mutex::lock;
 
-/// How long all members must have supported the newer version: long enough to observe a release under a full day's workload.
+/// How long all members must have supported the newer version: long enough to observe a release
+/// under a full day's workload.
 const UPGRADE_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How often the membership is checked.
@@ -27,14 +29,16 @@ const STORE_EVERY: Duration = Duration::from_secs(10 * 60);
 /// The store key for the [`UpgradeProgress`].
 const PROGRESS_KEY: &str = "rules_known";
 
-/// How long a leader must have served before it upgrades the version. During a rolling downgrade, leadership can pass briefly to
-/// a server whose own countdown has finished. If that server upgraded immediately, the downgrade could not be completed.
+/// How long a leader must have served before it upgrades the version. During a rolling downgrade,
+/// leadership can pass briefly to a server whose own countdown has finished. If that server
+/// upgraded immediately, the downgrade could not be completed.
 pub const SERVED_FOR: Duration = Duration::from_secs(10 * 60);
 
 /// How long all members have supported a newer version than the lock table uses.
 ///
-/// The Raft membership records the newest version that each member supports. Any membership change restarts the countdown, even
-/// if the versions look unchanged: a member may have been downgraded and upgraded again while this server was down.
+/// The Raft membership records the newest version that each member supports. Any membership change
+/// restarts the countdown, even if the versions look unchanged: a member may have been downgraded
+/// and upgraded again while this server was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct UpgradeProgress {
     /// The index of the membership's log entry.
@@ -47,7 +51,8 @@ struct UpgradeProgress {
 pub struct UpgradeCountdown(Mutex<UpgradeProgress>);
 
 impl UpgradeCountdown {
-    /// The minimum time until the cluster can switch to the newest version that these members support.
+    /// The minimum time until the cluster can switch to the newest version that these
+    /// members support.
     pub fn left(&self, membership: &MembershipState) -> Duration {
         let progress = *lock(&self.0);
         match membership.index() == Some(progress.membership) {
@@ -74,12 +79,13 @@ impl UpgradeCountdown {
             let passed = now.saturating_sub(std::mem::replace(&mut looked, now));
             let members = raft.membership();
             let used = raft.machine().read_unsynchronized(|table| table.rules());
-            // There is no index before the first membership, or after a restart until the server learns what is committed.
+            // There is no index before the first membership, or after a restart until the server
+            // learns what is committed.
             let Some(index) = members.index() else { continue };
             let newer = (members.rules() > Some(used)).then_some(index);
             let progress = lock(&self.0).after(passed, newer);
-            // Store the progress before `left` can report it. Otherwise an operator could see a countdown start, and a restart
-            // could then reset it.
+            // Store the progress before `left` can report it. Otherwise an operator could see a
+            // countdown start, and a restart could then reset it.
             if progress.membership != stored.membership
                 || progress.time >= stored.time + STORE_EVERY
             {
@@ -92,7 +98,8 @@ impl UpgradeCountdown {
 }
 
 impl UpgradeProgress {
-    /// Advances the countdown by `passed`. `newer` is the membership's log index, if all its members support a newer version.
+    /// Advances the countdown by `passed`. `newer` is the membership's log index, if all its
+    /// members support a newer version.
     fn after(self, passed: Duration, newer: Option<u64>) -> UpgradeProgress {
         match newer {
             None => UpgradeProgress::default(),

@@ -1,19 +1,22 @@
 //! Log compaction: decides when to take a snapshot, and then deletes old snapshots and log entries.
 //!
-//! A snapshot is due when the log since the last snapshot exceeds both `log_bytes` and half of that snapshot's size. The second
-//! condition keeps a large lock table from being rewritten too often. Each server adds its own jitter to the threshold, so that
-//! the servers do not all take snapshots at the same time.
+//! A snapshot is due when the log since the last snapshot exceeds both `log_bytes` and half of that
+//! snapshot's size. The second condition keeps a large lock table from being rewritten too often.
+//! Each server adds its own jitter to the threshold, so that the servers do not all take snapshots
+//! at the same time.
 //!
-//! The log between the last two snapshots is kept for followers that were briefly unreachable. While a snapshot is being taken,
-//! sent or received, no new one is started and nothing is deleted.
+//! The log between the last two snapshots is kept for followers that were briefly unreachable.
+//! While a snapshot is being taken, sent or received, no new one is started and nothing is deleted.
 //!
-//! When the store finds corrupt data, the server takes one snapshot early and keeps no log before it, which may delete that data.
+//! When the store finds corrupt data, the server takes one snapshot early and keeps no log before
+//! it, which may delete that data.
 
 use std::time::Duration;
 
 use super::RaftHandle;
 
-/// How often the server checks whether a snapshot is due. A busy leader writes 64 MiB of log in a few seconds.
+/// How often the server checks whether a snapshot is due. A busy leader writes 64 MiB of log in a
+/// few seconds.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Runs until Raft stops.
@@ -44,7 +47,8 @@ pub async fn run(raft: &RaftHandle, log_bytes: u64) {
     }
 }
 
-/// Adds up to 25% to `bytes`. The jitter is derived from the server ID, so it is stable across restarts.
+/// Adds up to 25% to `bytes`. The jitter is derived from the server ID, so it is stable
+/// across restarts.
 fn with_jitter(bytes: u64, server_id: u64) -> u64 {
     bytes.saturating_add(bytes / 4 / 255 * (server_id >> 56))
 }

@@ -1,4 +1,5 @@
-//! Converts Raft messages from peers and passes them to openraft. The caller (`api/peer`) has verified the sender's identity.
+//! Converts Raft messages from peers and passes them to openraft. The caller (`api/peer`) has
+//! verified the sender's identity.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
@@ -50,7 +51,8 @@ fn stopped(reason: impl ToString) -> MessageRejected {
 }
 
 impl RaftHandle {
-    /// Handles a single append, which is normally a heartbeat. The response does not wait until earlier appends are on disk.
+    /// Handles a single append, which is normally a heartbeat. The response does not wait until
+    /// earlier appends are on disk.
     pub async fn handle_append(
         &self,
         request: peer::AppendRequest,
@@ -59,8 +61,9 @@ impl RaftHandle {
         result.unwrap_or_else(|| Err(stopped("no response to an append")))
     }
 
-    /// Appends a stream of pipelined requests. The results come in the order of the requests, and end after the first error.
-    /// They also end when Raft stops, because an idle leader would keep the stream open and delay this server's shutdown.
+    /// Appends a stream of pipelined requests. The results come in the order of the requests, and
+    /// end after the first error. They also end when Raft stops, because an idle leader would keep
+    /// the stream open and delay this server's shutdown.
     pub fn handle_appends<E: From<MessageRejected> + Clone + Send + Sync + 'static>(
         &self,
         requests: impl Stream<Item = Result<peer::AppendRequest, E>> + Send + 'static,
@@ -81,8 +84,9 @@ impl RaftHandle {
         results.chain(last.filter_map(ready)).boxed()
     }
 
-    /// Withholds the commit index until `apply_at`, so that a busy follower applies several entries at a time, unless a watch or read is
-    /// waiting. Only requests with an uncommitted entry are affected, because the leader sends a newer commit index after them.
+    /// Withholds the commit index until `apply_at`, so that a busy follower applies several entries
+    /// at a time, unless a watch or read is waiting. Only requests with an uncommitted entry are
+    /// affected, because the leader sends a newer commit index after them.
     fn batch_commits(
         &self,
         mut request: AppendEntriesRequest<Types>,
@@ -129,8 +133,9 @@ impl RaftHandle {
         let vote = self.checked_vote(request.vote)?;
         let last_log = codec::log_id_maybe(request.last_log)?;
         let mut wanted = VoteRequest::new(vote, last_log);
-        // A transfer overrides only the lease of the leader that started it, so a delayed request cannot depose a newer leader.
-        // The request does not name that leader, but the candidate had caught up with it, so that leader wrote `last_log`.
+        // A transfer overrides only the lease of the leader that started it, so a delayed request
+        // cannot depose a newer leader. The request does not name that leader, but the candidate
+        // had caught up with it, so that leader wrote `last_log`.
         let author =
             last_log.map(|last| Vote::new_committed(last.leader_id.term, last.leader_id.node_id));
         wanted.leadership_transfer_from = author.filter(|_| request.leadership_transfer);
@@ -139,9 +144,10 @@ impl RaftHandle {
             false => self.raft.vote(wanted).await,
         };
         let voted = voted.map_err(stopped)?;
-        // A last-resort or corrupt server normally lets others campaign first. But if it has a newer log than the candidate,
-        // it may be the only server that can win, so it campaigns immediately. This cannot disturb a live leader: openraft
-        // ignores the trigger if this server has recently heard from one.
+        // A last-resort or corrupt server normally lets others campaign first. But if it has a
+        // newer log than the candidate, it may be the only server that can win, so it campaigns
+        // immediately. This cannot disturb a live leader: openraft ignores the trigger if this
+        // server has recently heard from one.
         let is_waiting = matches!(self.ranks.own(), LeaderRank::LastResort | LeaderRank::Corrupt)
             && self.leadership.borrow().role == "follower";
         if is_waiting && request.pre_vote && last_log < voted.last_log_id {
@@ -169,9 +175,10 @@ impl RaftHandle {
         let from = self.checked_vote(request.from_leader)?;
         let last_log = codec::log_id_maybe(request.last_log)?;
         if request.to == self.me() && from.committed {
-            // openraft takes over only after an append has shown that this server has the leader's log. A server that has just
-            // restarted may have received none yet, and a leader sends no heartbeats during a transfer. The request contains all
-            // that a heartbeat would, so treat it as one first. If that fails, openraft rejects the transfer too.
+            // openraft takes over only after an append has shown that this server has the leader's
+            // log. A server that has just restarted may have received none yet, and a leader sends
+            // no heartbeats during a transfer. The request contains all that a heartbeat would, so
+            // treat it as one first. If that fails, openraft rejects the transfer too.
             let heartbeat = AppendEntriesRequest {
                 vote: from,
                 prev_log_id: last_log,
@@ -217,7 +224,8 @@ impl RaftHandle {
         })
     }
 
-    /// Installs a snapshot, and returns this server's vote once everything that the snapshot covers is on disk.
+    /// Installs a snapshot, and returns this server's vote once everything that the snapshot covers
+    /// is on disk.
     async fn install_snapshot(
         &self,
         vote: Vote,
@@ -362,7 +370,8 @@ mod tests {
             response
         }
 
-        /// Whether the follower votes for the server to which [`FIRST`] transferred leadership after entry `last`.
+        /// Whether the follower votes for the server to which [`FIRST`] transferred leadership
+        /// after entry `last`.
         async fn grants_transfer_vote(&self, last: u64) -> bool {
             let request = peer::VoteRequest {
                 vote: Some(codec::vote(Vote::new(FIRST.term + 1, 7))),
@@ -492,7 +501,8 @@ mod tests {
         follower.append(SECOND, 0..0, None).await;
         follower.disk.shut();
         let first = follower.install(SECOND, 3).await;
-        // The new leader probes with entries that the follower already has. It then purges its log, and has to send a snapshot.
+        // The new leader probes with entries that the follower already has. It then purges its log,
+        // and has to send a snapshot.
         follower.append(SECOND, 4..6, None).await;
         follower.append(SECOND, 6..8, None).await;
         let second = follower.install(SECOND, 20).await;
@@ -514,7 +524,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_delayed_transfer_vote_does_not_depose_a_newer_leader() {
-        // Unlike standard Raft, openraft allows a second leader in the same term, if that server has a higher ID.
+        // Unlike standard Raft, openraft allows a second leader in the same term, if that server
+        // has a higher ID.
         for newer in [SECOND, LeaderId { node_id: 6, ..FIRST }] {
             let follower = Follower::start().await;
             follower.append(FIRST, 0..5, None).await;

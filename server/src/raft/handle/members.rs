@@ -1,8 +1,8 @@
-//! Cluster membership without openraft's types: the members' addresses, and membership changes. Only the controller in
-//! `cluster/members` changes the membership, on the leader.
+//! Cluster membership without openraft's types: the members' addresses, and membership changes.
+//! Only the controller in `cluster/members` changes the membership, on the leader.
 //!
-//! Each change names the leader's term and the membership that it is based on. openraft rejects the change if either is outdated,
-//! so if two leaders or two changes race, only one succeeds.
+//! Each change names the leader's term and the membership that it is based on. openraft rejects the
+//! change if either is outdated, so if two leaders or two changes race, only one succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,14 +17,16 @@ use crate::raft::replication::addresses::{AddressBook, newest};
 use crate::raft::types::LogId;
 use crate::raft::{Member, Types};
 
-/// How long to wait for a change to commit before returning [`ChangeRejected::Unknown`]. A change needs a quorum of both the old
-/// and the new voters. Without those quorums, openraft would keep waiting until the leader changes.
+/// How long to wait for a change to commit before returning [`ChangeRejected::Unknown`]. A change
+/// needs a quorum of both the old and the new voters. Without those quorums, openraft would keep
+/// waiting until the leader changes.
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Why a membership change was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeRejected {
-    /// This server is not the leader. The change was not applied, or only partly, and can be retried on the leader.
+    /// This server is not the leader. The change was not applied, or only partly, and can be
+    /// retried on the leader.
     #[error("this server is not the leader")]
     NotLeader,
     /// The change may or may not have been applied. Check the members, and retry if it was not.
@@ -59,12 +61,14 @@ pub struct MembershipState {
 }
 
 impl MembershipState {
-    /// The newest state machine version that every member supports, including dead members and learners. `None` without members.
+    /// The newest state machine version that every member supports, including dead members and
+    /// learners. `None` without members.
     pub fn rules(&self) -> Option<u32> {
         self.members.values().map(|member| member.rules).min()
     }
 
-    /// The index of this membership's log entry, once it is committed. It uniquely identifies the membership.
+    /// The index of this membership's log entry, once it is committed. It uniquely identifies
+    /// the membership.
     pub fn index(&self) -> Option<u64> {
         self.at.filter(|_| self.settled).map(|at| at.index)
     }
@@ -90,9 +94,10 @@ impl RaftHandle {
         self.addresses.borrow().get(&self.me()).cloned().expect("this server is always in the book")
     }
 
-    /// Records the addresses that member `id` reported. The report with the highest boot counter (number of starts) wins. So
-    /// `member.boot` must come from a message that the `PeerGuard` accepted, or a server that runs on a copy of the member's data
-    /// directory could replace the real address.
+    /// Records the addresses that member `id` reported. The report with the highest boot counter
+    /// (number of starts) wins. So `member.boot` must come from a message that the `PeerGuard`
+    /// accepted, or a server that runs on a copy of the member's data directory could replace the
+    /// real address.
     pub fn note_address(&self, id: u64, member: Member) {
         let is_known = |book: &AddressBook| {
             book.get(&id).is_some_and(|known: &Member| known.boot >= member.boot)
@@ -107,7 +112,8 @@ impl RaftHandle {
         self.addresses.send_if_modified(|book| {
             let is_newer = !is_known(book);
             if is_newer {
-                // Drop servers that are no longer members, so that the address book never outgrows the membership.
+                // Drop servers that are no longer members, so that the address book never outgrows
+                // the membership.
                 book.retain(|known, _| listed.contains_key(known) || *known == self.me());
                 book.insert(id, member.clone());
             }
@@ -115,14 +121,15 @@ impl RaftHandle {
         });
     }
 
-    /// The members whose own report differs from their entry in `membership`, with the reported values.
+    /// The members whose own report differs from their entry in `membership`, with the
+    /// reported values.
     pub fn moved(&self, membership: &MembershipState) -> BTreeMap<u64, Member> {
         let book = self.addresses.borrow();
         let now = membership.members.iter().map(|(id, listed)| {
             let mut now = newest(&book, *id, listed).clone();
             if *id == self.me() && membership.members.len() > 1 {
-                // This leader cannot check that the others can reach its new peer address, so leave that update to the next
-                // leader.
+                // This leader cannot check that the others can reach its new peer address, so leave
+                // that update to the next leader.
                 (now.peer_address, now.boot) = (listed.peer_address.clone(), listed.boot);
             }
             (*id, listed, now)
@@ -164,10 +171,11 @@ impl RaftHandle {
         self.change(serving, membership.at, ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
     }
 
-    /// Makes `voters` the set of voters, and removes the servers in `out`. Former voters that are in neither set stay as learners.
+    /// Makes `voters` the set of voters, and removes the servers in `out`. Former voters that are
+    /// in neither set stay as learners.
     ///
-    /// This can take two membership changes. If only the first succeeds, the servers in `out` remain as learners, so call it
-    /// again.
+    /// This can take two membership changes. If only the first succeeds, the servers in `out`
+    /// remain as learners, so call it again.
     pub async fn set_voters(
         &self,
         serving: ServingTerm,
@@ -176,8 +184,8 @@ impl RaftHandle {
         out: BTreeSet<u64>,
     ) -> Result<(), ChangeRejected> {
         let stepping_down: BTreeSet<u64> = membership.voters.difference(&voters).copied().collect();
-        // With `retain`, openraft keeps all former voters as learners. Without it, openraft removes them all. So one change is
-        // enough if they are exactly the servers in `out`.
+        // With `retain`, openraft keeps all former voters as learners. Without it, openraft removes
+        // them all. So one change is enough if they are exactly the servers in `out`.
         let retain = stepping_down != out;
         if membership.voters != voters {
             self.change(serving, membership.at, ChangeMembers::ReplaceAllVoters(voters), retain)

@@ -1,5 +1,5 @@
-//! [`RaftHandle`], through which the rest of the server uses Raft. It hides openraft's types. The other files here add its
-//! operations.
+//! [`RaftHandle`], through which the rest of the server uses Raft. It hides openraft's types. The
+//! other files here add its operations.
 
 pub mod compaction;
 pub mod incoming;
@@ -34,18 +34,20 @@ use crate::raft::storage::snapshot;
 use crate::raft::types::{LeaderId, LogId, Raft};
 use crate::raft::{EncodedBatch, Member, Types};
 
-/// How long the server that bootstraps a cluster waits before it retries the first election. The other servers cannot vote until
-/// they discover the new cluster, for which they poll every 250 ms. The delay doubles with each retry, to leave time for slow
-/// votes.
+/// How long the server that bootstraps a cluster waits before it retries the first election. The
+/// other servers cannot vote until they discover the new cluster, for which they poll every 250 ms.
+/// The delay doubles with each retry, to leave time for slow votes.
 const FIRST_VOTES_AFTER: Duration = Duration::from_millis(50);
 
-/// openraft's metrics change several times per commit, so under a stable leader they are read at most this often. A new term or
-/// leader changes the vote, which ends the pause immediately. So does a shutdown.
+/// openraft's metrics change several times per commit, so under a stable leader they are read at
+/// most this often. A new term or leader changes the vote, which ends the pause immediately. So
+/// does a shutdown.
 const METRICS_PAUSE: Duration = Duration::from_millis(10);
 
-/// A period in which this server is the leader and may serve requests. It has applied the first entry of its term, so it has
-/// everything that earlier leaders acknowledged, and a quorum is responding. If the quorum is lost and then restored, a new
-/// serving term begins within the same Raft term.
+/// A period in which this server is the leader and may serve requests. It has applied the first
+/// entry of its term, so it has everything that earlier leaders acknowledged, and a quorum is
+/// responding. If the quorum is lost and then restored, a new serving term begins within the same
+/// Raft term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServingTerm {
     leader: LeaderId,
@@ -63,7 +65,8 @@ impl ServingTerm {
 /// This server's view of the current leader.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Leadership {
-    /// The leader's id and addresses. `None` on a leader that has lost its quorum: another server may lead by now.
+    /// The leader's id and addresses. `None` on a leader that has lost its quorum: another server
+    /// may lead by now.
     pub leader: Option<(u64, Member)>,
     /// Present while this server is the leader and may serve.
     pub serving: Option<ServingTerm>,
@@ -76,8 +79,8 @@ pub struct Leadership {
 /// Why a proposed batch is not known to be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Not proposed: the leader has lost contact with its quorum, or is transferring the leadership. The caller may
-    /// propose the same commands again while the serving term lasts.
+    /// Not proposed: the leader has lost contact with its quorum, or is transferring the
+    /// leadership. The caller may propose the same commands again while the serving term lasts.
     #[error("not proposed: the leader cannot reach a quorum or is transferring leadership")]
     Paused,
     /// Not proposed: the given serving term has ended.
@@ -123,8 +126,9 @@ pub struct RaftHandle {
 }
 
 impl RaftHandle {
-    /// Starts Raft with the log and vote of the machine's store. `member` describes this server. The server serves nothing
-    /// before a leader is elected, and starts no election before [`stand_for_election`](Self::stand_for_election).
+    /// Starts Raft with the log and vote of the machine's store. `member` describes this server.
+    /// The server serves nothing before a leader is elected, and starts no election before
+    /// [`stand_for_election`](Self::stand_for_election).
     pub async fn start(
         config: &Config,
         links: ClusterLinks,
@@ -177,11 +181,12 @@ impl RaftHandle {
         })
     }
 
-    /// Creates a new cluster with these members, each of which must have promised to join it (see `cluster/bootstrap`). Returns
-    /// `false` and changes nothing if this server already has a vote or a log.
+    /// Creates a new cluster with these members, each of which must have promised to join it (see
+    /// `cluster/bootstrap`). Returns `false` and changes nothing if this server already has a vote
+    /// or a log.
     pub async fn initialize(&self, members: BTreeMap<u64, Member>) -> io::Result<bool> {
-        // Ask openraft's main loop, because right after startup its metrics do not yet show the stored state. An error means that
-        // Raft has stopped.
+        // Ask openraft's main loop, because right after startup its metrics do not yet show the
+        // stored state. An error means that Raft has stopped.
         if self.raft.is_initialized().await.unwrap_or(true) {
             return Ok(false);
         }
@@ -192,8 +197,8 @@ impl RaftHandle {
     /// Whether this server is the only member of its cluster.
     pub async fn is_alone(&self) -> bool {
         let me = self.me();
-        // Ask openraft's main loop, because right after startup its metrics do not yet show the stored state. An error means that
-        // Raft has stopped.
+        // Ask openraft's main loop, because right after startup its metrics do not yet show the
+        // stored state. An error means that Raft has stopped.
         let alone = self.raft.with_raft_state(move |state| {
             let mut members =
                 state.membership_state.effective().membership().nodes().map(|(id, _)| *id);
@@ -202,14 +207,15 @@ impl RaftHandle {
         alone.await.unwrap_or(false)
     }
 
-    /// Whether Raft's main loop responds within `limit`. Also true if a failure has stopped Raft, because the call then fails
-    /// fast.
+    /// Whether Raft's main loop responds within `limit`. Also true if a failure has stopped Raft,
+    /// because the call then fails fast.
     pub async fn responds_within(&self, limit: Duration) -> bool {
         tokio::time::timeout(limit, self.raft.is_initialized()).await.is_ok()
     }
 
-    /// Starts elections until there is a leader, or until the maximum election timeout has passed. Retries are needed because the
-    /// members learn of a new cluster one by one, and do not respond to vote requests until then.
+    /// Starts elections until there is a leader, or until the maximum election timeout has passed.
+    /// Retries are needed because the members learn of a new cluster one by one, and do not respond
+    /// to vote requests until then.
     pub async fn elect_first_leader(&self) {
         let mut leadership = self.leadership();
         let elected = leadership.wait_for(|now| now.leader.is_some());
@@ -229,7 +235,8 @@ impl RaftHandle {
         }
     }
 
-    /// Proposes a batch in the serving term `serving` and in no other, and waits until it is applied on this server.
+    /// Proposes a batch in the serving term `serving` and in no other, and waits until it is
+    /// applied on this server.
     ///
     /// If the future is dropped, the batch may still be applied.
     pub async fn propose(&self, serving: ServingTerm, batch: Bytes) -> Result<(), ProposeError> {
@@ -312,12 +319,14 @@ impl RaftHandle {
         self.election_max
     }
 
-    /// How long ago a leader last sent this server an append or a heartbeat. `None`: never since this server started.
+    /// How long ago a leader last sent this server an append or a heartbeat. `None`: never since
+    /// this server started.
     pub fn leader_silence(&self) -> Option<Duration> {
         self.ranks.leader_heard().map(|at| at.elapsed())
     }
 
-    /// Whether this server leads, and no quorum has responded for so long that the other voters may have elected a new leader.
+    /// Whether this server leads, and no quorum has responded for so long that the other voters may
+    /// have elected a new leader.
     pub fn is_quorum_overdue(&self) -> bool {
         let (me, metrics) = (self.me(), self.raft.metrics());
         let now = metrics.borrow_watched();
@@ -341,7 +350,8 @@ impl RaftHandle {
         self.ranks.disk_is_low()
     }
 
-    /// Stops Raft on this server. Everything that it acknowledged is on disk. Unary calls that still wait get an error.
+    /// Stops Raft on this server. Everything that it acknowledged is on disk. Unary calls that
+    /// still wait get an error.
     pub async fn shutdown(&self) {
         let _ = self.raft.shutdown().await;
         self.machine.stop();
@@ -359,8 +369,8 @@ pub struct Positions {
     pub members: Vec<MemberPosition>,
 }
 
-/// The replication progress of one member. `matched` is the last log index that the member is known to have, and is set only on
-/// the leader. The addresses are the newest that this server knows.
+/// The replication progress of one member. `matched` is the last log index that the member is known
+/// to have, and is set only on the leader. The addresses are the newest that this server knows.
 #[derive(Clone, Debug)]
 pub struct MemberPosition {
     pub id: u64,
@@ -387,7 +397,8 @@ async fn follow(
                 return;
             }
             let (leader, serves) = (now.vote.leader_id, may_serve(me, &now, now.last_applied));
-            // The standing matters even before this leader serves, because its first entry may never be committed.
+            // The standing matters even before this leader serves, because its first entry may
+            // never be committed.
             let standing = check.update(me, &now, &book);
             let losses = check.quorum.losses();
             let serving =
@@ -407,7 +418,8 @@ async fn follow(
             changed = next_metrics => if changed.is_err() { return },
             // The leader may have a new address.
             changed = addresses.changed() => if changed.is_err() { return },
-            // openraft's metrics do not change while no follower responds, so a timer has to end the serving term.
+            // openraft's metrics do not change while no follower responds, so a timer has to end
+            // the serving term.
             () = tokio::time::sleep(changes_in.unwrap_or_default()), if changes_in.is_some() => {}
         }
     }
@@ -448,8 +460,8 @@ fn publish(
     });
 }
 
-/// A leader serves only after it has applied the first entry of its own term: then nothing that an earlier leader
-/// acknowledged is missing.
+/// A leader serves only after it has applied the first entry of its own term: then nothing that an
+/// earlier leader acknowledged is missing.
 fn may_serve(me: u64, now: &RaftMetrics<Types>, applied: Option<LogId>) -> bool {
     leads(me, now) && applied.is_some_and(|id| id.leader_id == now.vote.leader_id)
 }
@@ -461,28 +473,33 @@ fn openraft_config(config: &Config, cluster: String) -> openraft::Config {
         heartbeat_interval: ms(config.heartbeat),
         election_timeout_min: ms(config.election_min),
         election_timeout_max: ms(config.election_max),
-        // An acknowledged append proves the same as a heartbeat, so a busy leader sends few heartbeats.
+        // An acknowledged append proves the same as a heartbeat, so a busy leader sends
+        // few heartbeats.
         heartbeat_min_interval: Some(ms(config.heartbeat)),
-        // A server that could not win an election does not raise the term: after a partition or a restart it first asks
-        // for pre-votes.
+        // A server that could not win an election does not raise the term: after a partition or a
+        // restart it first asks for pre-votes.
         enable_pre_vote: Some(true),
-        // Elections are enabled once the server participates in its cluster, see `node/placement.rs`.
+        // Elections are enabled once the server participates in its cluster, see
+        // `node/placement.rs`.
         enable_elect: false,
-        // Do not let a restarted leader resume its old term without an election. It no longer knows the latest commit index, so
-        // it could serve stale reads.
+        // Do not let a restarted leader resume its old term without an election. It no longer knows
+        // the latest commit index, so it could serve stale reads.
         enable_leader_restore: Some(false),
-        // A follower that lost entries it had acknowledged has a broken disk. Do not treat it as a slow follower.
+        // A follower that lost entries it had acknowledged has a broken disk. Do not treat it as a
+        // slow follower.
         allow_log_reversion: Some(false),
-        // Disable openraft's CheckQuorum, which would force an election after any stall of one election timeout. `heartbeat.rs`
-        // implements a version that tolerates longer stalls.
+        // Disable openraft's CheckQuorum, which would force an election after any stall of one
+        // election timeout. `heartbeat.rs` implements a version that tolerates longer stalls.
         quorum_loss_probe_interval: None,
-        // This limits only the number of entries per append. `limited_get_log_entries` in `log.rs` limits their size to 2 MiB.
+        // This limits only the number of entries per append. `limited_get_log_entries` in `log.rs`
+        // limits their size to 2 MiB.
         max_payload_entries: 256,
         // `compaction` asks for snapshots and purges, by bytes of log rather than by entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
-        // Effectively no timeout, because our snapshot transfer has one for each chunk, see `snapshot::CHUNK_IDLE_LIMIT`.
+        // Effectively no timeout, because our snapshot transfer has one for each chunk, see
+        // `snapshot::CHUNK_IDLE_LIMIT`.
         install_snapshot_timeout: ms(Duration::from_secs(24 * 3600)),
         backoff: Some("50ms 100ms 200ms ..1s".to_owned()),
         ..openraft::Config::default()

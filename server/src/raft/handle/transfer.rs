@@ -1,8 +1,9 @@
 //! Leadership transfer (Raft thesis 3.10): which voter takes over, and when it is ready.
 //!
-//! Once a transfer is triggered, the leader proposes nothing more in its term. If the target does not take over, the cluster is
-//! unavailable until the next election, in which the old leader may campaign too. Before the trigger, the target must therefore be
-//! connected and caught up, and have a working disk with enough space.
+//! Once a transfer is triggered, the leader proposes nothing more in its term. If the target does
+//! not take over, the cluster is unavailable until the next election, in which the old leader may
+//! campaign too. Before the trigger, the target must therefore be connected and caught up, and have
+//! a working disk with enough space.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,8 +32,9 @@ pub struct TransferTarget {
     pub silence: Duration,
     /// The last log index that the voter is known to have.
     pub matched: Option<u64>,
-    /// Whether the control connection to the voter is open. openraft sends the transfer request only once, on that connection.
-    /// Appends use a different connection, so a restarted voter can catch up while its control connection is still down.
+    /// Whether the control connection to the voter is open. openraft sends the transfer request
+    /// only once, on that connection. Appends use a different connection, so a restarted voter can
+    /// catch up while its control connection is still down.
     pub is_connected: bool,
 }
 
@@ -50,9 +52,9 @@ enum TransferReadiness {
 }
 
 impl RaftHandle {
-    /// Transfers leadership to another live voter (`to`, if given). Waits up to `limit` for that voter to have the whole log, and
-    /// then up to `limit` for the new leader. The caller must have stopped proposing. Does nothing if this server is not the
-    /// leader or is the only voter.
+    /// Transfers leadership to another live voter (`to`, if given). Waits up to `limit` for that
+    /// voter to have the whole log, and then up to `limit` for the new leader. The caller must have
+    /// stopped proposing. Does nothing if this server is not the leader or is the only voter.
     pub async fn hand_over(&self, to: Option<u64>, limit: Duration) {
         let search =
             self.target(|| self.eligible_voters(to), to.is_some(), Instant::now() + limit / 2);
@@ -113,7 +115,8 @@ impl RaftHandle {
         }
         let moved =
             leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(leader, _)| *leader != me));
-        // The election's four fsyncs may each queue behind another write, and `limit` allows for only three.
+        // The election's four fsyncs may each queue behind another write, and `limit` allows for
+        // only three.
         let limit = limit + 5 * self.ranks.disk().fsync;
         let _ = timeout(limit, moved).await;
     }
@@ -142,7 +145,8 @@ impl RaftHandle {
                     }
                 }
                 TransferReadiness::Behind => metrics.changed().await.ok()?,
-                // The named voter may have just restarted, and this leader may not have redialed it yet.
+                // The named voter may have just restarted, and this leader may not have redialed
+                // it yet.
                 TransferReadiness::Nobody if is_named && !candidates.is_empty() => {
                     metrics.changed().await.ok()?
                 }
@@ -177,7 +181,8 @@ impl RaftHandle {
             .is_connected(Lane::Control, &newest(&self.addresses.borrow(), id, listed).peer_address)
     }
 
-    /// Opens a replication connection to `address` in the background. Returns whether the connection is already open.
+    /// Opens a replication connection to `address` in the background. Returns whether the
+    /// connection is already open.
     pub fn prepare_replication(&self, address: &str) -> bool {
         self.links.dial_ahead(Lane::Replication, address);
         self.links.is_connected(Lane::Replication, address)
@@ -200,13 +205,15 @@ impl RaftHandle {
                 is_connected,
             })
         });
-        // The limit must be generous. `silence` counts from when the last acknowledged heartbeat was sent, so even for a healthy
-        // voter it grows to two round trips before the next acknowledgement arrives.
+        // The limit must be generous. `silence` counts from when the last acknowledged heartbeat
+        // was sent, so even for a healthy voter it grows to two round trips before the next
+        // acknowledgement arrives.
         targets.filter(|target| target.silence <= self.election_max).collect()
     }
 }
 
-/// Selects the successor. `candidates` is the number of eligible voters, and `targets` are those known to be alive.
+/// Selects the successor. `candidates` is the number of eligible voters, and `targets` are those
+/// known to be alive.
 fn transfer_readiness(
     targets: &[TransferTarget],
     candidates: usize,
@@ -224,7 +231,8 @@ fn transfer_readiness(
     let has_last_resort = targets
         .iter()
         .any(|target| matches!(target.rank, LeaderRank::LastResort | LeaderRank::Corrupt));
-    // A voter with a better rank may be missing from `targets`: right after an election, it may not have responded yet.
+    // A voter with a better rank may be missing from `targets`: right after an election, it may not
+    // have responded yet.
     let may_be_unheard = targets.len() < candidates && ready.rank > LeaderRank::Normal;
     match has_last_resort
         && (may_be_unheard || targets.iter().any(|target| target.rank < ready.rank))

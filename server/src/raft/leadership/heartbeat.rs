@@ -1,15 +1,19 @@
-//! Decides when a leader resends a heartbeat, and when it pauses heartbeats altogether. `network` sends them.
+//! Decides when a leader resends a heartbeat, and when it pauses heartbeats altogether. `network`
+//! sends them.
 //!
-//! **Resending.** openraft sends a follower no new heartbeat until the previous one has a response, and a follower responds only
-//! after it has stored the leader's vote. A follower with a stalled disk would thus hear nothing more, and start an election. So
-//! the heartbeat is resent while its response is late. The first response to any copy completes the heartbeat, and the other
-//! copies are canceled. Their responses must not count for a later heartbeat: ReadIndex needs a response to a request that was
-//! sent after the read began.
+//! **Resending.** openraft sends a follower no new heartbeat until the previous one has a response,
+//! and a follower responds only after it has stored the leader's vote. A follower with a stalled
+//! disk would thus hear nothing more, and start an election. So the heartbeat is resent while its
+//! response is late. The first response to any copy completes the heartbeat, and the other copies
+//! are canceled. Their responses must not count for a later heartbeat: ReadIndex needs a response
+//! to a request that was sent after the read began.
 //!
-//! **Pausing.** A follower that receives heartbeats rejects pre-votes. A leader without a quorum could thereby block an election.
-//! Suppose that one of five voters is dead, and the leader reaches only one follower. The other two need that follower's vote,
-//! and never get it. So a leader without a quorum pauses its heartbeats (CheckQuorum, Raft thesis 6.2), and resumes them
-//! periodically in case its quorum is back. A leader that yields (`quorum.rs`) pauses its appends too.
+//! **Pausing.** A follower that receives heartbeats rejects pre-votes. A leader without a quorum
+//! could thereby block an election. Suppose that one of five voters is dead, and the leader reaches
+//! only one follower. The other two need that follower's vote, and never get it. So a leader
+//! without a quorum pauses its heartbeats (CheckQuorum, Raft thesis 6.2), and resumes them
+//! periodically in case its quorum is back. A leader that yields (`quorum.rs`) pauses its
+//! appends too.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +26,8 @@ use tokio::time::{Instant, sleep};
 use crate::config::Config;
 use crate::system::mutex::lock;
 
-/// The length of a pause, in maximum election timeouts. It must be long enough for a follower to start an election:
+/// The length of a pause, in maximum election timeouts. It must be long enough for a follower to
+/// start an election:
 /// - For one timeout after the last heartbeat, the follower still considers the leader alive.
 /// - Its election timer then runs for up to one more.
 /// - openraft waits another two if an earlier election showed that a peer has a longer log.
@@ -72,8 +77,8 @@ impl Heartbeats {
             })
     }
 
-    /// Calls `send` periodically until any call completes, and returns that result. The timeout of `send` bounds the number of
-    /// calls.
+    /// Calls `send` periodically until any call completes, and returns that result. The timeout of
+    /// `send` bounds the number of calls.
     pub async fn resend_while_late<F: Future>(&self, send: impl Fn() -> F) -> F::Output {
         let mut in_flight = FuturesUnordered::from_iter([send()]);
         loop {

@@ -1,8 +1,9 @@
 //! Denies pre-votes while an election may still be waiting for slow disks.
 //!
-//! An election has four vote fsyncs in a row, and openraft starts its election timer before each. With slow disks, every election
-//! would be interrupted by the next. During a pause, this server neither grants a pre-vote nor accepts one for itself. Real votes
-//! are unaffected, so safety does not depend on the pause.
+//! An election has four vote fsyncs in a row, and openraft starts its election timer before each.
+//! With slow disks, every election would be interrupted by the next. During a pause, this server
+//! neither grants a pre-vote nor accepts one for itself. Real votes are unaffected, so safety does
+//! not depend on the pause.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use tokio::time::Instant;
 
 use crate::system::mutex::lock;
 
-/// The longest pause on a disk that is normally fast. After a single long stall, a failover can take this much longer.
+/// The longest pause on a disk that is normally fast. After a single long stall, a failover can
+/// take this much longer.
 const PAUSE_MAX: Duration = Duration::from_millis(1_200);
 
 /// The start of the latest pause, and its length before capping.
@@ -19,7 +21,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(1_200);
 pub struct PreVotePause(Mutex<Option<(Instant, Duration)>>);
 
 impl PreVotePause {
-    /// Pauses for as long as a peer with this `fsync` time needs to finish its current write, and to store a vote.
+    /// Pauses for as long as a peer with this `fsync` time needs to finish its current write, and
+    /// to store a vote.
     pub fn begin(&self, fsync: Duration) {
         *lock(&self.0) = Some((Instant::now(), 2 * fsync));
     }

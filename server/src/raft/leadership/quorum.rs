@@ -1,18 +1,23 @@
-//! Detects that a leader has lost contact with its quorum, or cannot commit although its quorum responds.
+//! Detects that a leader has lost contact with its quorum, or cannot commit although its
+//! quorum responds.
 //!
-//! In openraft, a leader that has lost its quorum stays leader until it learns of another one. It rejects new entries, and those
-//! that it has already appended stay uncommitted. Clients must not hang on those entries, so such a leader stops serving. If the
-//! quorum is restored, the leader begins a new [`ServingTerm`](crate::raft::ServingTerm): an uninterrupted period of serving.
+//! In openraft, a leader that has lost its quorum stays leader until it learns of another one. It
+//! rejects new entries, and those that it has already appended stay uncommitted. Clients must not
+//! hang on those entries, so such a leader stops serving. If the quorum is restored, the leader
+//! begins a new [`ServingTerm`](crate::raft::ServingTerm): an uninterrupted period of serving.
 //!
-//! Heartbeats prove little: they are small, have their own connection, and do not wait for any disk. A leader whose entries
-//! make no [`CommitProgress`] is *stalled*. It stops serving too, and *yields*: it sends nothing for a while, so that the followers elect
-//! another leader. A transfer would not work, because no follower can catch up. If no other server takes over, the leader tries
-//! again, for twice as long.
+//! Heartbeats prove little: they are small, have their own connection, and do not wait for any
+//! disk. A leader whose entries make no [`CommitProgress`] is *stalled*. It stops serving too,
+//! and *yields*: it sends nothing for a while, so that the followers elect another leader. A
+//! transfer would not work, because no follower can catch up. If no other server takes over, the
+//! leader tries again, for twice as long.
 //!
-//! The limit on a stall is long, to outlast slow disks. A leader that is *cut off*, whose entries do not even reach the followers,
-//! yields early instead. The followers wait out the leader's lease before they campaign, so progress in that time still cancels the yield.
+//! The limit on a stall is long, to outlast slow disks. A leader that is *cut off*, whose entries
+//! do not even reach the followers, yields early instead. The followers wait out the leader's lease
+//! before they campaign, so progress in that time still cancels the yield.
 //!
-//! Safety does not depend on any of this: a write needs its commit, and a read needs its own confirmation (`read_index.rs`).
+//! Safety does not depend on any of this: a write needs its commit, and a read needs its own
+//! confirmation (`read_index.rs`).
 
 use std::time::Duration;
 
@@ -20,32 +25,37 @@ use tokio::time::Instant;
 
 use crate::raft::types::LeaderId;
 
-/// How long a leader serves without a response from a quorum, as a multiple of the maximum election timeout. After one timeout,
-/// openraft rejects new entries, and the other servers may have elected a leader. The extra margin avoids stopping prematurely,
-/// which forces every client of this server to resume its sessions.
+/// How long a leader serves without a response from a quorum, as a multiple of the maximum election
+/// timeout. After one timeout, openraft rejects new entries, and the other servers may have elected
+/// a leader. The extra margin avoids stopping prematurely, which forces every client of this server
+/// to resume its sessions.
 const ELECTIONS_IN_SILENCE: u32 = 3;
 
-/// A leader is stalled after this long without progress, or after the limit on silence if that is longer. It exceeds the timeouts
-/// of a dial and an append, so that one broken connection causes no election.
+/// A leader is stalled after this long without progress, or after the limit on silence if that is
+/// longer. It exceeds the timeouts of a dial and an append, so that one broken connection causes
+/// no election.
 const STALL_LIMIT_MIN: Duration = Duration::from_secs(6);
 
 /// How often the limit doubles. After that, a stalled leader keeps yielding about once a minute.
 const STALL_DOUBLINGS_MAX: u32 = 3;
 
-/// A leader does not yield early for this long after a late heartbeat. After an outage, the replication connection may recover later than
-/// the heartbeats, but a keepalive timeout replaces it within this time. And where heartbeats are always late, such as at a round trip
-/// of 200 ms, TCP's slow start can delay a large append for longer than [`QuorumContact::cut_off_limit`].
+/// A leader does not yield early for this long after a late heartbeat. After an outage, the
+/// replication connection may recover later than the heartbeats, but a keepalive timeout replaces
+/// it within this time. And where heartbeats are always late, such as at a round trip of 200 ms,
+/// TCP's slow start can delay a large append for longer than [`QuorumContact::cut_off_limit`].
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
 
-/// A server does not yield early for this long after any yield, even in a later term. If the links of all servers are bad, every voter
-/// leads again within this time, so each causes only one early election.
+/// A server does not yield early for this long after any yield, even in a later term. If the links
+/// of all servers are bad, every voter leads again within this time, so each causes only one
+/// early election.
 const EARLY_YIELD_BACKOFF: Duration = Duration::from_secs(120);
 
-/// How long a leader yields, in maximum election timeouts. Even a follower of the worst rank campaigns sooner (`node/placement.rs`).
+/// How long a leader yields, in maximum election timeouts. Even a follower of the worst rank
+/// campaigns sooner (`node/placement.rs`).
 const ELECTIONS_IN_YIELD: u32 = 6;
 
-/// Counters that change when a leader gets closer to its next commit. Resends, learners, and voters that already have the entry
-/// do not change them.
+/// Counters that change when a leader gets closer to its next commit. Resends, learners, and voters
+/// that already have the entry do not change them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitProgress {
     pub committed: Option<u64>,
@@ -60,8 +70,8 @@ pub struct CommitProgress {
 pub struct Responses {
     /// The time since a quorum last responded, or `None` if none has responded yet.
     pub silence: Option<Duration>,
-    /// Enough voters to elect another leader respond to heartbeats, but not on their replication connections for
-    /// [`QuorumContact::cut_off_limit`].
+    /// Enough voters to elect another leader respond to heartbeats, but not on their replication
+    /// connections for [`QuorumContact::cut_off_limit`].
     pub is_cut_off: bool,
 }
 
@@ -125,14 +135,14 @@ impl QuorumContact {
         self.election_max / 2
     }
 
-    /// How long a leader that is cut off waits for progress. A keepalive, which is sent after the minimum election timeout, can be
-    /// retransmitted in that time.
+    /// How long a leader that is cut off waits for progress. A keepalive, which is sent after the
+    /// minimum election timeout, can be retransmitted in that time.
     pub fn cut_off_limit(&self) -> Duration {
         self.election_max * 3 / 2
     }
 
-    /// Updates the standing of `leader`, whose log ends at `last_index`. `progress` gets the first index of the term, and returns
-    /// `None` if nothing is pending.
+    /// Updates the standing of `leader`, whose log ends at `last_index`. `progress` gets the first
+    /// index of the term, and returns `None` if nothing is pending.
     pub fn update(
         &mut self,
         leader: LeaderId,
@@ -166,7 +176,8 @@ impl QuorumContact {
         if std::mem::replace(&mut current.progress, progress) != progress || progress.is_none() {
             (current.waits_since, current.yields) = (now, 0);
         }
-        // Time without a quorum does not count. That is not this leader's fault, and `heartbeat.rs` already permits an election.
+        // Time without a quorum does not count. That is not this leader's fault, and `heartbeat.rs`
+        // already permits an election.
         if std::mem::replace(&mut current.was_silent, silent_in.is_zero()) || current.was_silent {
             current.waits_since = current.waits_since.max(now);
         }
@@ -204,8 +215,8 @@ impl QuorumContact {
         standing
     }
 
-    /// How many times the leader had to stop serving. The count is part of a `ServingTerm`, so a task can detect a loss even if the
-    /// quorum was restored before the task looked.
+    /// How many times the leader had to stop serving. The count is part of a `ServingTerm`, so a
+    /// task can detect a loss even if the quorum was restored before the task looked.
     pub fn losses(&self) -> u64 {
         self.losses
     }
@@ -279,7 +290,8 @@ mod tests {
         assert_eq!(quorum.losses(), 1);
     }
 
-    /// How many milliseconds pass until a leader that is cut off yields. `silence_ms` maps the elapsed time to the quorum's silence.
+    /// How many milliseconds pass until a leader that is cut off yields. `silence_ms` maps the
+    /// elapsed time to the quorum's silence.
     async fn yields_after(
         quorum: &mut QuorumContact,
         term: u64,

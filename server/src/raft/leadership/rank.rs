@@ -1,7 +1,8 @@
-//! Leader ranks: how suitable each server is as the leader. Followers report their rank in responses to appends and heartbeats.
+//! Leader ranks: how suitable each server is as the leader. Followers report their rank in
+//! responses to appends and heartbeats.
 //!
-//! This module only stores the ranks. `node/disk_space.rs` and `node/disk_health.rs` watch the disk, and `node/placement.rs` acts
-//! on the ranks.
+//! This module only stores the ranks. `node/disk_space.rs` and `node/disk_health.rs` watch the
+//! disk, and `node/placement.rs` acts on the ranks.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,11 +18,12 @@ use crate::system::mutex::lock;
 /// How long a peer's report is valid: a new one comes with each response to a heartbeat.
 const PEER_REPORT_VALID: Duration = Duration::from_secs(2);
 
-/// How long a server that failed to replicate as the leader keeps the worst rank. Only another term as the leader could show that
-/// the cause is gone.
+/// How long a server that failed to replicate as the leader keeps the worst rank. Only another term
+/// as the leader could show that the cause is gone.
 const STALLED_FOR: Duration = Duration::from_secs(60);
 
-/// How suitable a server is as the leader, best first. Ranks affect only who is elected, never safety.
+/// How suitable a server is as the leader, best first. Ranks affect only who is elected,
+/// never safety.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaderRank {
     Normal,
@@ -58,7 +60,8 @@ pub struct DiskHealth {
     pub deleted_file: Option<String>,
     /// The disk is too slow for the election timeouts.
     pub is_slow: bool,
-    /// The shorter of the last two fsync times, so that a single stall does not count. Capped at the limit for a slow disk.
+    /// The shorter of the last two fsync times, so that a single stall does not count. Capped at
+    /// the limit for a slow disk.
     pub fsync: Duration,
 }
 
@@ -75,7 +78,8 @@ impl DiskHealth {
     }
 }
 
-/// What a follower reports about itself. Older releases report only whether the disk is low, so they never rank as `LastResort`.
+/// What a follower reports about itself. Older releases report only whether the disk is low, so
+/// they never rank as `LastResort`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RankReport {
     pub rank: LeaderRank,
@@ -83,8 +87,8 @@ pub struct RankReport {
     pub cannot_lead: bool,
     /// The follower cannot connect to the leader to forward requests.
     pub cannot_forward: bool,
-    /// The follower is shutting down or leaving the cluster. `cannot_lead` does not show this, because a healthy server also reports
-    /// `cannot_lead` for about a second after it starts.
+    /// The follower is shutting down or leaving the cluster. `cannot_lead` does not show this,
+    /// because a healthy server also reports `cannot_lead` for about a second after it starts.
     pub is_stopping: bool,
 }
 
@@ -172,12 +176,14 @@ impl Ranks {
         *lock(&self.leader_heard) = Some(Instant::now());
     }
 
-    /// When a leader's append or heartbeat last arrived. openraft keeps reporting a leader that has failed.
+    /// When a leader's append or heartbeat last arrived. openraft keeps reporting a leader that
+    /// has failed.
     pub fn leader_heard(&self) -> Option<Instant> {
         *lock(&self.leader_heard)
     }
 
-    /// Returns this server's [`RankReport`] in its wire format: an append response whose other fields are unset.
+    /// Returns this server's [`RankReport`] in its wire format: an append response whose other
+    /// fields are unset.
     pub fn report(&self) -> AppendReply {
         let disk = self.disk().state();
         let stalled = disk == DiskState::Stalled
@@ -220,8 +226,8 @@ impl Ranks {
         self.peer(peer).is_some_and(|report| report.rank >= LeaderRank::LowDisk)
     }
 
-    /// Whether a peer's last report says that it is shutting down or leaving the cluster. The report's age does not matter, because a
-    /// peer that has exited sends no more reports.
+    /// Whether a peer's last report says that it is shutting down or leaving the cluster. The
+    /// report's age does not matter, because a peer that has exited sends no more reports.
     pub fn is_stopping(&self, peer: u64) -> bool {
         lock(&self.peers).get(&peer).is_some_and(|(report, _)| report.is_stopping)
     }

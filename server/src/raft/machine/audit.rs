@@ -4,8 +4,8 @@ use lock_table::{EarlyRun, Event, Output, RevokedHold};
 
 use crate::auth::AUDIT;
 
-/// Logs each revoked lock and who revoked it. Every server that is running at the time logs this. All strings are quoted, because
-/// clients control them.
+/// Logs each revoked lock and who revoked it. Every server that is running at the time logs this.
+/// All strings are quoted, because clients control them.
 pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
     for output in outputs {
         let Output::Event(Event::Revoked(hold)) = output else { continue };
@@ -18,9 +18,10 @@ pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
     }
 }
 
-/// Logs periodic jobs that ran early. After a run, the job's lock is marked done, which blocks it until the next period. Revoking
-/// that mark needs the `force` permission. But a client can also clear it by requesting the lock with a shorter period, which
-/// does not need that permission. So an early run is audited like a revocation.
+/// Logs periodic jobs that ran early. After a run, the job's lock is marked done, which blocks it
+/// until the next period. Revoking that mark needs the `force` permission. But a client can also
+/// clear it by requesting the lock with a shorter period, which does not need that permission. So
+/// an early run is audited like a revocation.
 pub(super) fn log_early_runs(index: u64, early_runs: &[EarlyRun]) {
     for early in early_runs {
         let (name, holder, by) =

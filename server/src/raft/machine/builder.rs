@@ -13,9 +13,10 @@ use crate::raft::storage::snapshot::{SnapshotRef, current, make_current};
 use crate::raft::types::{LogId, Snapshot, SnapshotMeta};
 use crate::raft::{Types, codec};
 
-/// While entries are being applied, the builder pauses after each chunk for this multiple of the time that the chunk took. That
-/// leaves the lock table, the disk and the CPU free for requests, even if all servers take snapshots concurrently. A slow
-/// snapshot is harmless, because no client waits for it.
+/// While entries are being applied, the builder pauses after each chunk for this multiple of the
+/// time that the chunk took. That leaves the lock table, the disk and the CPU free for requests,
+/// even if all servers take snapshots concurrently. A slow snapshot is harmless, because no client
+/// waits for it.
 const PAUSE_FACTOR: u32 = 12;
 
 /// The maximum pause after a chunk, in case the disk was slow to write it.
@@ -43,7 +44,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let store = self.machine.store().clone();
         match self.build().await {
-            // An error would stop the server. openraft ignores a snapshot that is not newer than the one that it knows.
+            // An error would stop the server. openraft ignores a snapshot that is not newer than
+            // the one that it knows.
             Err(_) if store.damage().is_some() => {
                 let snapshot = SnapshotRef { store, info: Default::default() };
                 Ok(Snapshot { meta: SnapshotMeta::default(), snapshot })
@@ -74,7 +76,8 @@ impl SnapshotBuilder {
             info.bytes += chunk.len() as u64;
             store.append_chunk(&id, info.chunks, chunk.into()).await?;
             info.chunks += 1;
-            // Lets other tasks run even in a simulation, where no time passes and the pause below is zero.
+            // Lets other tasks run even in a simulation, where no time passes and the pause below
+            // is zero.
             tokio::task::yield_now().await;
             if applied.has_changed().is_ok_and(|changed| changed) {
                 applied.mark_unchanged();

@@ -1,6 +1,8 @@
-//! Reads the last known lock state of a stopped server, for disaster recovery after a cluster has permanently lost its quorum.
+//! Reads the last known lock state of a stopped server, for disaster recovery after a cluster has
+//! permanently lost its quorum.
 //!
-//! The state is read from a copy of the data directory, so the original is never modified, no matter which user runs the command.
+//! The state is read from a copy of the data directory, so the original is never modified, no
+//! matter which user runs the command.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +22,8 @@ use crate::responses::convert;
 use crate::store::{self, Store, StoreError, StoreOptions, WriterMode};
 use crate::system::clock::SystemClock;
 
-/// The lock table of a stopped server. It includes every entry of the log, because any of them may have been committed.
+/// The lock table of a stopped server. It includes every entry of the log, because any of them may
+/// have been committed.
 pub struct LastState {
     machine: Machine,
     /// When the server last wrote to its disk.
@@ -30,8 +33,8 @@ pub struct LastState {
 }
 
 impl LastState {
-    /// Reads the data directory `dir` of a stopped server. `copy` must be an empty directory with enough space for a copy of
-    /// `dir`.
+    /// Reads the data directory `dir` of a stopped server. `copy` must be an empty directory with
+    /// enough space for a copy of `dir`.
     ///
     /// # Errors
     /// Fails if the server is still running, or if its data is missing or unreadable.
@@ -69,7 +72,8 @@ impl LastState {
             .expect("the whole log is applied, so no batch is in progress")
     }
 
-    /// Returns up to `max` locks whose names begin with `prefix`, sorted by name and starting after the name `after`.
+    /// Returns up to `max` locks whose names begin with `prefix`, sorted by name and starting after
+    /// the name `after`.
     pub fn locks(&self, prefix: &str, after: Option<&str>, max: usize) -> Vec<LockSummary> {
         let lines = self.table(|table| table.list(prefix, after, max));
         lines.into_iter().map(convert::lock_summary).collect()
@@ -81,25 +85,28 @@ impl LastState {
         lines.into_iter().map(convert::lock_summary_with_mark).collect()
     }
 
-    /// The leader's Unix time in the last applied batch, if known. A server that outlives its quorum keeps writing to its disk, so
-    /// `written` can be much later.
+    /// The leader's Unix time in the last applied batch, if known. A server that outlives its
+    /// quorum keeps writing to its disk, so `written` can be much later.
     pub fn as_of(&self) -> Option<Duration> {
         Some(Duration::from_millis(self.table(LockTable::wall_ms))).filter(|time| !time.is_zero())
     }
 
-    /// The longest time for which a client may still believe that it holds a lock, after its last renewal.
+    /// The longest time for which a client may still believe that it holds a lock, after its
+    /// last renewal.
     pub fn longest_ttl(&self) -> Duration {
         self.table(|table| Duration::from_millis(table.longest_ttl().get()))
     }
 
-    /// The longest TTL that the cluster allowed. It also covers any lock delay (extra time for which a lost lock stays blocked),
-    /// because clients add that delay to the TTL that they request.
+    /// The longest TTL that the cluster allowed. It also covers any lock delay (extra time for
+    /// which a lost lock stays blocked), because clients add that delay to the TTL that
+    /// they request.
     pub fn ttl_max(&self) -> Duration {
         let changed = self.changed_limits().get("ttl_ms_max").copied();
         Duration::from_millis(changed.unwrap_or(Limits::standard().ttl_ms_max))
     }
 
-    /// The metadata of a lock's first holder, or of its done mark (which blocks the lock after its job has finished).
+    /// The metadata of a lock's first holder, or of its done mark (which blocks the lock after its
+    /// job has finished).
     pub fn metadata(&self, name: &str) -> BTreeMap<String, String> {
         let view = self.table(|table| table.get(name, 1));
         let lock =
@@ -107,8 +114,8 @@ impl LastState {
         lock.holders.into_iter().next().map(|holder| holder.metadata).unwrap_or_default()
     }
 
-    /// If the lock `name` is marked done by a periodic job, returns the job's schedule and the Unix time at which that run
-    /// started.
+    /// If the lock `name` is marked done by a periodic job, returns the job's schedule and the Unix
+    /// time at which that run started.
     pub fn periodic_run(&self, name: &str) -> Option<(raftlock::Schedule, Duration)> {
         let run = self.table(|table| table.get(name, 1)).holders.pop()?.run?;
         let schedule = raftlock::Schedule::every(Duration::from_millis(run.period_ms));

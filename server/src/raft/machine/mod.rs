@@ -1,12 +1,15 @@
-//! Applies committed log entries (batches of commands) to the lock table. [`Streams`] routes the outputs to the waiting clients.
+//! Applies committed log entries (batches of commands) to the lock table. [`Streams`] routes the
+//! outputs to the waiting clients.
 //!
-//! The table is in memory. At startup it is restored from the newest snapshot and the log after it. Only openraft changes it,
-//! through [`RaftStateMachine`]; the rest of the server reads it.
+//! The table is in memory. At startup it is restored from the newest snapshot and the log after it.
+//! Only openraft changes it, through [`RaftStateMachine`]; the rest of the server reads it.
 //!
 //! Invariants:
-//! - Entries are applied in log order, whole batches at a time; [`Machine::read`] never sees a half-applied batch.
+//! - Entries are applied in log order, whole batches at a time; [`Machine::read`] never sees a
+//!   half-applied batch.
 //! - The outputs of a batch reach [`Streams`] before any reader sees its effects, and in log order.
-//! - If data does not decode, or needs a newer state machine version, this server stops. It cannot skip what others may apply.
+//! - If data does not decode, or needs a newer state machine version, this server stops. It cannot
+//!   skip what others may apply.
 
 mod audit;
 mod builder;
@@ -47,24 +50,26 @@ use crate::system::priority_mutex::{PriorityGuard, PriorityMutex};
 use audit::{log_early_runs, log_revocations};
 use builder::SnapshotBuilder;
 
-/// A batch is applied in steps of this many work units, and other tasks run between steps. A unit takes about a microsecond, so a
-/// step does not noticeably delay a heartbeat.
+/// A batch is applied in steps of this many work units, and other tasks run between steps. A unit
+/// takes about a microsecond, so a step does not noticeably delay a heartbeat.
 const STEP_BUDGET: usize = 2_048;
 
-/// The smaller step size (about 50 us) for a batch that no client of this server waits for, as on a follower. After each step,
-/// the thread yields the CPU. Commits do not wait for a follower's lock table, so the work that they do wait for should run
-/// first: writing the log, sending acknowledgements and, if servers share a machine, the leader's process.
+/// The smaller step size (about 50 us) for a batch that no client of this server waits for, as on a
+/// follower. After each step, the thread yields the CPU. Commits do not wait for a follower's lock
+/// table, so the work that they do wait for should run first: writing the log, sending
+/// acknowledgements and, if servers share a machine, the leader's process.
 const STEP_BUDGET_UNAWAITED: usize = 128;
 
-/// If yielding the CPU takes longer than this, the server does not yield again in the same batch. Other threads are
-/// so busy that the server would fall behind if it yielded at each step.
+/// If yielding the CPU takes longer than this, the server does not yield again in the same batch.
+/// Other threads are so busy that the server would fall behind if it yielded at each step.
 const YIELD_LIMIT: Duration = Duration::from_millis(1);
 
-/// The number of snapshot records to encode each time the table is locked. This takes about half a millisecond.
+/// The number of snapshot records to encode each time the table is locked. This takes about half a
+/// millisecond.
 const SNAPSHOT_STEP_RECORDS: usize = 4_096;
 
-/// Each entry counts as at least this large toward the next snapshot. A quiet cluster writes five tiny entries per second, and each
-/// costs memory, and time at a restart.
+/// Each entry counts as at least this large toward the next snapshot. A quiet cluster writes five
+/// tiny entries per second, and each costs memory, and time at a restart.
 const ENTRY_BYTES_MIN: usize = 1 << 10;
 
 /// The lock table on this server. Clones share it.
@@ -100,7 +105,8 @@ struct MachineState {
     membership: StoredMembership,
     /// Log bytes applied since the last snapshot began: what a restart would have to apply again.
     bytes_since_snapshot: u64,
-    /// Incremented when the whole table is replaced, so that a running snapshot of the old table ends.
+    /// Incremented when the whole table is replaced, so that a running snapshot of the old
+    /// table ends.
     generation: u64,
     /// The number of batches applied since startup. `applying` is the total time spent on them.
     applied_batches: u64,
@@ -156,7 +162,8 @@ impl Machine {
         &self.0.pre_vote_pause
     }
 
-    /// Notifies the waiting callers that their outcomes will never arrive. Call this when Raft has stopped.
+    /// Notifies the waiting callers that their outcomes will never arrive. Call this when Raft
+    /// has stopped.
     pub fn stop(&self) {
         self.0.streams.stop_leading();
     }
@@ -184,12 +191,14 @@ impl Machine {
                 }
                 applied.mark_unchanged();
             }
-            // `applied` changes when the batch is complete. This cannot fail, because the sender lives as long as `self`.
+            // `applied` changes when the batch is complete. This cannot fail, because the sender
+            // lives as long as `self`.
             let _ = applied.changed().await;
         }
     }
 
-    /// Reads the table immediately, even in the middle of a batch. For admission control, the proposer and `status`.
+    /// Reads the table immediately, even in the middle of a batch. For admission control, the
+    /// proposer and `status`.
     pub fn read_unsynchronized<T>(&self, read: impl FnOnce(MidBatchView<'_>) -> T) -> T {
         read(self.lock().table.mid_batch())
     }
@@ -216,7 +225,8 @@ impl Machine {
         }
     }
 
-    /// Rate-limits watchers: returns the time at which one may read the state of this many locks, see [`Watches::reserve`].
+    /// Rate-limits watchers: returns the time at which one may read the state of this many locks,
+    /// see [`Watches::reserve`].
     pub fn turn_to_watch(&self, locks: usize) -> Instant {
         self.0.watches.reserve(locks)
     }
@@ -274,12 +284,14 @@ impl Machine {
         Ok(removed::note(self.store(), &before, now).await?)
     }
 
-    /// The newest state machine version that all members support, according to the applied membership.
+    /// The newest state machine version that all members support, according to the
+    /// applied membership.
     pub fn supported_version(&self) -> Option<u32> {
         self.lock().membership.membership().nodes().map(|(_, member)| member.rules).min()
     }
 
-    /// Hashes of the lock table at certain log indexes, from this server and its leaders. Comparing them detects divergence.
+    /// Hashes of the lock table at certain log indexes, from this server and its leaders. Comparing
+    /// them detects divergence.
     pub fn marks(&self) -> &Marks {
         &self.0.marks
     }
@@ -298,11 +310,13 @@ impl Machine {
     }
 
     fn lock(&self) -> PriorityGuard<'_, MachineState> {
-        // This ignores mutex poisoning. Release builds abort on a panic, so they never see a table that a panic left half updated.
+        // This ignores mutex poisoning. Release builds abort on a panic, so they never see a table
+        // that a panic left half updated.
         self.0.state.lock()
     }
 
-    /// Panics if the table broke an invariant. This reads the whole table, so a large table is checked only at some entries.
+    /// Panics if the table broke an invariant. This reads the whole table, so a large table is
+    /// checked only at some entries.
     #[cfg(debug_assertions)]
     fn check(&self, id: LogId) {
         const SMALL: u64 = 200;
@@ -318,8 +332,8 @@ impl Machine {
         }
     }
 
-    /// Rejects data that needs a newer state machine version than this server reports as supported. (A version that this binary
-    /// does not know at all already fails to decode.)
+    /// Rejects data that needs a newer state machine version than this server reports as supported.
+    /// (A version that this binary does not know at all already fails to decode.)
     fn check_version(&self, found: u32) -> io::Result<()> {
         let known = self.0.rules;
         if found <= known {
@@ -330,7 +344,8 @@ impl Machine {
         )))
     }
 
-    /// The next chunk of the snapshot that was started at `generation`. Fails if the table has been replaced since.
+    /// The next chunk of the snapshot that was started at `generation`. Fails if the table has been
+    /// replaced since.
     fn snapshot_chunk(&self, generation: u64) -> Result<Option<Vec<u8>>, Replaced> {
         let mut state = self.lock();
         match state.generation == generation {
@@ -352,8 +367,8 @@ impl Machine {
         })?;
         self.check_version(batch.rules)?;
         let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
-        // The lock history records new entries. It also records those that were committed while this server was down, provided
-        // that they carry the leader's timestamp.
+        // The lock history records new entries. It also records those that were committed while
+        // this server was down, provided that they carry the leader's timestamp.
         let is_recorded = self.is_committed_since_start(id.index)
             || (wall_ms > 0 && id.index > self.0.logged_before);
         let awaited = self.0.streams.expects(stamp);
@@ -378,18 +393,19 @@ impl Machine {
                         log_revocations(id.index, &outputs);
                         log_early_runs(id.index, &early_runs);
                     }
-                    // Add the batch to the table's running hash, so that different commands are detected even if their outputs
-                    // match.
+                    // Add the batch to the table's running hash, so that different commands are
+                    // detected even if their outputs match.
                     state.table.hash_entry(&[id.index, crc32c::crc32c(bytes).into()]);
-                    // Grants are counted by how far the fencing token advanced. Skip a cluster's first batch, which only
-                    // initializes it.
+                    // Grants are counted by how far the fencing token advanced. Skip a cluster's
+                    // first batch, which only initializes it.
                     if awaited && token_before > 0 {
                         self.0
                             .activity
                             .add(state.table.last_token().get() - token_before, &outputs);
                     }
                     let revoked_marks = revoked_marks(&outputs);
-                    // Under the table's lock, so that no reader sees effects before the streams have the outputs.
+                    // Under the table's lock, so that no reader sees effects before the streams
+                    // have the outputs.
                     self.0.streams.deliver(stamp, outputs);
                     state.applied = Some(id);
                     self.0.watches.changed(&state.table.take_changes());
@@ -471,7 +487,8 @@ impl RaftStateMachine<Types> for Machine {
             }
             self.0.applied.send_replace(Some(id));
             if let Some(responder) = responder {
-                // If no other batch is in flight, yield so that the responses are written before openraft and the proposer run.
+                // If no other batch is in flight, yield so that the responses are written before
+                // openraft and the proposer run.
                 if self.store().log_state().last == Some(id.index) {
                     tokio::task::yield_now().await;
                 }

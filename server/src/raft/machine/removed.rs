@@ -1,6 +1,7 @@
-//! Remembers which servers the cluster has removed. A server that was removed soon after joining may not know that it was ever a
-//! member: it was down or partitioned, or the response to its join request was lost. It then asks to join again, and only the
-//! remaining members can recognize it as removed.
+//! Remembers which servers the cluster has removed. A server that was removed soon after joining
+//! may not know that it was ever a member: it was down or partitioned, or the response to its join
+//! request was lost. It then asks to join again, and only the remaining members can recognize it
+//! as removed.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +13,8 @@ use crate::store::{Store, StoreError};
 /// The store key for the IDs of removed servers, newest last.
 const REMOVED_MEMBERS: &str = "removed_members";
 
-/// The maximum number of IDs to remember. Old IDs rarely matter, because a removed server asks to join again within seconds, or
-/// at its next start.
+/// The maximum number of IDs to remember. Old IDs rarely matter, because a removed server asks to
+/// join again within seconds, or at its next start.
 const REMEMBERED_MAX: usize = 1_024;
 
 /// Whether a committed membership listed server `id`, and a later one did not.

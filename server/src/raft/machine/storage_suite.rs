@@ -26,8 +26,8 @@ impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for RealStore {
     }
 }
 
-/// The suite sleeps after each purge, for stores that purge in the background. With paused time these sleeps end immediately, so
-/// our purge must have taken effect when it returns.
+/// The suite sleeps after each purge, for stores that purge in the background. With paused time
+/// these sleeps end immediately, so our purge must have taken effect when it returns.
 #[tokio::test(start_paused = true)]
 async fn openrafts_suite_passes_on_the_real_store() {
     Suite::test_all(RealStore).await.expect("the suite passes");

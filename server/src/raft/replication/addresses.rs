@@ -1,17 +1,20 @@
-//! The current address of each member. A server may restart at a different address from the one in the membership. It reports its
-//! address to every member that it reaches, and the leader then updates the membership (`cluster/members/controller`).
+//! The current address of each member. A server may restart at a different address from the one in
+//! the membership. It reports its address to every member that it reaches, and the leader then
+//! updates the membership (`cluster/members/controller`).
 //!
-//! An address only says where to connect. `peers` verifies the identity of the server that responds, so a wrong address can cause
-//! a delay, but never a miscounted vote.
+//! An address only says where to connect. `peers` verifies the identity of the server that
+//! responds, so a wrong address can cause a delay, but never a miscounted vote.
 
 use std::collections::BTreeMap;
 
 use crate::raft::Member;
 
-/// What each member has reported about itself since this server started, by id. Always contains this server.
+/// What each member has reported about itself since this server started, by id. Always contains
+/// this server.
 pub type AddressBook = BTreeMap<u64, Member>;
 
-/// The newer description of member `id`: its own report, or its entry in the membership. `boot` counts the member's restarts.
+/// The newer description of member `id`: its own report, or its entry in the membership. `boot`
+/// counts the member's restarts.
 pub fn newest<'a>(book: &'a AddressBook, id: u64, listed: &'a Member) -> &'a Member {
     book.get(&id).filter(|said| said.boot > listed.boot).unwrap_or(listed)
 }

@@ -1,6 +1,7 @@
-//! Tracks which followers have accepted this leader since a linearizable read began. Reads are numbered in order. For each
-//! response to an append or heartbeat, `network.rs` records the newest read that began before the request was sent.
-//! `read_index.rs` then waits until a quorum has confirmed its read.
+//! Tracks which followers have accepted this leader since a linearizable read began. Reads are
+//! numbered in order. For each response to an append or heartbeat, `network.rs` records the newest
+//! read that began before the request was sent. `read_index.rs` then waits until a quorum has
+//! confirmed its read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +10,8 @@ use tokio::sync::watch;
 
 use crate::raft::types::LeaderId;
 
-/// The sequence number of a read, in starting order. A timestamp would be ambiguous, because two clock readings can be equal.
+/// The sequence number of a read, in starting order. A timestamp would be ambiguous, because two
+/// clock readings can be equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReadNumber(u64);
 
@@ -24,7 +26,8 @@ pub struct Confirmations {
 type ByFollower = BTreeMap<u64, (LeaderId, ReadNumber)>;
 
 impl Confirmations {
-    /// The number of the newest read. Call this before sending a request: the response confirms all reads up to that number.
+    /// The number of the newest read. Call this before sending a request: the response confirms all
+    /// reads up to that number.
     pub fn newest_read(&self) -> ReadNumber {
         ReadNumber(self.reads_begun.load(Ordering::SeqCst))
     }
@@ -50,7 +53,8 @@ impl Confirmations {
         self.newest.subscribe()
     }
 
-    /// Whether a majority of each set of voters has confirmed `leader` for `read`. A joint configuration has two sets.
+    /// Whether a majority of each set of voters has confirmed `leader` for `read`. A joint
+    /// configuration has two sets.
     pub fn has_quorum(
         &self,
         voter_sets: &[BTreeSet<u64>],

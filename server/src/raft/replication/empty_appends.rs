@@ -1,4 +1,5 @@
-//! Holds back appends that carry only a commit index, so that the index travels with the next entries.
+//! Holds back appends that carry only a commit index, so that the index travels with the
+//! next entries.
 
 use std::time::Duration;
 
@@ -9,15 +10,17 @@ use tokio::time::timeout;
 use crate::raft::Types;
 use crate::store::Store;
 
-/// How long a new commit index waits to be piggybacked on new entries. The delay is harmless: no client waits for a follower to
-/// apply entries, and openraft's heartbeats carry the commit index too. Sending it immediately would cost an extra request and
-/// response per batch, before the leader responds to its clients.
+/// How long a new commit index waits to be piggybacked on new entries. The delay is harmless: no
+/// client waits for a follower to apply entries, and openraft's heartbeats carry the commit index
+/// too. Sending it immediately would cost an extra request and response per batch, before the
+/// leader responds to its clients.
 pub const COMMIT_LINGER: Duration = Duration::from_millis(10);
 
-/// Drops a request without entries if another request follows within [`COMMIT_LINGER`], because the later one supersedes it.
+/// Drops a request without entries if another request follows within [`COMMIT_LINGER`], because the
+/// later one supersedes it.
 ///
-/// Once the whole log is sent, `requests` is not polled until the log grows or that time has passed. So a busy leader does not even
-/// build the requests that it would drop.
+/// Once the whole log is sent, `requests` is not polled until the log grows or that time has
+/// passed. So a busy leader does not even build the requests that it would drop.
 pub fn merge_empty_appends<S>(
     requests: S,
     log: Store,
@@ -41,7 +44,8 @@ where
                     Ok(None) | Err(_) => break,
                 }
             }
-            // A new leader probes with a stream of one request, and replicates only after that stream has closed.
+            // A new leader probes with a stream of one request, and replicates only after that
+            // stream has closed.
             let last_sent =
                 next.entries.last().filter(|_| number > 0).map(|entry| entry.log_id.index);
             Some((next, (requests, log, last_sent)))

@@ -1,4 +1,5 @@
-//! The sending end of the peer protocol, and what the leader learns from the responses. `handle/incoming.rs` is the receiving end.
+//! The sending end of the peer protocol, and what the leader learns from the responses.
+//! `handle/incoming.rs` is the receiving end.
 
 pub mod addresses;
 pub mod confirmations;

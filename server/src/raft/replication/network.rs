@@ -1,6 +1,8 @@
-//! The sending end of the peer protocol: openraft's network, with one [`PeerNetwork`] per target and purpose.
+//! The sending end of the peer protocol: openraft's network, with one [`PeerNetwork`] per target
+//! and purpose.
 //!
-//! A failed connection is reported as `Unreachable`, which makes openraft back off before it retries.
+//! A failed connection is reported as `Unreachable`, which makes openraft back off before
+//! it retries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -46,8 +48,9 @@ type RpcResult<T> = Result<T, RPCError<Types>>;
 pub struct NetworkFactory {
     pub links: ClusterLinks,
     pub machine: Machine,
-    /// How long to wait for the reply to an append before abandoning its stream. It is long, because a follower with a slow disk
-    /// replies late, and resending the same entries does not help.
+    /// How long to wait for the reply to an append before abandoning its stream. It is long,
+    /// because a follower with a slow disk replies late, and resending the same entries does
+    /// not help.
     pub append_limit: Duration,
     pub heartbeats: Arc<Heartbeats>,
     /// Records how suitable each target is as the leader, as reported in its replies.
@@ -92,7 +95,8 @@ impl Acknowledged {
     fn note(&self, target: u64, ours: Vote, index: u64) {
         let mut all = lock(&self.entries);
         let known = all.entry(target).or_insert((ours, index));
-        // A reply to a request of an earlier term can still arrive, and must not replace a newer one.
+        // A reply to a request of an earlier term can still arrive, and must not replace a
+        // newer one.
         if (ours, index) > *known {
             *known = (ours, index);
         }
@@ -112,14 +116,17 @@ impl Acknowledged {
 /// The connection to one peer for one purpose.
 pub struct PeerNetwork {
     factory: NetworkFactory,
-    /// The connection that appends use: `Control` for heartbeats, otherwise `Replication`. Votes and snapshots ignore this field.
+    /// The connection that appends use: `Control` for heartbeats, otherwise `Replication`. Votes
+    /// and snapshots ignore this field.
     lane: Lane,
     target: u64,
-    /// The target's entry in the membership at creation. It can go stale, because openraft reuses a `PeerNetwork` across changes.
+    /// The target's entry in the membership at creation. It can go stale, because openraft reuses a
+    /// `PeerNetwork` across changes.
     listed: Member,
     /// The target's address for the current call.
     address: String,
-    /// Blocks compaction during one retry, if the snapshot was deleted before the target's first reply.
+    /// Blocks compaction during one retry, if the snapshot was deleted before the target's
+    /// first reply.
     retry_guard: Option<TransferGuard>,
 }
 
@@ -128,7 +135,8 @@ impl PeerNetwork {
         &self.factory.links
     }
 
-    /// Updates `address`. Call this before each request: the target may have restarted at another address.
+    /// Updates `address`. Call this before each request: the target may have restarted at
+    /// another address.
     fn look_up(&mut self) {
         let book = self.factory.addresses.borrow();
         self.address.clone_from(&newest(&book, self.target, &self.listed).peer_address);
@@ -143,8 +151,8 @@ impl PeerNetwork {
         checked.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
-    /// Calls the target at the address of the last [`Self::look_up`]. The caller must verify the reply's sender with
-    /// [`Self::check`].
+    /// Calls the target at the address of the last [`Self::look_up`]. The caller must verify the
+    /// reply's sender with [`Self::check`].
     async fn call<R, F>(
         &self,
         lane: Lane,
@@ -166,7 +174,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Converts an error for openraft. A lost connection starts openraft's backoff immediately; a timeout does not.
+    /// Converts an error for openraft. A lost connection starts openraft's backoff immediately; a
+    /// timeout does not.
     async fn rpc_error(&self, error: PeerCallError, action: RPCTypes) -> RPCError<Types> {
         self.links().stop_if_storage_is_stale(self.target, &error).await;
         match error {
@@ -178,11 +187,13 @@ impl PeerNetwork {
         }
     }
 
-    /// Handles a follower's reply to an append. If the follower accepts this leader, that confirms the leadership for all
-    /// linearizable reads up to `read`, the newest one that had begun before the request was sent.
+    /// Handles a follower's reply to an append. If the follower accepts this leader, that confirms
+    /// the leadership for all linearizable reads up to `read`, the newest one that had begun before
+    /// the request was sent.
     ///
-    /// `floor` is the last index that the follower had acknowledged before the request. A follower that now lacks this entry is
-    /// running on an older copy of its disk. openraft treats such a reply as a broken invariant, so it gets an error instead.
+    /// `floor` is the last index that the follower had acknowledged before the request. A follower
+    /// that now lacks this entry is running on an older copy of its disk. openraft treats such a
+    /// reply as a broken invariant, so it gets an error instead.
     async fn appended(
         &self,
         reply: peer::AppendReply,
@@ -233,7 +244,8 @@ impl PeerNetwork {
         };
         let reply = self.factory.heartbeats.resend_while_late(send).await?;
         match self.appended(reply, ours, floor, read).await? {
-            // A request without a previous log id cannot conflict. openraft would panic on such a reply.
+            // A request without a previous log id cannot conflict. openraft would panic on such
+            // a reply.
             Err(AppendError::Conflict { .. }) if prev.is_none() => {
                 Err(rejected(Malformed::Missing("conflict")))
             }
@@ -257,13 +269,15 @@ impl PeerNetwork {
             (self.factory.machine.store().clone(), self.factory.heartbeats.clone());
         let must_fail = sent.clone();
         let requests = requests.take_while(move |rpc| {
-            // openraft sends no entries after a failed read, and would keep trying. That would block the purge after which the
-            // target gets a snapshot instead. And any append from a leader that yields would reset the target's election timer.
+            // openraft sends no entries after a failed read, and would keep trying. That would
+            // block the purge after which the target gets a snapshot instead. And any append from a
+            // leader that yields would reset the target's election timer.
             let is_unreadable =
                 rpc.entries.is_empty() && store.is_unreadable(rpc.prev_log_id.next_index());
             let ends = is_unreadable || heartbeats.is_yielding();
             if ends {
-                // A stream that closes with a request pending is an error, after which openraft backs off.
+                // A stream that closes with a request pending is an error, after which openraft
+                // backs off.
                 lock(&must_fail).push_back((Instant::now(), ReadNumber::default()));
             }
             std::future::ready(!ends)
@@ -299,7 +313,8 @@ impl PeerNetwork {
         pre_vote: bool,
     ) -> RpcResult<VoteResponse<Types>> {
         self.look_up();
-        // Dial now, so that if this server wins, its first append does not wait for a connection (three round trips with TLS).
+        // Dial now, so that if this server wins, its first append does not wait for a connection
+        // (three round trips with TLS).
         self.links().links.dial_ahead(Lane::Replication, &self.address);
         let request = peer::VoteRequest {
             envelope: self.envelope(),
@@ -382,7 +397,8 @@ impl NetSnapshot<Types> for PeerNetwork {
                 snapshot::send(links, self.target, address, vote, snapshot, transfers, stored)
                     .await;
             let was_guarded = self.retry_guard.take().is_some();
-            // openraft retries a timeout immediately. A receiver that replies and then hangs would starve compaction.
+            // openraft retries a timeout immediately. A receiver that replies and then hangs would
+            // starve compaction.
             if let Err(PeerCallError::Timeout { .. }) = sent {
                 tokio::time::sleep(SNAPSHOT_RETRY_PAUSE).await;
             } else if !was_guarded
@@ -442,17 +458,20 @@ impl NetBackoff<Types> for PeerNetwork {
     }
 }
 
-/// For each request without a reply, oldest first: when it was sent, and the newest read that had begun by then. Replies come in
-/// the same order. The reply timeout bounds the length of this queue.
+/// For each request without a reply, oldest first: when it was sent, and the newest read that had
+/// begun by then. Replies come in the same order. The reply timeout bounds the length of
+/// this queue.
 type PendingAppends = Arc<Mutex<VecDeque<(Instant, ReadNumber)>>>;
 
 /// The replies of one append stream.
 ///
-/// - If a reply does not arrive in time, the stream ends, because a stream can hang while its connection still responds to pings.
-/// - Dropping this value also drops openraft's request stream. hyper stops polling that stream if the follower stops reading, perhaps
-///   in the middle of a log read. An unfinished read would block the next stream and the next purge, and with it all of Raft.
-/// - If the follower closes the stream before every request has a reply, that is reported as an error, so that openraft backs off
-///   and resends from the last acknowledged entry.
+/// - If a reply does not arrive in time, the stream ends, because a stream can hang while its
+///   connection still responds to pings.
+/// - Dropping this value also drops openraft's request stream. hyper stops polling that stream if
+///   the follower stops reading, perhaps in the middle of a log read. An unfinished read would
+///   block the next stream and the next purge, and with it all of Raft.
+/// - If the follower closes the stream before every request has a reply, that is reported as an
+///   error, so that openraft backs off and resends from the last acknowledged entry.
 struct Replies<'s> {
     network: &'s PeerNetwork,
     peer: Peer,
@@ -506,8 +525,8 @@ struct LentStream<T> {
     _wake: oneshot::Sender<()>,
 }
 
-/// Returns an owner of `stream`, and a stream of the same items. Dropping the owner drops `stream` immediately, even if the returned
-/// stream is never polled again, and ends the returned stream.
+/// Returns an owner of `stream`, and a stream of the same items. Dropping the owner drops `stream`
+/// immediately, even if the returned stream is never polled again, and ends the returned stream.
 fn lend<T>(stream: BoxStream<'static, T>) -> (LentStream<T>, impl Stream<Item = T>) {
     let (stream, (wake, dropped)) = (Arc::new(Mutex::new(stream)), oneshot::channel());
     let borrowed = Arc::downgrade(&stream);
@@ -519,8 +538,8 @@ fn lend<T>(stream: BoxStream<'static, T>) -> (LentStream<T>, impl Stream<Item = 
     (LentStream { _stream: stream, _wake: wake }, items.take_until(dropped))
 }
 
-/// Resolves when the oldest request has waited `limit`, but no sooner than `limit` after this call. Polls on a timer, so that sending
-/// a request needs no wake-up.
+/// Resolves when the oldest request has waited `limit`, but no sooner than `limit` after this call.
+/// Polls on a timer, so that sending a request needs no wake-up.
 async fn late(pending: &PendingAppends, limit: Duration) {
     let mut left = limit;
     while !left.is_zero() {
@@ -545,8 +564,8 @@ fn append_request(
     }
 }
 
-// Replies are checked like requests: a term far above ours is rejected. Otherwise this server would adopt it, and no server
-// could ever lower it again.
+// Replies are checked like requests: a term far above ours is rejected. Otherwise this server would
+// adopt it, and no server could ever lower it again.
 
 fn append_result(
     result: Option<append_reply::Result>,

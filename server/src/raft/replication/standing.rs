@@ -1,4 +1,5 @@
-//! Applies the rules of `quorum.rs` to openraft's metrics, and passes the result on to the heartbeats and the leader ranks.
+//! Applies the rules of `quorum.rs` to openraft's metrics, and passes the result on to the
+//! heartbeats and the leader ranks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,7 +85,8 @@ fn progress(
     })
 }
 
-/// The time since a quorum last responded to this leader. Heartbeats count too, so this also works in an idle cluster.
+/// The time since a quorum last responded to this leader. Heartbeats count too, so this also works
+/// in an idle cluster.
 ///
 /// Only availability depends on this. Reads have their own check, see `read_index.rs`.
 pub(crate) fn quorum_silence(me: u64, now: &RaftMetrics<Types>) -> Option<Duration> {

@@ -1,8 +1,9 @@
 //! Bounds the memory of committed entries that wait to be applied.
 //!
-//! openraft reads all entries of an apply into memory, and up to 1,024 more ahead, whatever their size. A follower that catches up
-//! would therefore hold most of its log in memory. So `LogStore::entries_stream` empties large batches, and the state machine
-//! reads those batches from the log when it applies them. The entries are still there, because openraft purges only applied
+//! openraft reads all entries of an apply into memory, and up to 1,024 more ahead, whatever their
+//! size. A follower that catches up would therefore hold most of its log in memory. So
+//! `LogStore::entries_stream` empties large batches, and the state machine reads those batches from
+//! the log when it applies them. The entries are still there, because openraft purges only applied
 //! entries, and truncates only uncommitted ones.
 
 use std::io;
@@ -13,11 +14,12 @@ use super::log::{LogStore, missing};
 use crate::raft::EncodedBatch;
 use crate::raft::types::{Entry, LogId, Payload};
 
-/// Reads deferred batches from the log, in log order. Use one value per call of `apply`, because it may buffer entries beyond that
-/// call's range, which a new leader can still replace.
+/// Reads deferred batches from the log, in log order. Use one value per call of `apply`, because it
+/// may buffer entries beyond that call's range, which a new leader can still replace.
 pub(crate) struct DeferredBatches {
     log: LogStore,
-    /// The rest of the last read. A read from disk waits for pending fsyncs, so reading entries one by one would be too slow.
+    /// The rest of the last read. A read from disk waits for pending fsyncs, so reading entries one
+    /// by one would be too slow.
     buffered: std::vec::IntoIter<Entry>,
 }
 

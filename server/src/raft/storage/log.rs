@@ -1,9 +1,10 @@
 //! Implements openraft's log and vote storage on top of `store`.
 //!
-//! When an append returns, its entries are readable. openraft is notified that they are durable once their transaction is on
-//! disk, in the order of the appends. Saving a vote and truncating the log wait for the disk. Purging and saving the committed
-//! index do not, and are written with a later transaction: openraft awaits these calls in its main loop, so waiting would delay
-//! heartbeats.
+//! When an append returns, its entries are readable. openraft is notified that they are durable
+//! once their transaction is on disk, in the order of the appends. Saving a vote and truncating the
+//! log wait for the disk. Purging and saving the committed index do not, and are written with a
+//! later transaction: openraft awaits these calls in its main loop, so waiting would
+//! delay heartbeats.
 
 use std::fmt::Debug;
 use std::io;
@@ -27,15 +28,18 @@ use crate::system::advice::CHECK_QUORUM_FIRST;
 #[derive(Clone, Debug)]
 pub struct LogStore(pub Store, pub Arc<Ages>, pub Arc<PreVotePause>);
 
-/// The committed index is saved only once per this many entries. It is a hint that lets a restarted server apply the log before
-/// it hears from a leader. Saving it every time would write one more SQLite page per transaction, as much as a small entry does.
+/// The committed index is saved only once per this many entries. It is a hint that lets a restarted
+/// server apply the log before it hears from a leader. Saving it every time would write one more
+/// SQLite page per transaction, as much as a small entry does.
 const COMMITTED_EVERY: u64 = 64;
 
-/// The largest batch that openraft may read ahead. A thousand of these take as much memory as one read of the log.
+/// The largest batch that openraft may read ahead. A thousand of these take as much memory as one
+/// read of the log.
 const READ_AHEAD_BATCH_BYTES_MAX: usize = 2 << 10;
 
 impl LogStore {
-    /// Reads entries of `range`: at least one if there is any, and no more once [`READ_BYTES_MAX`] is reached.
+    /// Reads entries of `range`: at least one if there is any, and no more once [`READ_BYTES_MAX`]
+    /// is reached.
     pub(crate) async fn read(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         let rows = self.0.read_range(range, READ_BYTES_MAX).await?;
         let entry = |(index, bytes): (u64, Bytes)| {
@@ -45,7 +49,8 @@ impl LogStore {
         rows.into_iter().map(entry).collect()
     }
 
-    /// Reads all entries of `range` in chunks, so that replaying the log after a restart does not load all of it into memory.
+    /// Reads all entries of `range` in chunks, so that replaying the log after a restart does not
+    /// load all of it into memory.
     fn parts(
         &self,
         range: Range<u64>,
@@ -73,21 +78,24 @@ impl RaftLogReader<Types> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let part = match self.read(start..end).await {
-            // Only replication calls this, and an error would stop the server. `network.rs` fails the stream instead.
+            // Only replication calls this, and an error would stop the server. `network.rs` fails
+            // the stream instead.
             Err(_) if self.0.damage().is_some() => return Ok(Vec::new()),
             part => part?,
         };
         if start >= end || part.first().is_some_and(|entry| entry.log_id.index == start) {
             return Ok(part);
         }
-        // The entry at `start` is gone. That is legitimate: a replication task that openraft has told to stop may still request
-        // entries that the next leader has since truncated. Returning later entries would leave a gap in the follower's log, and
-        // an error would stop this server. So return nothing, and openraft sends a heartbeat or ends the task.
-        // This hides no corruption, because the store reports lost rows itself.
+        // The entry at `start` is gone. That is legitimate: a replication task that openraft has
+        // told to stop may still request entries that the next leader has since truncated.
+        // Returning later entries would leave a gap in the follower's log, and an error would stop
+        // this server. So return nothing, and openraft sends a heartbeat or ends the task. This
+        // hides no corruption, because the store reports lost rows itself.
         Ok(Vec::new())
     }
 
-    /// The entries for the state machine. Large batches are replaced by empty ones, which `deferred.rs` restores.
+    /// The entries for the state machine. Large batches are replaced by empty ones, which
+    /// `deferred.rs` restores.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,

@@ -1,8 +1,9 @@
-//! Snapshots of the lock table: tracks the current one, and sends it to followers in chunks. `machine/builder.rs` takes them.
+//! Snapshots of the lock table: tracks the current one, and sends it to followers in chunks.
+//! `machine/builder.rs` takes them.
 //!
-//! openraft handles only a [`SnapshotRef`], never the bytes. After all chunks are on disk, one small transaction makes the
-//! snapshot current. A transfer has a timeout for each chunk, but no overall timeout. An interrupted transfer resumes at the
-//! first chunk that the receiver lacks.
+//! openraft handles only a [`SnapshotRef`], never the bytes. After all chunks are on disk, one
+//! small transaction makes the snapshot current. A transfer has a timeout for each chunk, but no
+//! overall timeout. An interrupted transfer resumes at the first chunk that the receiver lacks.
 
 use std::io;
 use std::sync::Arc;
@@ -20,10 +21,12 @@ use crate::raft::codec::{self, checked_vote};
 use crate::raft::types::{Snapshot, Vote};
 use crate::store::{SnapshotPointer, Store};
 
-/// How long the receiver may take for one chunk: it writes a megabyte to a disk that may stall for several seconds.
+/// How long the receiver may take for one chunk: it writes a megabyte to a disk that may stall for
+/// several seconds.
 pub const CHUNK_IDLE_LIMIT: Duration = Duration::from_secs(20);
 
-/// The maximum number of unacknowledged chunks: enough to keep the receiver's disk busy while the next chunk is in transit.
+/// The maximum number of unacknowledged chunks: enough to keep the receiver's disk busy while the
+/// next chunk is in transit.
 const CHUNKS_IN_FLIGHT: u64 = 4;
 
 /// A snapshot in a store.
@@ -43,7 +46,8 @@ pub fn current(store: &Store) -> io::Result<Option<Snapshot>> {
     Ok(Some(Snapshot { meta, snapshot: SnapshotRef { store: store.clone(), info } }))
 }
 
-/// Makes a snapshot whose chunks are on disk the current one. `compaction` deletes the others later.
+/// Makes a snapshot whose chunks are on disk the current one. `compaction` deletes the
+/// others later.
 pub async fn make_current(store: &Store, info: &peer::SnapshotMeta) -> io::Result<()> {
     let covers = info.last_log.map(|id| id.index);
     let pointer =
@@ -51,7 +55,8 @@ pub async fn make_current(store: &Store, info: &peer::SnapshotMeta) -> io::Resul
     Ok(store.switch_snapshot(pointer, None).await?)
 }
 
-/// Copies a snapshot with all its chunks from another store in the same process. Transfers between servers use [`send`].
+/// Copies a snapshot with all its chunks from another store in the same process. Transfers between
+/// servers use [`send`].
 pub async fn copy_into(store: &Store, from: &SnapshotRef) -> io::Result<()> {
     let info = &from.info;
     store.begin_snapshot(&info.id, info.encode_to_vec().into()).await?;
@@ -63,8 +68,8 @@ pub async fn copy_into(store: &Store, from: &SnapshotRef) -> io::Result<()> {
     Ok(())
 }
 
-/// Tracks the snapshots that are being taken, sent or received. While any is in progress, no snapshots or log entries are
-/// deleted.
+/// Tracks the snapshots that are being taken, sent or received. While any is in progress, no
+/// snapshots or log entries are deleted.
 #[derive(Clone, Debug, Default)]
 pub struct Transfers(Arc<RwLock<()>>);
 
@@ -83,11 +88,13 @@ impl Transfers {
     }
 }
 
-/// Sends `snapshot` to `target`, and waits until it is installed there. Returns the receiver's vote, which tells openraft whether
-/// the receiver has seen a newer term. Calls `stored` with the number of chunks that the receiver has.
+/// Sends `snapshot` to `target`, and waits until it is installed there. Returns the receiver's
+/// vote, which tells openraft whether the receiver has seen a newer term. Calls `stored` with the
+/// number of chunks that the receiver has.
 ///
-/// The transfer blocks compaction only from the receiver's first reply on. A receiver that is dead, frozen or has a hung disk sends
-/// none. If the snapshot was deleted before that reply, the transfer fails with `NOT_FOUND`, and the caller guards one retry.
+/// The transfer blocks compaction only from the receiver's first reply on. A receiver that is dead,
+/// frozen or has a hung disk sends none. If the snapshot was deleted before that reply, the
+/// transfer fails with `NOT_FOUND`, and the caller guards one retry.
 pub async fn send(
     links: &ClusterLinks,
     target: u64,

@@ -56,7 +56,8 @@ fn definitions(proto: &str) -> Vec<Definition> {
     all
 }
 
-/// A type such as `repeated LockHolder`, linked to its definition. `scope` is the message that uses the type.
+/// A type such as `repeated LockHolder`, linked to its definition. `scope` is the message that uses
+/// the type.
 fn linked(declared: &str, scope: &str, all: &[Definition]) -> String {
     let name = declared.rsplit(' ').next().unwrap_or(declared);
     let find = |name: &str| all.iter().find(|definition| definition.name == name);
@@ -107,8 +108,8 @@ fn the_api_reference_is_current() {
     );
     keep_current("api.md", PROTO, &page);
 
-    // Check that the simple parser above missed nothing. `gen/wire` has a line for each method, field and enum value that the
-    // protobuf compiler found.
+    // Check that the simple parser above missed nothing. `gen/wire` has a line for each method,
+    // field and enum value that the protobuf compiler found.
     let compiled = read("proto/src/gen/wire");
     let compiled = compiled.lines().filter(|line| line.starts_with("raftlock.v1."));
     let is_map_entry =

@@ -1,4 +1,5 @@
-//! Keeps the Go, JavaScript and Java clients easy to read side by side: the map in ARCHITECTURE.md is true, and lines are short.
+//! Keeps the Go, JavaScript and Java clients easy to read side by side: the map in ARCHITECTURE.md
+//! is true, and lines are short.
 
 use raftlock_harness::manual::{read, text_files};
 

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use raftlock_harness::manual::{MarkdownPage, anchor, read, root, text_files};
 
-/// Whether `link`, relative to the directory `from`, names an existing file, and a heading in it if the link has an anchor.
+/// Whether `link`, relative to the directory `from`, names an existing file, and a heading in it if
+/// the link has an anchor.
 fn resolves(from: &Path, link: &str) -> bool {
     let (file, name) = link.split_once('#').unwrap_or((link, ""));
     let path = root().join(from).join(file);
@@ -12,7 +13,8 @@ fn resolves(from: &Path, link: &str) -> bool {
     path.exists() && (name.is_empty() || std::fs::read_to_string(&path).is_ok_and(has_anchor))
 }
 
-/// The paths below `docs/` that `text` names, with their anchors. URLs of other projects do not count.
+/// The paths below `docs/` that `text` names, with their anchors. URLs of other projects do
+/// not count.
 fn docs_paths(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/._-#:".contains(c));
     let paths = words.map(|word| word.trim_start_matches("../").trim_end_matches(['.', ':', '-']));

@@ -1,4 +1,5 @@
-//! Keeps the manual in step with the code. The checks that need the command-line parser are in `server/cli/src/manual_*.rs`.
+//! Keeps the manual in step with the code. The checks that need the command-line parser are in
+//! `server/cli/src/manual_*.rs`.
 
 mod api_reference;
 mod clients;

@@ -122,7 +122,8 @@ fn constant(file: &str, name: &str) -> String {
     value.expect("the constant exists").1.replace(['_', ';'], "")
 }
 
-/// Formats a value in the largest unit that divides it evenly. The limit's name determines the kind of unit.
+/// Formats a value in the largest unit that divides it evenly. The limit's name determines the kind
+/// of unit.
 fn with_unit(name: &str, value: u64) -> String {
     let units: &[(u64, &str)] = match name {
         _ if name.contains("bytes") => {
@@ -145,8 +146,8 @@ aggregation and alerts.
 
 ";
 
-/// Scraping a new server is enough, because it emits `# HELP` even for metrics without samples. Process metrics exist only on
-/// Linux.
+/// Scraping a new server is enough, because it emits `# HELP` even for metrics without samples.
+/// Process metrics exist only on Linux.
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn the_metrics_reference_is_current() {

@@ -1,4 +1,5 @@
-//! Chaos scenarios for clock faults: wall clock jumps, drift, and slewing (a time daemon corrects a clock by changing its rate).
+//! Chaos scenarios for clock faults: wall clock jumps, drift, and slewing (a time daemon corrects a
+//! clock by changing its rate).
 
 use std::time::Duration;
 
@@ -73,7 +74,8 @@ async fn jumps(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
             clock.jump(offset)?;
             testbed.count("wall clock jumps");
         }
-        // Transfer leadership to make a server log something. The log's timestamps prove that the server sees the wrong time.
+        // Transfer leadership to make a server log something. The log's timestamps prove that the
+        // server sees the wrong time.
         if offset.ends_with('y') {
             let follower = testbed.servers.follower().await?;
             testbed.servers.run_cli(&["transfer-leader", &follower.name()]).await?;
@@ -97,7 +99,8 @@ async fn jumps(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Counts the log lines dated in a different decade than the first line, which was written before any jump.
+/// Counts the log lines dated in a different decade than the first line, which was written before
+/// any jump.
 fn lines_of_another_decade(log: &str) -> u64 {
     let decade = |line: &str| {
         line.get(..3).filter(|start| start.bytes().all(|b| b.is_ascii_digit())).map(str::to_owned)
@@ -130,7 +133,8 @@ async fn at_rates(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()>
         wait_for_library(pid, "libfaketime").await?;
         testbed.count("processes with clock drift");
     }
-    // Keep the drifting server as the leader, because the cluster measures leases with the leader's clock.
+    // Keep the drifting server as the leader, because the cluster measures leases with the
+    // leader's clock.
     let until = Until::over(length);
     while until.is_not_yet() {
         if testbed.servers.leader().await? != Host::server(0) {
@@ -164,8 +168,9 @@ fn slewed(testbed: &mut Testbed) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that slewing does not affect leases. Slow clients must not see their leases expire late. On fast servers, cluster time
-/// (the replicated clock that expires leases) must not outrun real time.
+/// Checks that slewing does not affect leases. Slow clients must not see their leases expire late.
+/// On fast servers, cluster time (the replicated clock that expires leases) must not outrun
+/// real time.
 async fn while_slewed(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     let mut pids = initial_members()
         .map(|host| testbed.servers.pid(host))

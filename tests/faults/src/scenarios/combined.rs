@@ -1,4 +1,5 @@
-//! A chaos scenario that overlaps the faults of scenarios P1 to P7: kills, pauses and network faults.
+//! A chaos scenario that overlaps the faults of scenarios P1 to P7: kills, pauses and
+//! network faults.
 
 use std::time::Duration;
 
@@ -67,7 +68,8 @@ async fn start_random_fault(
     match testbed.rng.u8(0..12) {
         0..=2 => {
             let up = testbed.servers.up();
-            // Kill no server while one is paused, because the pending SIGCONT needs the paused process to still exist.
+            // Kill no server while one is paused, because the pending SIGCONT needs the paused
+            // process to still exist.
             if up.len() == initial_members().count() && !is_stopped {
                 let host = testbed.any(&up);
                 testbed.kill(host)?;
@@ -100,8 +102,9 @@ async fn start_random_fault(
             testbed.clients.kill(host).await?;
         }
         kind @ (8 | 9) => {
-            // `random_partition` waits for a leader, so no other fault may prevent an election. Moments without a fault are too rare
-            // to reach the minimum count, so half of these draws end the other faults first.
+            // `random_partition` waits for a leader, so no other fault may prevent an election.
+            // Moments without a fault are too rare to reach the minimum count, so half of these
+            // draws end the other faults first.
             if kind == 8 || undo.is_empty() {
                 end(testbed, std::mem::take(undo))?;
                 random_partition(testbed).await?;

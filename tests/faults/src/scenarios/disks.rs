@@ -58,7 +58,8 @@ const PAGE: usize = 4096;
 /// How long a server may continue to serve after its disk has failed.
 const FAILED_FOR: Duration = Duration::from_secs(2);
 
-/// The maximum number of elections that one slow disk may cause. There can be several, because its server may be reelected.
+/// The maximum number of elections that one slow disk may cause. There can be several, because its
+/// server may be reelected.
 const ELECTIONS_OF_A_SLOW_DISK: u64 = 12;
 
 fn small_disks(testbed: &mut Testbed) -> anyhow::Result<()> {
@@ -86,8 +87,8 @@ async fn full(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
         }
         testbed.pause(2_000..3_000).await?;
         for host in &hosts {
-            // Either the server detected the full disk in time and rejects new locks, or a write failed first and the server
-            // exited.
+            // Either the server detected the full disk in time and rejects new locks, or a write
+            // failed first and the server exited.
             match testbed.servers.status(*host).await {
                 Some(seen) => {
                     ensure!(seen.disk_low, "{} did not notice that its disk is full", host.name())
@@ -112,8 +113,8 @@ async fn expect_disk_full_exit(testbed: &mut Testbed, host: Host) -> anyhow::Res
     Ok(())
 }
 
-/// Waits until a server has noticed the freed space, or restarts the server. A running server may still exit, because a write can
-/// fail just before the space is freed.
+/// Waits until a server has noticed the freed space, or restarts the server. A running server may
+/// still exit, because a write can fail just before the space is freed.
 async fn recover_from_full_disk(testbed: &mut Testbed, host: Host) -> anyhow::Result<()> {
     if testbed.servers.up().contains(&host) {
         let has_survived = within(PATIENCE, async || match testbed.servers.status(host).await {
@@ -177,7 +178,8 @@ async fn errors(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives an empty disk to a server that is down. The server returns as a new member with its old name.
+/// Gives an empty disk to a server that is down. The server returns as a new member with its
+/// old name.
 pub(super) async fn replace_disk(testbed: &mut Testbed, host: Host) -> anyhow::Result<()> {
     testbed.servers.wipe(host)?;
     testbed.servers.start(host)?;
@@ -221,7 +223,8 @@ async fn slow(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
             "{elections} elections with an fsync of {time:?}"
         );
     }
-    // The locks acquired at the start must still be held, because their 10 s TTL is longer than any fsync delay.
+    // The locks acquired at the start must still be held, because their 10 s TTL is longer than any
+    // fsync delay.
     testbed.check_kept().await
 }
 
@@ -239,8 +242,9 @@ async fn damaged(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
         };
         testbed.count("damaged disks");
         testbed.servers.start(host)?;
-        // A server that detects the corruption refuses to start. A single fault can go undetected, though: a truncated WAL, for
-        // example, looks like a valid older state. Either way, the scenario then replaces the disk, as an operator would.
+        // A server that detects the corruption refuses to start. A single fault can go undetected,
+        // though: a truncated WAL, for example, looks like a valid older state. Either way, the
+        // scenario then replaces the disk, as an operator would.
         let ended =
             within(Duration::from_secs(3), async || testbed.servers.has_ended(host).transpose())
                 .await;
@@ -256,12 +260,13 @@ async fn damaged(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Flips a bit in every sector of `raft.db`, so that the server cannot miss the corruption. The server was stopped cleanly, so
-/// its whole Raft log is in this file, and none of it is in the WAL.
+/// Flips a bit in every sector of `raft.db`, so that the server cannot miss the corruption. The
+/// server was stopped cleanly, so its whole Raft log is in this file, and none of it is in the WAL.
 fn corrupt_every_sector(testbed: &mut Testbed, host: Host) -> anyhow::Result<String> {
     let path = testbed.servers.data(host).join("raft.db");
     let mut bytes = fs::read(&path)?;
-    // The first page stays intact. Without a valid header, SQLite would reject the file before the store reads any row.
+    // The first page stays intact. Without a valid header, SQLite would reject the file before the
+    // store reads any row.
     for sector in bytes.chunks_mut(SECTOR).skip(PAGE / SECTOR) {
         sector[testbed.rng.usize(0..SECTOR)] ^= 1 << testbed.rng.u8(0..8);
     }

@@ -61,7 +61,8 @@ async fn replaced(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()>
         wait_until_joined(testbed, spare).await?;
         let victim = testbed.any(&[old, spare, members[0], members[2]]);
         let patience = Duration::from_millis(testbed.rng.u64(0..400));
-        // Kill the CLI after a random time. The cluster continues the replacement, so the next kill can hit it midway.
+        // Kill the CLI after a random time. The cluster continues the replacement, so the next kill
+        // can hit it midway.
         let _ =
             tokio::time::timeout(patience, testbed.servers.run_cli(&replacement(old, spare))).await;
         testbed.kill(victim)?;
@@ -93,8 +94,8 @@ async fn wait_until_joined(testbed: &Testbed, host: Host) -> anyhow::Result<()> 
     known.await.with_context(|| format!("{} does not join", host.name()))
 }
 
-/// Retries `members replace` until the replacement is complete, however far the interrupted attempt got. Then waits for the old
-/// member to exit, and wipes its disk so that the host can be reused.
+/// Retries `members replace` until the replacement is complete, however far the interrupted attempt
+/// got. Then waits for the old member to exit, and wipes its disk so that the host can be reused.
 async fn complete(
     testbed: &mut Testbed,
     old: Host,
@@ -102,10 +103,12 @@ async fn complete(
     members: &[Host],
 ) -> anyhow::Result<()> {
     let done = within(PATIENCE, async || {
-        // If the replacement is already complete, the command fails because the old member no longer exists.
+        // If the replacement is already complete, the command fails because the old member no
+        // longer exists.
         let said = testbed.servers.run_cli(&replacement(old, new)).await;
-        // The old member may already be a learner, and the new one a voter. A leader that has restarted since does not remember
-        // why, so it rejects the retry and asks whether the names were swapped. Only the removal is left to do.
+        // The old member may already be a learner, and the new one a voter. A leader that has
+        // restarted since does not remember why, so it rejects the retry and asks whether the names
+        // were swapped. Only the removal is left to do.
         if said.is_err_and(|error| error.to_string().contains("Did you mean")) {
             let _ = testbed.servers.run_cli(&["members", "remove", &old.name()]).await;
         }

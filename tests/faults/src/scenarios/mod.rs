@@ -41,14 +41,15 @@ fn no_setup(_: &mut Testbed) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes clients kill themselves right after finishing a job that must run only once. Also gives the servers a rate limit that is
-/// low enough for the clients to exceed.
+/// Makes clients kill themselves right after finishing a job that must run only once. Also gives
+/// the servers a rate limit that is low enough for the clients to exceed.
 fn exits_and_rate_limit(testbed: &mut Testbed) -> anyhow::Result<()> {
     testbed.clients.ends = true;
     testbed.servers.limit_rate(10)
 }
 
-/// Stops clients from revoking each other's locks, for scenarios which check that no lock is lost or that no call fails.
+/// Stops clients from revoking each other's locks, for scenarios which check that no lock is lost
+/// or that no call fails.
 fn no_revocations(testbed: &mut Testbed) -> anyhow::Result<()> {
     testbed.clients.revokes = false;
     Ok(())

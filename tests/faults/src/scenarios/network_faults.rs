@@ -56,7 +56,8 @@ pub(super) async fn random_partition(testbed: &mut Testbed) -> anyhow::Result<()
     match testbed.rng.u8(0..7) {
         0 => testbed.links.partition(&[leader], &followers),
         1 => {
-            // Partition the leader and half of the clients from the followers and the other clients.
+            // Partition the leader and half of the clients from the followers and the
+            // other clients.
             let theirs = [&[leader], &clients[..clients.len() / 2]].concat();
             let others = [&followers, &clients[clients.len() / 2..]].concat();
             testbed.links.partition(&theirs, &others);
@@ -88,8 +89,8 @@ async fn bad(testbed: &mut Testbed, length: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Injects delays and packet loss on the clients' links (`kind` 0), between all servers (1), or on one follower's links (2). The
-/// caller must heal the links.
+/// Injects delays and packet loss on the clients' links (`kind` 0), between all servers (1), or on
+/// one follower's links (2). The caller must heal the links.
 pub(super) async fn degrade_links(testbed: &mut Testbed, kind: u8) -> anyhow::Result<()> {
     let faults = |from, to, lost_percent| LinkFaults {
         delay_ms: Some((from, to)),
@@ -132,8 +133,8 @@ async fn lost_responses(testbed: &mut Testbed, length: Duration) -> anyhow::Resu
     Ok(())
 }
 
-/// Drops `cut_permille` of every thousand chunks of data from servers to clients, and closes the affected connections. The caller
-/// must heal the links.
+/// Drops `cut_permille` of every thousand chunks of data from servers to clients, and closes the
+/// affected connections. The caller must heal the links.
 pub(super) fn drop_responses(testbed: &Testbed, cut_permille: u16) {
     let faults = LinkFaults { cut_permille, ..LinkFaults::default() };
     for client in testbed.clients.up() {

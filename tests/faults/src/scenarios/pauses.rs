@@ -28,8 +28,9 @@ pub(super) const CLIENTS: Scenario = Scenario {
     min_counts: &[("clients frozen", 40), ("stale writes rejected", 1)],
 };
 
-/// Slows down the writes that lock holders make to a test resource, which checks their fencing tokens. Some clients are then
-/// paused in mid-write, and finish the write after their lease has expired.
+/// Slows down the writes that lock holders make to a test resource, which checks their fencing
+/// tokens. Some clients are then paused in mid-write, and finish the write after their lease
+/// has expired.
 pub(super) fn slow_writes(testbed: &mut Testbed) -> anyhow::Result<()> {
     testbed.clients.write_time = Duration::from_millis(600);
     Ok(())

@@ -1,6 +1,8 @@
-//! Checks that the Helm chart still accepts the values of every release, with the same defaults. Does not need Helm.
+//! Checks that the Helm chart still accepts the values of every release, with the same defaults.
+//! Does not need Helm.
 //!
-//! The test describes the chart as lines of text, one per fact. Every line that was recorded for a release must still be present.
+//! The test describes the chart as lines of text, one per fact. Every line that was recorded for a
+//! release must still be present.
 
 use serde_json::Value;
 
@@ -16,7 +18,8 @@ fn the_helm_values_are_backward_compatible() {
     keeps("helm-values", lines);
 }
 
-/// Adds a line for each type and enumerated value that the schema accepts at `path` and below, and for each optional key.
+/// Adds a line for each type and enumerated value that the schema accepts at `path` and below, and
+/// for each optional key.
 fn accepted(path: &str, schema: &Value, lines: &mut Vec<String>) {
     let each = |key: &str| match &schema[key] {
         Value::Null => Vec::new(),
@@ -38,7 +41,8 @@ fn accepted(path: &str, schema: &Value, lines: &mut Vec<String>) {
     }
 }
 
-/// Returns a line for each default. Parses only the YAML that `values.yaml` uses: `key: value` lines, nested by two spaces.
+/// Returns a line for each default. Parses only the YAML that `values.yaml` uses: `key: value`
+/// lines, nested by two spaces.
 fn defaults(yaml: &str) -> Vec<String> {
     let (mut path, mut lines) = (Vec::new(), Vec::new());
     for line in yaml.lines().filter(|line| !line.trim().is_empty() && !line.trim().starts_with('#'))

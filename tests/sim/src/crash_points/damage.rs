@@ -1,9 +1,9 @@
-//! Tests the store against silent disk corruption: while a server is stopped, one of its files is truncated, has a bit flipped, or
-//! has a block zeroed.
+//! Tests the store against silent disk corruption: while a server is stopped, one of its files is
+//! truncated, has a bit flipped, or has a block zeroed.
 //!
-//! The store must either report an error or return everything that it acknowledged. There are two exceptions, which look exactly
-//! like commits that never happened: a truncated file, and damage that reaches the WAL's last three commits. The store may then
-//! return an older state.
+//! The store must either report an error or return everything that it acknowledged. There are two
+//! exceptions, which look exactly like commits that never happened: a truncated file, and damage
+//! that reaches the WAL's last three commits. The store may then return an older state.
 
 use std::ops::Range;
 
@@ -34,8 +34,8 @@ struct Stopped {
     acknowledged: Content,
 }
 
-/// Runs the seed's script of store operations, then checks copies of the resulting files, each with one corruption. One seed in
-/// four closes the store cleanly, and the others crash it.
+/// Runs the seed's script of store operations, then checks copies of the resulting files, each with
+/// one corruption. One seed in four closes the store cleanly, and the others crash it.
 pub fn check_corruptions(seed: u64, steps: usize) -> Tally {
     let mut stopped = Stopped::new(seed, steps, seed % 4 == 3);
     let (mut tally, mut rng) = (Tally::default(), SplitMix(seed));
@@ -184,7 +184,8 @@ mod tests {
     fn no_bit_of_a_database_header_or_schema_hides_data() {
         let mut stopped = typical(true);
         for file in ["raft.db", "snapshots.db"] {
-            // The schema's rows are at the end of the first page. The page's header says where they start.
+            // The schema's rows are at the end of the first page. The page's header says where
+            // they start.
             let page = stopped.media.file_mut(file).expect("the file exists");
             let rows = usize::from(u16::from_be_bytes([page[105], page[106]]));
             check_every_bit(&mut stopped, file, 0..116);

@@ -1,5 +1,6 @@
-//! Tests the store against disk failures. A script (a random sequence of store operations) runs many times, and in each run a
-//! different disk call fails with an I/O error, a full disk or a power cut.
+//! Tests the store against disk failures. A script (a random sequence of store operations) runs
+//! many times, and in each run a different disk call fails with an I/O error, a full disk or a
+//! power cut.
 
 use crate::simdisk::Fault;
 use raftlock_server::store::{Store, StoreError};
@@ -11,7 +12,8 @@ use super::walk::{assert_writable, check};
 use crate::tally::Tally;
 use crate::world::lock;
 
-/// Runs the seed's script once per disk call, injecting `fault` at that call. This includes the calls that create the store.
+/// Runs the seed's script once per disk call, injecting `fault` at that call. This includes the
+/// calls that create the store.
 pub fn at_every_call(seed: u64, steps: usize, fault: Fault) -> Tally {
     let script = Script::random(seed, steps);
     let mut rng = SplitMix(seed);
@@ -49,8 +51,8 @@ pub fn at_every_call(seed: u64, steps: usize, fault: Fault) -> Tally {
     tally
 }
 
-/// Asserts that a failed store is poisoned: it reports the original disk error, rejects every write, and no longer writes to the
-/// disk.
+/// Asserts that a failed store is poisoned: it reports the original disk error, rejects every
+/// write, and no longer writes to the disk.
 fn check_poisoned(rig: &Rig, store: Store, error: &StoreError, context: &str) {
     let poisoned = store.poisoned();
     let cause =

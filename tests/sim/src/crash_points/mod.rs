@@ -1,15 +1,19 @@
-//! Crash tests for the store. After a power cut at any moment, every acknowledged write must be present, and nothing may appear
-//! that was never written. After a disk error, the store must not write again.
+//! Crash tests for the store. After a power cut at any moment, every acknowledged write must be
+//! present, and nothing may appear that was never written. After a disk error, the store must not
+//! write again.
 //!
-//! - [`script`] generates a random sequence of store operations, with the expected disk content after each one.
-//! - [`run`](mod@run) executes a script, and records which writes were submitted and which were acknowledged.
-//! - [`walk`](mod@walk) simulates a power cut after every disk event, and checks what is left on disk (the *crash image*).
+//! - [`script`] generates a random sequence of store operations, with the expected disk content
+//!   after each one.
+//! - [`run`](mod@run) executes a script, and records which writes were submitted and which were
+//!   acknowledged.
+//! - [`walk`](mod@walk) simulates a power cut after every disk event, and checks what is left on
+//!   disk (the *crash image*).
 //! - [`faults`] makes each disk call fail in turn.
 //! - [`damage`] corrupts the files of a stopped server.
 //! - [`rig`] has helpers that the store's other tests also use.
 //!
-//! All of these use the simulated disk in [`simdisk`](crate::simdisk). The seed determines the script and every other random
-//! choice.
+//! All of these use the simulated disk in [`simdisk`](crate::simdisk). The seed determines the
+//! script and every other random choice.
 
 pub mod damage;
 pub mod faults;
@@ -25,11 +29,12 @@ use crate::tally::Tally;
 /// The number of operations in a script for the power cut and corruption tests.
 const STEPS: usize = 30;
 
-/// The number of operations in a script for the disk failure test. That test reruns the script for each disk call, so its cost is
-/// quadratic.
+/// The number of operations in a script for the disk failure test. That test reruns the script for
+/// each disk call, so its cost is quadratic.
 const FAULT_STEPS: usize = 12;
 
-/// Runs the power cut, disk failure and corruption tests for one seed. `images` limits the number of crash images.
+/// Runs the power cut, disk failure and corruption tests for one seed. `images` limits the number
+/// of crash images.
 ///
 /// # Panics
 /// If a check fails. The message names the seed and the crash point.
@@ -37,7 +42,8 @@ pub fn run_seed(seed: u64, images: u64) -> Tally {
     let mut tally = Tally::default();
     tally.add("store histories", 1);
     tally.merge(&walk::walk(seed, STEPS, images));
-    // Each seed tests only one kind of fault, because each kind takes hundreds of short runs of the script.
+    // Each seed tests only one kind of fault, because each kind takes hundreds of short runs of
+    // the script.
     let fault = [Fault::Eio, Fault::Enospc, Fault::PowerCut][(seed % 3) as usize];
     tally.merge(&faults::at_every_call(seed, FAULT_STEPS, fault));
     tally.merge(&damage::check_corruptions(seed, STEPS));

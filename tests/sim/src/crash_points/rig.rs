@@ -1,5 +1,5 @@
-//! Shared helpers for store tests: they open stores on simulated disks, build test data, and call the store without an async
-//! runtime.
+//! Shared helpers for store tests: they open stores on simulated disks, build test data, and call
+//! the store without an async runtime.
 
 use crate::simdisk::{self, Disk, Media, SharedDisk};
 use bytes::Bytes;
@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 
 use crate::world::lock;
 
-/// Polls a store call once and returns its result. A simulated store writes on the calling thread, so the first poll completes
-/// the call.
+/// Polls a store call once and returns its result. A simulated store writes on the calling thread,
+/// so the first poll completes the call.
 #[track_caller]
 pub fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
@@ -48,8 +48,8 @@ impl Rig {
         Store::open(self.options())
     }
 
-    /// Cuts the power, and remounts the disk with the surviving data. Each unsynced sector survives with a probability of `keep`
-    /// percent.
+    /// Cuts the power, and remounts the disk with the surviving data. Each unsynced sector survives
+    /// with a probability of `keep` percent.
     pub fn power_cut(&mut self, seed: u64, keep: u32) {
         let left = {
             let mut disk = lock(&self.disk);
@@ -84,7 +84,8 @@ pub fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Builds log rows for the indexes in `range`. Each row contains its own index, padded to `len` bytes.
+/// Builds log rows for the indexes in `range`. Each row contains its own index, padded to
+/// `len` bytes.
 pub fn rows(range: std::ops::Range<u64>, len: usize) -> Vec<(u64, Bytes)> {
     range.map(|i| (i, Bytes::from(format!("{i:0len$}")))).collect()
 }
@@ -97,7 +98,8 @@ pub fn pointer(id: &str, covers: u64) -> SnapshotPointer {
     SnapshotPointer { id: id.to_owned(), covers: Some(covers), meta: bytes("meta") }
 }
 
-/// Records write callbacks in the order in which they ran: each callback's label, and whether its write succeeded.
+/// Records write callbacks in the order in which they ran: each callback's label, and whether its
+/// write succeeded.
 #[derive(Clone, Default)]
 pub struct WriteResults(Arc<Mutex<Vec<(&'static str, bool)>>>);
 

@@ -1,5 +1,6 @@
-//! Runs a script of operations on a store, and tracks which versions of the store's content a crash could leave on disk. Version
-//! `v` is the expected content after `v` steps of the script (`Script::versions[v]`).
+//! Runs a script of operations on a store, and tracks which versions of the store's content a crash
+//! could leave on disk. Version `v` is the expected content after `v` steps of the script
+//! (`Script::versions[v]`).
 
 use super::rig::{bytes, now};
 use super::script::{Op, Script};
@@ -12,10 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Waker};
 
-/// The highest version that was submitted to the store, and the highest that the store acknowledged.
+/// The highest version that was submitted to the store, and the highest that the store
+/// acknowledged.
 ///
-/// `walk.rs` replays the disk's event trace, and needs both values at every point. So they are also written to the trace, as
-/// numeric markers: `2 * v` when version `v` is submitted, and `2 * v + 1` when it is acknowledged.
+/// `walk.rs` replays the disk's event trace, and needs both values at every point. So they are also
+/// written to the trace, as numeric markers: `2 * v` when version `v` is submitted, and `2 * v + 1`
+/// when it is acknowledged.
 #[derive(Clone)]
 pub struct Progress {
     disk: SharedDisk,
@@ -107,7 +110,8 @@ fn perform(store: &Store, op: &Op, version: u64, progress: &Progress) -> Result<
     }
 }
 
-/// Appends rows. Records the acknowledgement inside the write callback, because that is when a real caller would act on it.
+/// Appends rows. Records the acknowledgement inside the write callback, because that is when a real
+/// caller would act on it.
 fn append(
     store: &Store,
     rows: &[(u64, Bytes)],
@@ -126,8 +130,9 @@ fn append(
     receiver.recv().expect("an inline writer has run the callback")
 }
 
-/// Tests a group commit. Appends `first`, which produces `version - 1`, and queues the operations in `rest` from its callback.
-/// The store's writer is still busy at that point, so they all go into its next transaction, which produces `version`.
+/// Tests a group commit. Appends `first`, which produces `version - 1`, and queues the operations
+/// in `rest` from its callback. The store's writer is still busy at that point, so they all go into
+/// its next transaction, which produces `version`.
 fn group(
     store: &Store,
     first: &[(u64, Bytes)],

@@ -1,7 +1,8 @@
-//! Generates scripts: random sequences of store operations, with the expected disk content after each operation.
+//! Generates scripts: random sequences of store operations, with the expected disk content after
+//! each operation.
 //!
-//! A reference model of the store computes what must survive a power cut: `versions[v]` is the disk's content after `v` steps.
-//! `run.rs` executes a script on the real store.
+//! A reference model of the store computes what must survive a power cut: `versions[v]` is the
+//! disk's content after `v` steps. `run.rs` executes a script on the real store.
 
 use super::rig::{bytes, now};
 pub use crate::simdisk::SplitMix;
@@ -118,8 +119,8 @@ pub enum Op {
     /// Begins, fills and finishes a snapshot.
     Snapshot(String, Vec<Bytes>),
     Keep(Vec<String>),
-    /// An append whose write callback queues further operations, which then share one transaction. The append and that
-    /// transaction each produce a version.
+    /// An append whose write callback queues further operations, which then share one transaction.
+    /// The append and that transaction each produce a version.
     Group(Vec<(u64, Bytes)>, Vec<Op>),
     /// Closes the store and reopens it.
     Close,
@@ -135,8 +136,9 @@ pub struct Script {
     pub snapshot_ids: Vec<String>,
 }
 
-/// The reference model of a store. `seen` is what reads return, and `disk` is what is durable. `committed` and `floor` (the last
-/// purged log entry) are deferred writes, which reach the disk with the next transaction.
+/// The reference model of a store. `seen` is what reads return, and `disk` is what is durable.
+/// `committed` and `floor` (the last purged log entry) are deferred writes, which reach the disk
+/// with the next transaction.
 #[derive(Default)]
 struct Model {
     seen: Content,
@@ -263,7 +265,8 @@ fn draw(rng: &mut SplitMix, seen: &Content, step: usize) -> Op {
         ),
         15 => match seen.snapshots.keys().next_back() {
             Some(id) => {
-                // A locally built snapshot covers part of the log. A snapshot from the leader may extend past the end of the log.
+                // A locally built snapshot covers part of the log. A snapshot from the leader may
+                // extend past the end of the log.
                 let covers =
                     seen.floor.as_ref().map_or(0, |f| f.index).max(next + rng.below(4)).max(1) - 1;
                 let covers = covers.max(seen.pointer.as_ref().and_then(|p| p.covers).unwrap_or(0));

@@ -1,6 +1,7 @@
-//! Tests the store against power cuts. Runs a script (a random sequence of store operations), and records the disk's events, such
-//! as writes and syncs. Then walks through these events, and simulates a power cut after each one. The store must recover from
-//! every resulting *crash image* (the data left on disk). The test then continues from one of the images with a new script.
+//! Tests the store against power cuts. Runs a script (a random sequence of store operations), and
+//! records the disk's events, such as writes and syncs. Then walks through these events, and
+//! simulates a power cut after each one. The store must recover from every resulting *crash image*
+//! (the data left on disk). The test then continues from one of the images with a new script.
 
 use std::ops::RangeInclusive;
 
@@ -15,11 +16,13 @@ use crate::world::lock;
 /// The percentages of unsynced sectors that survive a power cut.
 const KEEP: [u32; 5] = [0, 10, 50, 90, 100];
 
-/// The number of scripts that run on one disk. Each round after the first starts from a crash image of the previous round.
+/// The number of scripts that run on one disk. Each round after the first starts from a crash image
+/// of the previous round.
 const ROUNDS: u64 = 3;
 
-/// Opens the store after a crash, and returns its content. Asserts that it equals one of `script.versions[possible]`: the
-/// expected states from the last acknowledged operation to the last submitted one.
+/// Opens the store after a crash, and returns its content. Asserts that it equals one of
+/// `script.versions[possible]`: the expected states from the last acknowledged operation to the
+/// last submitted one.
 pub fn check(
     rig: &Rig,
     script: &Script,
@@ -64,8 +67,8 @@ pub fn walk(seed: u64, steps: usize, images: u64) -> Tally {
     tally
 }
 
-/// Runs one script and checks its crash images. Returns a randomly chosen image and its content for the next round, or `None` if
-/// the limit on images was reached first.
+/// Runs one script and checks its crash images. Returns a randomly chosen image and its content for
+/// the next round, or `None` if the limit on images was reached first.
 fn run_round(
     seed: u64,
     round: u64,

@@ -1,8 +1,10 @@
-//! Fuzzes every decoder with corrupted and forged input. A decoder must either reject the input or return a fully valid value.
+//! Fuzzes every decoder with corrupted and forged input. A decoder must either reject the input or
+//! return a fully valid value.
 //!
-//! The fuzzer mutates valid encodings: it flips bits, falsifies lengths, and removes, duplicates or splices in byte ranges. It
-//! then recomputes any checksum, so that the input reaches the decoder. No input may cause a panic. An accepted value must
-//! preserve every invariant, survive an encoding round trip, and have the same effect after that round trip.
+//! The fuzzer mutates valid encodings: it flips bits, falsifies lengths, and removes, duplicates or
+//! splices in byte ranges. It then recomputes any checksum, so that the input reaches the decoder.
+//! No input may cause a panic. An accepted value must preserve every invariant, survive an encoding
+//! round trip, and have the same effect after that round trip.
 //!
 //! - `tables`: batches of commands, and snapshots.
 //! - `rows`: log entries, votes and snapshot metadata.
@@ -90,7 +92,8 @@ mod tests {
         (1..=10).for_each(|seed| {
             all.merge(&run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}")))
         });
-        // Both outcomes must occur. Otherwise the mutations are too mild or too destructive to find bugs.
+        // Both outcomes must occur. Otherwise the mutations are too mild or too destructive to
+        // find bugs.
         for what in ["batches", "snapshots", "rows"] {
             for how in ["accepted", "rejected"] {
                 assert!(all.get(&format!("{what} {how}")) > 20, "{what} {how}: {all}");

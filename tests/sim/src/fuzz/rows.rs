@@ -1,5 +1,5 @@
-//! Fuzzes the decoders for log entries, votes and snapshot metadata, which a server reads from its disk and receives from its
-//! peers.
+//! Fuzzes the decoders for log entries, votes and snapshot metadata, which a server reads from its
+//! disk and receives from its peers.
 
 use prost::Message;
 use raftlock_proto::peer;

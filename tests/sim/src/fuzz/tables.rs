@@ -9,13 +9,15 @@ use lock_table::{
 use super::{INPUTS, change, count, hex};
 use crate::tally::Tally;
 
-/// `lock_table` prefixes encoded data with an envelope: a format byte, and a little-endian CRC32C of that byte and the data.
-/// `BATCH` and `SNAPSHOT` are the format bytes, and `ENVELOPE` is the length of the prefix.
+/// `lock_table` prefixes encoded data with an envelope: a format byte, and a little-endian CRC32C
+/// of that byte and the data. `BATCH` and `SNAPSHOT` are the format bytes, and `ENVELOPE` is the
+/// length of the prefix.
 const BATCH: u8 = 0x11;
 const SNAPSHOT: u8 = 0x22;
 const ENVELOPE: usize = 5;
 
-/// The number of distinct lock names, sessions and tickets (request numbers). It is small so that commands interact.
+/// The number of distinct lock names, sessions and tickets (request numbers). It is small so that
+/// commands interact.
 const FEW: u64 = 6;
 
 pub(super) fn batches(rng: &mut fastrand::Rng, tally: &mut Tally) -> Result<(), String> {
@@ -97,7 +99,8 @@ fn chunks(table: &mut LockTable, budget: usize) -> Vec<Vec<u8>> {
     std::iter::from_fn(|| table.snapshot_step(budget)).collect()
 }
 
-/// Applies a batch and checks the table's invariants. A batch with an unsupported state machine version has no effect.
+/// Applies a batch and checks the table's invariants. A batch with an unsupported state machine
+/// version has no effect.
 fn apply(table: &mut LockTable, batch: Batch) -> Result<(), String> {
     let mut outputs = Vec::new();
     if table.begin(batch).is_ok() {
@@ -111,8 +114,8 @@ fn beginning(rng: &mut fastrand::Rng) -> Vec<Batch> {
     let configure = Command::Configure { settings, token_start: Token::new(rng.u64(0..1_000)) };
     let first = Batch { commands: vec![configure], ..Batch::new(0) };
     let mut batches: Vec<Batch> = (0..20).map(|_| some_batch(rng)).collect();
-    // The state machine version cannot decrease, so all these batches use one version. It is random, so that each version is
-    // tested.
+    // The state machine version cannot decrease, so all these batches use one version. It is
+    // random, so that each version is tested.
     let last = rng.u32(RULES_OLDEST..=RULES_NEWEST);
     batches.iter_mut().for_each(|batch| batch.rules = last);
     std::iter::once(first).chain(batches).collect()
@@ -139,7 +142,8 @@ fn some_ttl(rng: &mut fastrand::Rng) -> Ttl {
     Ttl::new(rng.u64(1_000..10_000))
 }
 
-/// Sometimes returns a retention period for marking a lock done. Half of the periods are below the allowed minimum.
+/// Sometimes returns a retention period for marking a lock done. Half of the periods are below the
+/// allowed minimum.
 fn some_keep(rng: &mut fastrand::Rng) -> Option<Ttl> {
     (rng.u8(0..3) == 0).then(|| Ttl::new(rng.u64(0..2_000)))
 }

@@ -1,9 +1,9 @@
-//! Compares what clients observed with the Raft log, which shows the actual state of every exclusive lock over time. A change is
-//! timestamped when the first server applies it, by which time it is committed. The parent module defines the checks (H1 and so
-//! on).
+//! Compares what clients observed with the Raft log, which shows the actual state of every
+//! exclusive lock over time. A change is timestamped when the first server applies it, by which
+//! time it is committed. The parent module defines the checks (H1 and so on).
 //!
-//! A *hold* is the period for which one grant of a lock lasts. A holder that has finished its job may leave a *done mark*, which
-//! prevents the lock from being acquired for a retention period.
+//! A *hold* is the period for which one grant of a lock lasts. A holder that has finished its job
+//! may leave a *done mark*, which prevents the lock from being acquired for a retention period.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,26 +11,30 @@ use std::time::Duration;
 use super::checks::was_paused;
 use super::{Rejection, State, Violation};
 
-/// The state of each lock over time, according to the Raft log. Each timeline lists its changes in order.
+/// The state of each lock over time, according to the Raft log. Each timeline lists its changes
+/// in order.
 #[derive(Clone, Debug, Default)]
 pub struct Timelines {
     /// For each lock, its holder's fencing token, or `None` while it is free.
     changes: BTreeMap<String, Vec<(Duration, Option<u64>)>>,
     /// For each lock, whether it has waiters.
     queues: BTreeMap<String, Vec<(Duration, bool)>>,
-    /// For each lock, the fencing token of the hold that marked it done, or `None` while it has no done mark.
+    /// For each lock, the fencing token of the hold that marked it done, or `None` while it has no
+    /// done mark.
     done_marks: BTreeMap<String, Vec<(Duration, Option<u64>)>>,
     /// For each fencing token, when its hold ended.
     over: BTreeMap<u64, Duration>,
 }
 
 impl Timelines {
-    /// Records the fencing token of a lock's holder from time `at`. Does nothing if the holder is unchanged.
+    /// Records the fencing token of a lock's holder from time `at`. Does nothing if the holder
+    /// is unchanged.
     pub fn holds(&mut self, at: Duration, lock: &str, token: Option<u64>) {
         note(self.changes.entry(lock.to_owned()).or_default(), at, token);
     }
 
-    /// Records a lock's done mark from time `at`: the fencing token of the hold that set it, or `None` for no mark.
+    /// Records a lock's done mark from time `at`: the fencing token of the hold that set it, or
+    /// `None` for no mark.
     pub fn marked_done(&mut self, at: Duration, lock: &str, token: Option<u64>) {
         note(self.done_marks.entry(lock.to_owned()).or_default(), at, token);
     }
@@ -48,7 +52,8 @@ impl Timelines {
         self.over.entry(token).or_insert(at);
     }
 
-    /// Whether the lock's holder satisfies `predicate` at some moment between `from` and `to`, inclusive.
+    /// Whether the lock's holder satisfies `predicate` at some moment between `from` and
+    /// `to`, inclusive.
     fn ever(
         &self,
         lock: &str,
@@ -59,12 +64,14 @@ impl Timelines {
         ever(self.changes.get(lock), from, to, predicate)
     }
 
-    /// Whether the lock had a done mark with this fencing token at some moment between `from` and `to`.
+    /// Whether the lock had a done mark with this fencing token at some moment between `from`
+    /// and `to`.
     fn ever_done(&self, lock: &str, from: Duration, to: Duration, token: Option<u64>) -> bool {
         ever(self.done_marks.get(lock), from, to, |mark| mark == token)
     }
 
-    /// Whether the lock had a holder, a waiter or a done mark at some moment between `from` and `to`.
+    /// Whether the lock had a holder, a waiter or a done mark at some moment between `from`
+    /// and `to`.
     fn ever_busy(&self, lock: &str, from: Duration, to: Duration) -> bool {
         let tokens = [self.changes.get(lock), self.done_marks.get(lock)];
         tokens.into_iter().any(|tokens| ever(tokens, from, to, |token| token.is_some()))
@@ -79,8 +86,8 @@ fn note(changes: &mut Vec<(Duration, Option<u64>)>, at: Duration, token: Option<
     }
 }
 
-/// Whether a timeline satisfies `predicate` at some moment between `from` and `to`. A value that was replaced exactly at `from`
-/// counts.
+/// Whether a timeline satisfies `predicate` at some moment between `from` and `to`. A value that
+/// was replaced exactly at `from` counts.
 fn ever<T: Copy + Default>(
     changes: Option<&Vec<(Duration, T)>>,
     from: Duration,
@@ -143,9 +150,10 @@ pub(super) fn responses(state: &State, log: &Timelines) -> Result<(), Violation>
         let Some(released) = hold.released else { continue };
         let over = log.over.get(&hold.token).copied();
         let was_late = |over| {
-            // A hold whose release was confirmed must not have ended before the release was sent, unless it was revoked
-            // immediately. In that case the release can still appear to succeed: if its response is lost, the retry reports only
-            // that the hold has ended, not why.
+            // A hold whose release was confirmed must not have ended before the release was sent,
+            // unless it was revoked immediately. In that case the release can still appear to
+            // succeed: if its response is lost, the retry reports only that the hold has ended,
+            // not why.
             hold.ended.is_some_and(|sent| over < sent)
                 && !state.was_revoked_immediately(hold.token, over)
         };

@@ -1,5 +1,6 @@
-//! History checks that compare pairs of records, such as two holds (periods in which a client held a lock), or a read and a hold.
-//! The parent module defines the checks and their numbers (H1 and so on).
+//! History checks that compare pairs of records, such as two holds (periods in which a client held
+//! a lock), or a read and a hold. The parent module defines the checks and their numbers (H1 and
+//! so on).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,8 +18,8 @@ pub(super) fn mutual_exclusion(state: &State) -> Result<(), Violation> {
         for next in holds.iter() {
             if let Some(before) = latest {
                 let believed_until = before.ended.unwrap_or(Duration::MAX);
-                // An immediate revocation ends a hold before its client finds out, possibly even before the client learns of the
-                // grant.
+                // An immediate revocation ends a hold before its client finds out, possibly even
+                // before the client learns of the grant.
                 let revoked_immediately =
                     |hold: &Hold| state.was_revoked_immediately(hold.token, next.granted);
                 let is_excused = was_paused(state, &before.client, next.granted)
@@ -89,7 +90,8 @@ pub(super) fn token_order(state: &State) -> Result<(), Violation> {
     if let Some(twice) = by_token.windows(2).find(twice) {
         return Err(Violation { check: "H3", seen: format!("one token, two grants: {twice:?}") });
     }
-    // Visit the holds in descending token order. None may have been requested after a higher token was already granted.
+    // Visit the holds in descending token order. None may have been requested after a higher token
+    // was already granted.
     let mut earliest_grant_above: Option<&Hold> = None;
     for hold in by_token.iter().rev() {
         if let Some(above) = earliest_grant_above
@@ -119,8 +121,9 @@ pub(super) fn reads(state: &State) -> Result<(), Violation> {
                 read.token.is_some_and(|token| token < hold.token) && hold.granted < read.asked;
             let released_before = hold.released.is_some_and(|at| at < read.asked);
             let is_over = read.token == Some(hold.token) && released_before;
-            // If a client believed throughout the read that it held the lock, the read must see a holder. The exceptions are a
-            // paused client and an immediate revocation, because the client cannot notice the loss in time.
+            // If a client believed throughout the read that it held the lock, the read must see a
+            // holder. The exceptions are a paused client and an immediate revocation, because the
+            // client cannot notice the loss in time.
             let held =
                 hold.granted < read.asked && hold.ended.is_none_or(|ended| ended > read.responded);
             let is_excused = was_paused(state, &hold.client, read.responded)
@@ -137,7 +140,8 @@ pub(super) fn reads(state: &State) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Unless a client sent a release, its lock must not be granted again before the lease expires by that client's calculation.
+/// Unless a client sent a release, its lock must not be granted again before the lease expires by
+/// that client's calculation.
 pub(super) fn leases(state: &State) -> Result<(), Violation> {
     let mut by_lock: BTreeMap<&str, Vec<&Hold>> = BTreeMap::new();
     state.holds.iter().for_each(|hold| by_lock.entry(&hold.lock).or_default().push(hold));
@@ -157,11 +161,13 @@ pub(super) fn leases(state: &State) -> Result<(), Violation> {
     Ok(())
 }
 
-/// A lock that is marked done must not be granted during its retention period, unless the mark is cleared.
+/// A lock that is marked done must not be granted during its retention period, unless the mark
+/// is cleared.
 pub(super) fn done_marks(state: &State) -> Result<(), Violation> {
     for done in &state.holds {
         let (Some(keep), Some(sent)) = (done.done_for, done.ended) else { continue };
-        // The retention period starts no earlier than the release was sent. Shorten it to allow for a fast clock on the leader.
+        // The retention period starts no earlier than the release was sent. Shorten it to allow for
+        // a fast clock on the leader.
         let until = sent + keep.div_f64(CLOCK_RATE_MAX);
         let is_again = |next: &&Hold| {
             next.lock == done.lock && next.token > done.token && next.granted < until

@@ -1,26 +1,30 @@
 //! Checks that the calls on each lock are linearizable (check H5 in `tests/sim/README.md`).
 //!
-//! The algorithm is just-in-time linearization (G. Lowe, "Testing for linearizability", 2016; based on Wing and Gong). It
-//! processes requests and responses in time order. By the time of its response, a call must have taken effect, either before or
-//! after each of the other pending calls. The search tracks every possible state of the lock. If no state is left, there is no
+//! The algorithm is just-in-time linearization (G. Lowe, "Testing for linearizability", 2016; based
+//! on Wing and Gong). It processes requests and responses in time order. By the time of its
+//! response, a call must have taken effect, either before or after each of the other pending calls.
+//! The search tracks every possible state of the lock. If no state is left, there is no
 //! valid order.
 //!
-//! The search uses only what clients observed, not the Raft log. It assumes that fencing tokens increase, but not that they are
-//! consecutive. A *hold* (the period for which one grant lasts) that is not released may expire at any time after its client
-//! stops relying on it. A call without a response may or may not have taken effect.
+//! The search uses only what clients observed, not the Raft log. It assumes that fencing tokens
+//! increase, but not that they are consecutive. A *hold* (the period for which one grant lasts)
+//! that is not released may expire at any time after its client stops relying on it. A call without
+//! a response may or may not have taken effect.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{AcquireOutcome, State, Violation};
 
-/// The search gives up beyond this many possible states, which means that the history has too many concurrent calls.
+/// The search gives up beyond this many possible states, which means that the history has too many
+/// concurrent calls.
 const POSSIBLE_MAX: usize = 200_000;
 
 /// What a call does to a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
-    /// Acquires the lock with this fencing token. The lock must be free, and the token must exceed all earlier ones.
+    /// Acquires the lock with this fencing token. The lock must be free, and the token must exceed
+    /// all earlier ones.
     Take(u64),
     /// Frees the lock, which must be held with this fencing token.
     Free(u64),
@@ -68,7 +72,8 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         });
         let free = |asked, responded| Call { effect: Effect::Free(hold.token), asked, responded };
         if hold.release_sent {
-            // If an immediate revocation has already ended the hold, the release has no effect but may still be confirmed.
+            // If an immediate revocation has already ended the hold, the release has no effect but
+            // may still be confirmed.
             let had_effect =
                 |released: &Duration| !state.was_revoked_immediately(hold.token, *released);
             calls.push(free(hold.ended.unwrap_or(hold.granted), hold.released.filter(had_effect)));
@@ -76,8 +81,9 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         // An immediate revocation frees the lock, unless the hold had already ended.
         let immediate = state.revokes_of(hold.token).filter(|revoke| revoke.immediate);
         calls.extend(immediate.map(|revoke| free(revoke.asked, None)));
-        // A client that was paused, died or lost its lock does not know when the hold ended. Model the expiry as a release
-        // without a response. It can take effect at any time after the lease deadline that the client relied on.
+        // A client that was paused, died or lost its lock does not know when the hold ended. Model
+        // the expiry as a release without a response. It can take effect at any time after the
+        // lease deadline that the client relied on.
         let of_its_client = state.pauses.iter().filter(|pause| pause.client == hold.client);
         let frozen = of_its_client
             .filter(|pause| pause.to.is_none_or(|to| to > hold.granted))
@@ -96,13 +102,14 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
         .rejections
         .iter()
         .filter(|rejection| rejection.lock == lock && rejection.token.is_some());
-    // A rejected acquire that names the holder counts as a read. If the lock was marked done instead, it had no holder.
+    // A rejected acquire that names the holder counts as a read. If the lock was marked done
+    // instead, it had no holder.
     let rejections = rejections.map(|rejection| {
         (rejection.token.filter(|_| !rejection.is_done), rejection.asked, rejection.responded)
     });
     for (found, asked, responded) in reads.chain(rejections) {
-        // If no client recorded the fencing token that this read saw, the response with its grant was lost. Add the grant and the
-        // end of the hold as calls without a response.
+        // If no client recorded the fencing token that this read saw, the response with its grant
+        // was lost. Add the grant and the end of the hold as calls without a response.
         if let Some(token) = found
             && known.insert(token)
             && let Some(asked) = may_have_asked(state, lock, token)
@@ -115,9 +122,10 @@ fn calls(state: &State, lock: &str) -> Vec<Call> {
     calls
 }
 
-/// `token` is a fencing token that a read saw, but that no client received. Returns the request time of the earliest acquire that
-/// could have been granted it. Even an acquire that returned a higher token qualifies: its first attempt may have been granted
-/// `token`, and its client may have lost the session before the response arrived, and retried.
+/// `token` is a fencing token that a read saw, but that no client received. Returns the request
+/// time of the earliest acquire that could have been granted it. Even an acquire that returned a
+/// higher token qualifies: its first attempt may have been granted `token`, and its client may have
+/// lost the session before the response arrived, and retried.
 fn may_have_asked(state: &State, lock: &str, token: u64) -> Option<Duration> {
     if state.acquires.is_empty() {
         // This history does not record acquires, so any request time is possible.
@@ -132,7 +140,8 @@ fn may_have_asked(state: &State, lock: &str, token: u64) -> Option<Duration> {
     may.map(|acquire| acquire.asked).min()
 }
 
-/// Searches for a valid order of the calls. The error names the first response that no order can explain.
+/// Searches for a valid order of the calls. The error names the first response that no order
+/// can explain.
 fn linearize(calls: &[Call]) -> Result<(), String> {
     // At equal times, requests sort before responses, so that the calls count as concurrent.
     let mut steps: Vec<(Duration, bool, usize)> = Vec::new();
@@ -177,7 +186,8 @@ fn responded(
     let (mut seen, mut after) = (BTreeSet::new(), BTreeSet::new());
     let mut open: Vec<LockState> = before.into_iter().collect();
     while let Some(mut lock) = open.pop() {
-        // Apply every pending read that matches this state. Reads change nothing, so delaying one would allow no further orders.
+        // Apply every pending read that matches this state. Reads change nothing, so delaying one
+        // would allow no further orders.
         let finds = pending.iter().filter(|call| calls[**call].effect == Effect::Find(lock.holder));
         lock.done.extend(finds);
         if !seen.insert(lock.clone()) {
@@ -196,7 +206,8 @@ fn responded(
 }
 
 impl LockState {
-    /// The state after `call` acquires or frees the lock, or `None` if it cannot do so in this state.
+    /// The state after `call` acquires or frees the lock, or `None` if it cannot do so in
+    /// this state.
     fn after(&self, call: &Call, at: usize) -> Option<LockState> {
         let mut next = self.clone();
         match call.effect {
@@ -206,7 +217,8 @@ impl LockState {
             Effect::Free(token) if self.holder == Some(token) => next.holder = None,
             _ => return None,
         }
-        // A call without a response is not tracked in `done`: fencing tokens only increase, so it cannot take effect twice.
+        // A call without a response is not tracked in `done`: fencing tokens only increase, so it
+        // cannot take effect twice.
         if call.responded.is_some() {
             next.done.insert(at);
         }

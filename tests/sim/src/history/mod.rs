@@ -1,29 +1,37 @@
-//! Records what clients observed, and checks the guarantees that must hold regardless of server faults.
+//! Records what clients observed, and checks the guarantees that must hold regardless of
+//! server faults.
 //!
 //! The checks are numbered as in `tests/sim/README.md`:
 //!
-//! - H1, mutual exclusion: exclusive holds of one lock never overlap. A *hold* lasts from when the client receives the grant
-//!   until it sends the release or notices that the lock is lost. No client believes that it holds a lock after the hold has
-//!   ended in the replicated state. A client is exempt while the test has it frozen (paused), because it cannot notice a loss.
-//! - H2, fencing: the fencing tokens of accepted writes never decrease, and each was granted to its writer. A write is rejected
-//!   if a higher token has already been accepted.
-//! - H3, token order: fencing tokens are unique. A grant that was received before another was requested has the lower token.
-//! - H4, fresh responses: a response never reflects an older state than the responses received before its request. If the Raft
-//!   log is available, it must show that the response was true at some moment between request and response.
-//! - H5, linearizability: the calls on each lock can be ordered consistently with their timing and with lock semantics.
-//! - H7, minimum lease: unless a client sent a release, its lock is not granted again while the client may still rely on its
-//!   lease, including confirmed extensions.
-//! - H10, durability: at the end, every hold that was neither released nor lost is in the replicated state, with its token.
-//! - H12, done marks: once the cluster has confirmed that a lock is marked done (its job is finished), no client acquires the
-//!   lock during the retention period, unless the mark is cleared.
+//! - H1, mutual exclusion: exclusive holds of one lock never overlap. A *hold* lasts from when the
+//!   client receives the grant until it sends the release or notices that the lock is lost. No
+//!   client believes that it holds a lock after the hold has ended in the replicated state. A
+//!   client is exempt while the test has it frozen (paused), because it cannot notice a loss.
+//! - H2, fencing: the fencing tokens of accepted writes never decrease, and each was granted to its
+//!   writer. A write is rejected if a higher token has already been accepted.
+//! - H3, token order: fencing tokens are unique. A grant that was received before another was
+//!   requested has the lower token.
+//! - H4, fresh responses: a response never reflects an older state than the responses received
+//!   before its request. If the Raft log is available, it must show that the response was true at
+//!   some moment between request and response.
+//! - H5, linearizability: the calls on each lock can be ordered consistently with their timing and
+//!   with lock semantics.
+//! - H7, minimum lease: unless a client sent a release, its lock is not granted again while the
+//!   client may still rely on its lease, including confirmed extensions.
+//! - H10, durability: at the end, every hold that was neither released nor lost is in the
+//!   replicated state, with its token.
+//! - H12, done marks: once the cluster has confirmed that a lock is marked done (its job is
+//!   finished), no client acquires the lock during the retention period, unless the mark
+//!   is cleared.
 //!
-//! H1 and H7 exclude holds that were revoked immediately (`raftlock revoke --now`). Only fencing (H2 and H3) protects those.
+//! H1 and H7 exclude holds that were revoked immediately (`raftlock revoke --now`). Only fencing
+//! (H2 and H3) protects those.
 //!
 //! An operation without a response stays pending forever: it may or may not have taken effect.
 //!
-//! `records` defines what a [`History`] stores. `checks` compares pairs of records, `against_log` compares records with the Raft
-//! log, and `linearizability` implements H5 without the log. A history can be saved as JSON lines, so that a failure can be
-//! examined later.
+//! `records` defines what a [`History`] stores. `checks` compares pairs of records, `against_log`
+//! compares records with the Raft log, and `linearizability` implements H5 without the log. A
+//! history can be saved as JSON lines, so that a failure can be examined later.
 
 mod against_log;
 mod checks;
@@ -122,13 +130,14 @@ impl History {
         History { now: Arc::new(now), state: Arc::default() }
     }
 
-    /// The current time on the history's clock. Read it before sending a request, and pass it as `asked` when recording the
-    /// response.
+    /// The current time on the history's clock. Read it before sending a request, and pass it as
+    /// `asked` when recording the response.
     pub fn now(&self) -> Duration {
         (self.now)()
     }
 
-    /// Records an acquire. Call this before the client sends it. The acquire stays pending until a response is recorded.
+    /// Records an acquire. Call this before the client sends it. The acquire stays pending until a
+    /// response is recorded.
     pub fn asks(&self, client: &str, locks: &[String]) -> AcquireId {
         let (client, locks, asked) = (client.to_owned(), locks.to_owned(), self.now());
         let mut state = self.lock();
@@ -136,7 +145,8 @@ impl History {
         AcquireId(state.acquires.len() - 1)
     }
 
-    /// Records the response to an acquire. If an exclusive lock was granted, also call [`History::granted`].
+    /// Records the response to an acquire. If an exclusive lock was granted, also call
+    /// [`History::granted`].
     pub fn responded(&self, acquire: AcquireId, response: AcquireOutcome) {
         let now = self.now();
         self.lock().acquires[acquire.0].response = Some((now, response));
@@ -162,8 +172,9 @@ impl History {
         HoldId(state.holds.len() - 1)
     }
 
-    /// Records that the client relies on its lease for at least `remaining`, as reported by the SDK's lock guard. Zero is
-    /// ignored: it does not mean that the lease lasted until now, but that it expired at some unknown earlier time.
+    /// Records that the client relies on its lease for at least `remaining`, as reported by the
+    /// SDK's lock guard. Zero is ignored: it does not mean that the lease lasted until now, but
+    /// that it expired at some unknown earlier time.
     pub fn promised(&self, hold: HoldId, remaining: Duration) {
         if remaining.is_zero() {
             return;
@@ -173,7 +184,8 @@ impl History {
         hold.promised = hold.promised.max(until);
     }
 
-    /// Records that the client requests a new TTL. The new lease may be shorter, so the deadline recorded so far is discarded.
+    /// Records that the client requests a new TTL. The new lease may be shorter, so the deadline
+    /// recorded so far is discarded.
     pub fn extending(&self, hold: HoldId, ttl: Duration) -> ExtensionId {
         let asked = self.now();
         let mut state = self.lock();
@@ -208,15 +220,16 @@ impl History {
         (hold.release_sent, hold.released) = (true, Some(now));
     }
 
-    /// Records that the cluster confirmed the release, and marked the lock done for the retention period `keep`.
+    /// Records that the cluster confirmed the release, and marked the lock done for the retention
+    /// period `keep`.
     pub fn finished(&self, hold: HoldId, keep: Duration) {
         self.released(hold);
         self.lock().holds[hold.0].done_for = Some(keep);
     }
 
-    /// Records a request to revoke the hold with this fencing token, or to clear the done mark that the hold left. Call this
-    /// before the request is sent. With `immediate`, the hold ends before its lease expires, even if the client still relies on
-    /// the lock.
+    /// Records a request to revoke the hold with this fencing token, or to clear the done mark that
+    /// the hold left. Call this before the request is sent. With `immediate`, the hold ends before
+    /// its lease expires, even if the client still relies on the lock.
     pub fn revoking(&self, token: u64, immediate: bool) {
         let asked = self.now();
         self.lock().revokes.push(RevokeCall { token, immediate, asked });
@@ -240,7 +253,8 @@ impl History {
         self.paused_at(client, self.now());
     }
 
-    /// Like [`History::paused`], with an explicit time, for a harness that cannot read the history's clock.
+    /// Like [`History::paused`], with an explicit time, for a harness that cannot read the
+    /// history's clock.
     pub fn paused_at(&self, client: &str, from: Duration) {
         self.lock().pauses.push(Pause { client: client.to_owned(), from, to: None });
     }
@@ -260,7 +274,8 @@ impl History {
         self.lock().pauses.iter().any(|pause| pause.client == client && pause.to.is_none())
     }
 
-    /// Like [`History::resumed`], with an explicit time, for a harness that cannot read the history's clock.
+    /// Like [`History::resumed`], with an explicit time, for a harness that cannot read the
+    /// history's clock.
     pub fn resumed_at(&self, client: &str, now: Duration) {
         let mut state = self.lock();
         let pause = state
@@ -278,14 +293,15 @@ impl History {
         self.lock().writes.push(write);
     }
 
-    /// Records a read of an exclusive lock. `token` is the holder's fencing token, or `None` if the lock was free.
+    /// Records a read of an exclusive lock. `token` is the holder's fencing token, or `None` if the
+    /// lock was free.
     pub fn read(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
         let (client, lock, responded) = (client.to_owned(), lock.to_owned(), self.now());
         self.lock().reads.push(Read { client, lock, token, asked, responded });
     }
 
-    /// Records that an exclusive acquire was rejected or timed out because the lock had a holder or another waiter. `token` is
-    /// the holder's fencing token, if the response included it.
+    /// Records that an exclusive acquire was rejected or timed out because the lock had a holder or
+    /// another waiter. `token` is the holder's fencing token, if the response included it.
     pub fn rejected(&self, client: &str, lock: &str, token: Option<u64>, asked: Duration) {
         self.not_granted(client, lock, token, false, asked);
     }
@@ -338,9 +354,9 @@ impl History {
         checks::token_order(&state)
     }
 
-    /// Runs H1, H4 and H7 against the Raft log: no client believes that it holds a lock after the hold has ended in the log, no
-    /// lease expires in the log while its client may still rely on it, and every response was true at some moment during its
-    /// call.
+    /// Runs H1, H4 and H7 against the Raft log: no client believes that it holds a lock after the
+    /// hold has ended in the log, no lease expires in the log while its client may still rely on
+    /// it, and every response was true at some moment during its call.
     pub fn check_against(&self, log: &Timelines) -> Result<(), Violation> {
         let state = self.lock();
         against_log::beliefs(&state, log)?;
@@ -373,8 +389,8 @@ impl History {
             .collect()
     }
 
-    /// Runs H10 against the holders in the replicated state, given as (lock name, fencing token). Returns the number of active
-    /// holds.
+    /// Runs H10 against the holders in the replicated state, given as (lock name, fencing token).
+    /// Returns the number of active holds.
     pub fn check_durable(&self, holders: &BTreeSet<(String, u64)>) -> Result<usize, Violation> {
         let state = self.lock();
         let standing: Vec<&Hold> = state.holds.iter().filter(|hold| hold.ended.is_none()).collect();

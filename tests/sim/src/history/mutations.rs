@@ -1,5 +1,6 @@
-//! Mutation tests for the checks on client histories. Thousands of generated valid histories must pass every check, and must fail
-//! once they are mutated to imitate a bug. A *hold* is the period for which one grant of a lock lasts.
+//! Mutation tests for the checks on client histories. Thousands of generated valid histories must
+//! pass every check, and must fail once they are mutated to imitate a bug. A *hold* is the period
+//! for which one grant of a lock lasts.
 
 use super::*;
 
@@ -7,7 +8,8 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A generated run of a correct lock service: what its clients observed, and what its Raft log shows.
+/// A generated run of a correct lock service: what its clients observed, and what its Raft
+/// log shows.
 #[derive(Clone, Default)]
 struct Run {
     state: State,
@@ -25,19 +27,20 @@ fn valid_run(seed: u64) -> Run {
     made.numbered()
 }
 
-/// A run under construction. Until `numbered` assigns the final fencing tokens, each token is the time of its grant in
-/// microseconds.
+/// A run under construction. Until `numbered` assigns the final fencing tokens, each token is the
+/// time of its grant in microseconds.
 struct Generator {
     rng: fastrand::Rng,
     clients: u8,
     run: Run,
-    /// The start and end of each hold, as (time, lock name, fencing token, whether this is the start).
+    /// The start and end of each hold, as (time, lock name, fencing token, whether this is
+    /// the start).
     effects: Vec<(Duration, String, u64, bool)>,
 }
 
 impl Generator {
-    /// Generates the activity on one lock: grants, releases, lease expirations, reads, writes, rejections, client crashes and
-    /// lost responses.
+    /// Generates the activity on one lock: grants, releases, lease expirations, reads, writes,
+    /// rejections, client crashes and lost responses.
     fn one_lock(&mut self, lock: &str) {
         let mut now = ms(1_000);
         for _ in 0..self.rng.u64(6..16) {
@@ -71,7 +74,8 @@ impl Generator {
         over + ms(self.rng.u64(5..100))
     }
 
-    /// Adds a hold whose client received the grant. Returns the time at which the hold ends in the log.
+    /// Adds a hold whose client received the grant. Returns the time at which the hold ends in
+    /// the log.
     fn known(
         &mut self,
         client: &str,
@@ -192,8 +196,8 @@ fn next_of(state: &State, at: usize) -> Option<usize> {
     (at + 1..state.holds.len()).find(|next| state.holds[*next].lock == state.holds[at].lock)
 }
 
-/// Imitates a bug by changing the records of the hold at the given index. Returns `None` if the mutation does not apply to that
-/// hold.
+/// Imitates a bug by changing the records of the hold at the given index. Returns `None` if the
+/// mutation does not apply to that hold.
 type Mutation = fn(&mut State, usize) -> Option<()>;
 
 const MUTATIONS: [(&str, Mutation); 13] = [
@@ -220,7 +224,8 @@ const MUTATIONS: [(&str, Mutation); 13] = [
         Some(())
     }),
     ("a release that is dropped", |state, at| {
-        // The cluster confirmed the release but did not apply it, so the next read sees the lock as held.
+        // The cluster confirmed the release but did not apply it, so the next read sees the lock
+        // as held.
         let (lock, token) = (state.holds[at].lock.clone(), state.holds[at].token);
         let released = state.holds[at].released?;
         let mut reads = state.reads.iter_mut();
@@ -258,7 +263,8 @@ const MUTATIONS: [(&str, Mutation); 13] = [
         let is_known = state.holds.iter().any(|hold| Some(hold.token) == last.token);
         let (lock, asked) = (last.lock.clone(), last.asked);
         let of_it = |acquire: &Acquire| acquire.locks.contains(&lock) && acquire.response.is_none();
-        // Move every pending acquire of this lock to after the read, so that none can explain the holder that the read saw.
+        // Move every pending acquire of this lock to after the read, so that none can explain the
+        // holder that the read saw.
         let open = state.acquires.iter_mut().filter(|acquire| of_it(acquire));
         open.for_each(|acquire| acquire.asked = asked + ms(100));
         (!is_known).then_some(())
@@ -281,7 +287,8 @@ const MUTATIONS: [(&str, Mutation); 13] = [
     }),
 ];
 
-/// Applies a mutation to 300 generated runs. Returns the runs to which it applied, with their seeds.
+/// Applies a mutation to 300 generated runs. Returns the runs to which it applied, with
+/// their seeds.
 fn mutated(mutate: Mutation) -> impl Iterator<Item = (u64, Run)> {
     (0..300).filter_map(move |seed| {
         let mut run = valid_run(seed);

@@ -1,6 +1,7 @@
-//! The record types of a client history, and their serialization as JSON lines. In each record, `asked` is when the request was
-//! sent. A *hold* is the period for which one grant of a lock lasts. A holder that has finished its job may *mark the lock done*,
-//! which prevents the lock from being acquired for a retention period.
+//! The record types of a client history, and their serialization as JSON lines. In each record,
+//! `asked` is when the request was sent. A *hold* is the period for which one grant of a lock
+//! lasts. A holder that has finished its job may *mark the lock done*, which prevents the lock from
+//! being acquired for a retention period.
 
 use std::time::Duration;
 
@@ -43,20 +44,23 @@ pub(super) struct Read {
     pub(super) responded: Duration,
 }
 
-/// An exclusive acquire that was rejected or timed out, because the lock had a holder or another waiter, or was marked done.
+/// An exclusive acquire that was rejected or timed out, because the lock had a holder or another
+/// waiter, or was marked done.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Rejection {
     pub(super) client: String,
     pub(super) lock: String,
     /// The holder's fencing token, if the response included it.
     pub(super) token: Option<u64>,
-    /// Whether the lock was marked done rather than held. If so, `token` identifies the hold that marked it.
+    /// Whether the lock was marked done rather than held. If so, `token` identifies the hold that
+    /// marked it.
     pub(super) is_done: bool,
     pub(super) asked: Duration,
     pub(super) responded: Duration,
 }
 
-/// A request to revoke the hold with this fencing token, or to clear the done mark that the hold left.
+/// A request to revoke the hold with this fencing token, or to clear the done mark that the
+/// hold left.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RevokeCall {
     pub(super) token: u64,
@@ -72,7 +76,8 @@ pub(super) struct Acquire {
     pub(super) client: String,
     pub(super) locks: Vec<String>,
     pub(super) asked: Duration,
-    /// `None` if no response arrived. The locks may then have been granted, and freed again, at any time after the request.
+    /// `None` if no response arrived. The locks may then have been granted, and freed again, at any
+    /// time after the request.
     pub(super) response: Option<(Duration, AcquireOutcome)>,
 }
 
@@ -103,16 +108,18 @@ pub(super) struct Hold {
     pub(super) token: u64,
     pub(super) asked: Duration,
     pub(super) granted: Duration,
-    /// When the client stopped believing that it holds the lock: it sent the release, or saw the loss.
+    /// When the client stopped believing that it holds the lock: it sent the release, or saw
+    /// the loss.
     pub(super) ended: Option<Duration>,
     /// Whether the client has sent a release.
     pub(super) release_sent: bool,
     /// When the cluster confirmed the release.
     pub(super) released: Option<Duration>,
-    /// Whether the hold has definitely ended. Sending a release is not enough, because the release may be lost if the client
-    /// dies.
+    /// Whether the hold has definitely ended. Sending a release is not enough, because the release
+    /// may be lost if the client dies.
     pub(super) surely_over: bool,
-    /// The earliest time at which the lease can expire. The client counts from just before it sent its last renewal.
+    /// The earliest time at which the lease can expire. The client counts from just before it sent
+    /// its last renewal.
     pub(super) promised: Duration,
     /// The retention period, if the cluster confirmed that this hold marked the lock done.
     pub(super) done_for: Option<Duration>,
@@ -134,14 +141,16 @@ pub(super) struct Pause {
 }
 
 impl State {
-    /// Whether an immediate revocation of the hold with this fencing token was requested by time `at`. Such a hold may end while
-    /// its client still relies on the lease, so only fencing protects the resource.
+    /// Whether an immediate revocation of the hold with this fencing token was requested by time
+    /// `at`. Such a hold may end while its client still relies on the lease, so only fencing
+    /// protects the resource.
     pub(super) fn was_revoked_immediately(&self, token: u64, at: Duration) -> bool {
         self.revokes_of(token).any(|revoke| revoke.immediate && revoke.asked <= at)
     }
 
-    /// The time until which the client may rely on its lease. This is normally `hold.promised`. For a revoked lock, the SDK
-    /// reports the loss slightly earlier and then releases the lock itself, so the time of that report counts instead.
+    /// The time until which the client may rely on its lease. This is normally `hold.promised`. For
+    /// a revoked lock, the SDK reports the loss slightly earlier and then releases the lock itself,
+    /// so the time of that report counts instead.
     pub(super) fn relied_on_until(&self, hold: &Hold) -> Duration {
         let is_lost = hold.surely_over && !hold.release_sent;
         let lost = hold.ended.filter(|_| is_lost && self.revokes_of(hold.token).next().is_some());

@@ -1,5 +1,5 @@
-//! Unit tests for the checks on client histories, which the parent module defines (H1 and so on). Each check must fail on a
-//! minimal history that violates it, and pass on a similar valid one.
+//! Unit tests for the checks on client histories, which the parent module defines (H1 and so on).
+//! Each check must fail on a minimal history that violates it, and pass on a similar valid one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

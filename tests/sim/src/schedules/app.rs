@@ -1,4 +1,5 @@
-//! A simulated application for the SDK tests. It acquires a few locks, and disposes of each guard in a randomly chosen way.
+//! A simulated application for the SDK tests. It acquires a few locks, and disposes of each guard
+//! in a randomly chosen way.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
@@ -10,20 +11,22 @@ use crate::history::{AcquireOutcome, History, HoldId};
 use crate::tally::Tally;
 use crate::world::lock;
 
-/// The ranges that TTLs are drawn from. Most are short, but one exceeds 10 s to cover a special case. A client that waited for a
-/// lock must confirm the grant within 10 s, to show that it is still alive. Otherwise the leader frees the lock before its TTL is
-/// over.
+/// The ranges that TTLs are drawn from. Most are short, but one exceeds 10 s to cover a special
+/// case. A client that waited for a lock must confirm the grant within 10 s, to show that it is
+/// still alive. Otherwise the leader frees the lock before its TTL is over.
 const TTL_MS: [std::ops::Range<u64>; 4] =
     [1_000..4_000, 1_000..4_000, 1_000..4_000, 11_000..15_000];
 
 /// The longest TTL that an application uses.
 pub(super) const TTL_MAX: Duration = Duration::from_millis(TTL_MS[3].end);
 
-/// If a guard is released with less time than this left, its lease may expire before the release is sent.
+/// If a guard is released with less time than this left, its lease may expire before the release
+/// is sent.
 const LAST_MOMENT: Duration = Duration::from_millis(20);
 
-/// How long a lock stays *marked done* after `finish`. The mark says that the lock's job has run, and makes acquires fail. The
-/// period is short, so that other clients can soon acquire the lock again.
+/// How long a lock stays *marked done* after `finish`. The mark says that the lock's job has run,
+/// and makes acquires fail. The period is short, so that other clients can soon acquire the
+/// lock again.
 const KEEP: Duration = Duration::from_secs(1);
 
 /// The counter of acquires that found the lock marked done.
@@ -99,7 +102,8 @@ impl App {
         let response = match self.rng.u8(0..6) {
             0 => builder.try_acquire().await,
             1 | 2 => {
-                // The timeout may drop the acquire while it is waiting, or just as the lock is granted.
+                // The timeout may drop the acquire while it is waiting, or just as the lock
+                // is granted.
                 let patience = Duration::from_millis(self.rng.u64(0..400));
                 match tokio::time::timeout(patience, builder.into_future()).await {
                     Ok(response) => response.map(Some),

@@ -1,5 +1,5 @@
-//! In-memory connections between the SDK and the simulated leader. They delay data by random times in both directions, and a test
-//! can cut them or make them lose data.
+//! In-memory connections between the SDK and the simulated leader. They delay data by random times
+//! in both directions, and a test can cut them or make them lose data.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -70,8 +70,8 @@ impl Connections {
         lock(&self.0.state).down = down;
     }
 
-    /// Starts or stops discarding data from the leader. Stopping closes all connections, because a connection that has lost bytes
-    /// cannot continue.
+    /// Starts or stops discarding data from the leader. Stopping closes all connections, because a
+    /// connection that has lost bytes cannot continue.
     pub(super) fn set_drops_responses(&self, drops_responses: bool) {
         let was_dropping =
             std::mem::replace(&mut lock(&self.0.state).drops_responses, drops_responses);

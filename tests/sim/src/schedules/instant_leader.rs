@@ -1,5 +1,5 @@
-//! A stand-in for the leader: the real lock table and session streams, without a Raft log, a clock or threads. It is fast enough
-//! to test the SDK with thousands of seeds.
+//! A stand-in for the leader: the real lock table and session streams, without a Raft log, a clock
+//! or threads. It is fast enough to test the SDK with thousands of seeds.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use raftlock_server::session_streams::{
     EventQueue, Leader, Origin, StreamId, Streams, respond_to_resume, take_op,
 };
 
-/// A leader that commits immediately. It applies each client operation to the lock table as a separate batch.
+/// A leader that commits immediately. It applies each client operation to the lock table as a
+/// separate batch.
 #[derive(Debug)]
 pub struct InstantLeader {
     table: LockTable,
@@ -29,7 +30,8 @@ pub struct InstantLeaderStream {
 }
 
 impl InstantLeaderStream {
-    /// Waits for the next message to the client. Returns `None` when the stream closes. Cancel safe.
+    /// Waits for the next message to the client. Returns `None` when the stream closes.
+    /// Cancel safe.
     pub async fn next(&self) -> Option<SessionResponse> {
         self.queue.next().await.ok()
     }
@@ -61,8 +63,8 @@ impl InstantLeader {
         self.streams.close(stream.id);
     }
 
-    /// Advances cluster time, in which leases are measured, by `dt_ms`. That must be at most `raftlock_server::clock::DT_MAX`,
-    /// the most that a real leader adds in one batch.
+    /// Advances cluster time, in which leases are measured, by `dt_ms`. That must be at most
+    /// `raftlock_server::clock::DT_MAX`, the most that a real leader adds in one batch.
     pub fn pass(&mut self, dt_ms: u64) {
         self.apply(Batch::new(dt_ms), Vec::new());
     }
@@ -76,8 +78,8 @@ impl InstantLeader {
         }
     }
 
-    /// Revokes a lock. If the lock is instead marked done (its job has finished), clears that mark. Returns whether the lock was
-    /// held.
+    /// Revokes a lock. If the lock is instead marked done (its job has finished), clears that mark.
+    /// Returns whether the lock was held.
     pub fn revoke(&mut self, name: &str) -> bool {
         let Some(holder) = self.table.get(name, 1).holders.pop() else { return false };
         let (name, by) = (Name::new(name).expect("a held lock has a valid name"), holder.owner);

@@ -1,5 +1,5 @@
-//! The server side of the SDK tests. Serves an [`InstantLeader`] over in-memory gRPC connections, advances its clock, and records
-//! the holders of each lock over time.
+//! The server side of the SDK tests. Serves an [`InstantLeader`] over in-memory gRPC connections,
+//! advances its clock, and records the holders of each lock over time.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,8 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::history::Timelines;
 use crate::world::lock;
 
-/// The interval at which an idle leader advances cluster time (the clock for leases), as in the real server.
+/// The interval at which an idle leader advances cluster time (the clock for leases), as in the
+/// real server.
 const TICK: Duration = raftlock_server::clock::TICK;
 
 /// A handle to the simulated leader. Clones share its state.
@@ -73,8 +74,8 @@ impl Leader {
         );
     }
 
-    /// Returns the holders of each lock over time. Fails if the table violated an invariant, or if a session, held lock or waiter
-    /// remains.
+    /// Returns the holders of each lock over time. Fails if the table violated an invariant, or if
+    /// a session, held lock or waiter remains.
     pub(super) fn verdict(&self) -> Result<Timelines, String> {
         let state = lock(&self.0);
         if let Some(broken) = &state.broken {
@@ -87,8 +88,8 @@ impl Leader {
         Ok(state.log.clone())
     }
 
-    /// The fencing token of the lock's holder. If the lock is marked done (its job has finished), the token of the holder that
-    /// marked it.
+    /// The fencing token of the lock's holder. If the lock is marked done (its job has finished),
+    /// the token of the holder that marked it.
     pub(super) fn token(&self, name: &str) -> Option<u64> {
         let state = lock(&self.0);
         state.instant.table().get(name, 1).holders.first().map(|holder| holder.token.get())

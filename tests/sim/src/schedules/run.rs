@@ -1,5 +1,6 @@
-//! Runs one schedule of the SDK tests: a random sequence of client actions and network faults. Two or three applications use
-//! locks over faulty connections. The connections are then healed, the clients close, and their history is checked.
+//! Runs one schedule of the SDK tests: a random sequence of client actions and network faults. Two
+//! or three applications use locks over faulty connections. The connections are then healed, the
+//! clients close, and their history is checked.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,8 +17,8 @@ use crate::history::History;
 use crate::tally::Tally;
 use crate::world::lock;
 
-/// The time limit for an application, in simulated time. It is generous: an application makes at most four acquires, and each
-/// waits for at most 5 s.
+/// The time limit for an application, in simulated time. It is generous: an application makes at
+/// most four acquires, and each waits for at most 5 s.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// The time limit for closing a client over healthy connections, which takes a few round trips.
@@ -88,8 +89,8 @@ async fn schedule(seed: u64) -> Result<Tally, String> {
     }
     let mut tally = lock(&tally).clone();
     if has_faults || tally.get(AT_THE_LAST_MOMENT) + tally.get(LOST) > 0 {
-        // A client considers its lease expired slightly before the leader does, and then sends no release. Wait until such leases
-        // have also expired on the leader.
+        // A client considers its lease expired slightly before the leader does, and then sends no
+        // release. Wait until such leases have also expired on the leader.
         tokio::time::sleep(TTL_MAX + Duration::from_secs(2)).await;
     }
     let log = leader.verdict().map_err(|what| format!("{what} (faults injected: {has_faults})"))?;
@@ -135,7 +136,8 @@ async fn operator(
     }
 }
 
-/// Repeatedly injects a fault into a random client's connections and heals it, until this task is aborted.
+/// Repeatedly injects a fault into a random client's connections and heals it, until this task
+/// is aborted.
 async fn inject_faults(
     connections: Vec<Connections>,
     mut rng: fastrand::Rng,
@@ -177,7 +179,8 @@ mod tests {
     #[test]
     fn random_schedules_pass_and_cover_every_fault_and_guard_ending() {
         let mut all = Tally::default();
-        // The last two seeds are regression tests: for a busy loop, and for a caller that kept waiting after its lock was lost.
+        // The last two seeds are regression tests: for a busy loop, and for a caller that kept
+        // waiting after its lock was lost.
         (1..=100).chain([3_899, 6_386]).for_each(|seed| {
             all.merge(&run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}")))
         });

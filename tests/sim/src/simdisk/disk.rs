@@ -9,7 +9,8 @@ use std::sync::Arc;
 /// A fault to inject at a chosen call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The call fails with an I/O error. A failed sync may lose the data that it should have made durable.
+    /// The call fails with an I/O error. A failed sync may lose the data that it should have
+    /// made durable.
     Eio,
     /// The call fails because the disk is full.
     Enospc,
@@ -17,9 +18,9 @@ pub enum Fault {
     PowerCut,
 }
 
-/// A simulated disk. `seen` holds the file contents that the process reads, and `media` tracks what would survive a power cut.
-/// Both receive the same changes in the same order. `ops` counts the mutating calls, including the one at which a fault is
-/// injected.
+/// A simulated disk. `seen` holds the file contents that the process reads, and `media` tracks what
+/// would survive a power cut. Both receive the same changes in the same order. `ops` counts the
+/// mutating calls, including the one at which a fault is injected.
 #[derive(Debug, Default)]
 pub struct Disk {
     seen: BTreeMap<Inode, Vec<u8>>,
@@ -135,7 +136,8 @@ impl Disk {
         if sync_directory { self.sync_directory() } else { Ok(()) }
     }
 
-    /// Fills `out` from `offset`, padding with zeros past the end of the file. Returns `false` for such a short read.
+    /// Fills `out` from `offset`, padding with zeros past the end of the file. Returns `false` for
+    /// such a short read.
     pub(super) fn read(
         &mut self,
         inode: Inode,

@@ -1,11 +1,14 @@
-//! The durability model of the simulated disk: which data is durable, which is pending, and what survives a power cut.
+//! The durability model of the simulated disk: which data is durable, which is pending, and what
+//! survives a power cut.
 //!
 //! The model is a Linux file system on a disk with a write cache:
 //!
-//! - Syncing a file makes its data and size durable. Until then, each 512-byte sector may or may not survive, in any order.
+//! - Syncing a file makes its data and size durable. Until then, each 512-byte sector may or may
+//!   not survive, in any order.
 //! - The directory is journaled, so a prefix of its unsynced changes survives.
-//! - A *failed* sync makes none, half or all of the sectors durable. The others never reach the disk, because Linux marks their
-//!   cached pages clean and no later sync writes them. Reads still return the lost data from the page cache.
+//! - A *failed* sync makes none, half or all of the sectors durable. The others never reach the
+//!   disk, because Linux marks their cached pages clean and no later sync writes them. Reads still
+//!   return the lost data from the page cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +32,8 @@ pub enum DiskEvent {
     Truncate(Inode, usize),
     /// The file was synced.
     Sync(Inode),
-    /// A sync of the file failed. The number seeds the choice of sectors that became durable anyway.
+    /// A sync of the file failed. The number seeds the choice of sectors that became
+    /// durable anyway.
     SyncFailed(Inode, u64),
     /// The directory was synced.
     DirSync,
@@ -37,7 +41,8 @@ pub enum DiskEvent {
     Mark(u64),
 }
 
-/// The physical state of a disk. `data` and `names` are durable. `pending` holds the unsynced changes, in order.
+/// The physical state of a disk. `data` and `names` are durable. `pending` holds the unsynced
+/// changes, in order.
 #[derive(Debug, Clone, Default)]
 pub struct Media {
     pub(super) data: BTreeMap<Inode, Vec<u8>>,
@@ -72,7 +77,8 @@ impl Media {
         self.pending.is_empty()
     }
 
-    /// Returns the state after a power cut now. Each unsynced sector survives with a probability of `keep` percent.
+    /// Returns the state after a power cut now. Each unsynced sector survives with a probability of
+    /// `keep` percent.
     pub fn crash(&self, seed: u64, keep: u32) -> Media {
         let mut rng = SplitMix(seed);
         let mut left =
@@ -126,7 +132,8 @@ impl Media {
         }
     }
 
-    /// Makes a change durable with a probability of `keep` percent. For a write, this is decided separately for each sector.
+    /// Makes a change durable with a probability of `keep` percent. For a write, this is decided
+    /// separately for each sector.
     fn persist_partially(&mut self, event: &DiskEvent, keep: u32, rng: &mut SplitMix) {
         match event {
             DiskEvent::Write(inode, offset, bytes) => {
@@ -173,7 +180,8 @@ fn sectors(offset: usize, bytes: &[u8]) -> Vec<(usize, &[u8])> {
     pieces
 }
 
-/// A SplitMix64 random number generator, which is small and produces the same sequence on every platform.
+/// A SplitMix64 random number generator, which is small and produces the same sequence on
+/// every platform.
 pub struct SplitMix(pub u64);
 
 impl SplitMix {

@@ -1,8 +1,8 @@
 //! The SQLite VFS (a table of C callbacks) that gives SQLite access to the simulated disks.
 //!
-//! Files support neither shared memory nor mmap (`iVersion` 1). Without shared memory, SQLite's WAL mode requires
-//! `locking_mode=EXCLUSIVE`, which the server's store sets anyway. The device characteristics match the unix VFS, so that SQLite
-//! takes the same code paths as in production.
+//! Files support neither shared memory nor mmap (`iVersion` 1). Without shared memory, SQLite's WAL
+//! mode requires `locking_mode=EXCLUSIVE`, which the server's store sets anyway. The device
+//! characteristics match the unix VFS, so that SQLite takes the same code paths as in production.
 //!
 //! A panic in a callback would abort the process, so the callbacks avoid indexing and unwrapping.
 
@@ -25,7 +25,8 @@ const PATH_BYTES_MAX: c_int = 512;
 pub(super) fn register() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // Leak the table: SQLite links it into its list of VFSes, so it must stay writable and never move.
+        // Leak the table: SQLite links it into its list of VFSes, so it must stay writable and
+        // never move.
         let table = Box::into_raw(Box::new(table()));
         // SAFETY: `table` points to a leaked, complete `sqlite3_vfs`.
         let code = unsafe { ffi::sqlite3_vfs_register(table, 0) };
@@ -60,18 +61,21 @@ fn table() -> sqlite3_vfs {
     }
 }
 
-/// SQLite's per-file state. SQLite allocates `szOsFile` bytes for it, and passes it to every file callback.
+/// SQLite's per-file state. SQLite allocates `szOsFile` bytes for it, and passes it to every
+/// file callback.
 #[repr(C)]
 struct SimulatedFile {
     base: sqlite3_file,
     handle: *mut OpenFile,
 }
 
-/// An open file. It keeps using the disk that it was opened on, even if another disk is later mounted under the same ID.
+/// An open file. It keeps using the disk that it was opened on, even if another disk is later
+/// mounted under the same ID.
 struct OpenFile {
     disk: SharedDisk,
     inode: u64,
-    /// Set for a newly created journal or WAL. As in the unix VFS, the file's first sync also syncs the directory.
+    /// Set for a newly created journal or WAL. As in the unix VFS, the file's first sync also syncs
+    /// the directory.
     directory_sync_due: bool,
 }
 
@@ -118,10 +122,11 @@ unsafe fn find(path: *const c_char) -> Option<(SharedDisk, String)> {
 /// Runs `f` on the open file's handle.
 ///
 /// # Safety
-/// `file` must have been initialized by [`open`], not yet passed to [`close`], and not be in use by another call.
+/// `file` must have been initialized by [`open`], not yet passed to [`close`], and not be in use by
+/// another call.
 unsafe fn with<R>(file: *mut sqlite3_file, f: impl FnOnce(&mut Disk, &mut OpenFile) -> R) -> R {
-    // SAFETY: by contract `handle` came from `Box::into_raw` in `open`, and SQLite uses a file from one call at a
-    // time.
+    // SAFETY: by contract `handle` came from `Box::into_raw` in `open`, and SQLite uses a file from
+    // one call at a time.
     let handle = unsafe { &mut *(*file.cast::<SimulatedFile>()).handle };
     let disk = SharedDisk::clone(&handle.disk);
     let mut disk = hold(&disk);
@@ -135,8 +140,8 @@ unsafe extern "C" fn open(
     flags: c_int,
     flags_out: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite passes `szOsFile` bytes, enough for a `SimulatedFile`. A null `pMethods` tells SQLite not to call `close` if
-    // the open fails.
+    // SAFETY: SQLite passes `szOsFile` bytes, enough for a `SimulatedFile`. A null `pMethods` tells
+    // SQLite not to call `close` if the open fails.
     unsafe { (*file).pMethods = std::ptr::null() };
     // SAFETY: `path` is a C string, or null for a temporary file, which this VFS rejects.
     let Some((disk, name)) = (unsafe { find(path) }) else {
@@ -154,7 +159,8 @@ unsafe extern "C" fn open(
     drop(inner);
     let journal = flags & (ffi::SQLITE_OPEN_WAL | ffi::SQLITE_OPEN_MAIN_JOURNAL) != 0;
     let handle = Box::new(OpenFile { disk, inode, directory_sync_due: new && journal });
-    // SAFETY: `file` has room for a `SimulatedFile`, and `flags_out` is null or a valid output pointer.
+    // SAFETY: `file` has room for a `SimulatedFile`, and `flags_out` is null or a valid
+    // output pointer.
     unsafe {
         let file = file.cast::<SimulatedFile>();
         (*file).handle = Box::into_raw(handle);

@@ -1,5 +1,5 @@
-//! The ACL file that the servers share in some simulated runs. It limits the rate of new locks, and a fault rewrites it during
-//! the run to withdraw a permission.
+//! The ACL file that the servers share in some simulated runs. It limits the rate of new locks, and
+//! a fault rewrites it during the run to withdraw a permission.
 
 use std::path::PathBuf;
 
@@ -27,7 +27,8 @@ impl TempAclFile {
         self.directory.path().join("acl.toml")
     }
 
-    /// Rewrites the file. It allows everything that the clients do, except acquiring the lock with the index `without`.
+    /// Rewrites the file. It allows everything that the clients do, except acquiring the lock with
+    /// the index `without`.
     pub(crate) fn write(&self, without: Option<usize>) {
         let locks =
             (0..self.locks).filter(|at| Some(*at) != without).map(|at| format!("lock-{at}"));

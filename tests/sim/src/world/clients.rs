@@ -1,8 +1,10 @@
-//! The simulated applications. Each is a process with one SDK client that acquires locks, writes to a fenced resource, and
-//! releases the locks in every possible way. It records what it sees in the *history*, which is checked after the run.
+//! The simulated applications. Each is a process with one SDK client that acquires locks, writes to
+//! a fenced resource, and releases the locks in every possible way. It records what it sees in
+//! the *history*, which is checked after the run.
 //!
-//! While faults are injected (the *chaos phase*), a client's actions are random. In the fault-free *calm phase* that follows,
-//! each client must acquire every lock once. That detects a stuck lock or a forgotten waiter.
+//! While faults are injected (the *chaos phase*), a client's actions are random. In the
+//! fault-free *calm phase* that follows, each client must acquire every lock once. That detects a
+//! stuck lock or a forgotten waiter.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,20 +24,23 @@ use super::run::Trace;
 use crate::history::{AcquireId, AcquireOutcome, History, HoldId};
 use crate::tally::Tally;
 
-/// How long a client may wait for one lock in the calm phase. This allows for a dead process's lease (up to 17 s), an election
-/// after a server was replaced, and seven other clients that also acquire the lock.
+/// How long a client may wait for one lock in the calm phase. This allows for a dead process's
+/// lease (up to 17 s), an election after a server was replaced, and seven other clients that also
+/// acquire the lock.
 pub(crate) const CALM_WAIT: Duration = Duration::from_secs(50);
 
-/// The lock delay that some acquires use: how long a lost lock stays unavailable after its lease expires.
+/// The lock delay that some acquires use: how long a lost lock stays unavailable after its
+/// lease expires.
 const LOCK_DELAY: Duration = Duration::from_millis(500);
 
-/// The retention period: how long a lock stays marked done after its job has finished, in milliseconds. It is short, so that
-/// other clients can acquire the lock again.
+/// The retention period: how long a lock stays marked done after its job has finished, in
+/// milliseconds. It is short, so that other clients can acquire the lock again.
 const KEEP_MS: std::ops::Range<u64> = 1_000..3_000;
 
-/// The retention period of a job during which the client triggers a power cut of all servers. If the done mark were lost, another
-/// client would acquire the lock once the lease expires. The history check detects that only within the retention period, so this
-/// period is longer than most leases.
+/// The retention period of a job during which the client triggers a power cut of all servers. If
+/// the done mark were lost, another client would acquire the lock once the lease expires. The
+/// history check detects that only within the retention period, so this period is longer than
+/// most leases.
 const LONG_KEEP_MS: std::ops::Range<u64> = 8_000..15_000;
 
 /// The highest fencing token that each resource has seen.
@@ -54,7 +59,8 @@ pub(crate) struct Shared {
     pub(crate) unserved: Arc<Mutex<Option<String>>>,
     /// Hosts whose client process has exited and must be restarted.
     pub(crate) exits: Arc<Mutex<Vec<&'static str>>>,
-    /// Requests a power cut of all servers. A client sets this when it has finished a job but not yet marked the lock done.
+    /// Requests a power cut of all servers. A client sets this when it has finished a job but not
+    /// yet marked the lock done.
     pub(crate) blackout: Arc<AtomicBool>,
     /// Hosts whose clients have finished the calm phase.
     pub(crate) done: Arc<Mutex<Vec<&'static str>>>,
@@ -85,7 +91,8 @@ impl Shared {
         self.plan.slow_disks.scale(CALM_WAIT)
     }
 
-    /// Whether a client that started waiting at `began` has exceeded [`CALM_WAIT`]. If so, records an error that fails the run.
+    /// Whether a client that started waiting at `began` has exceeded [`CALM_WAIT`]. If so, records
+    /// an error that fails the run.
     pub(super) fn is_unserved(&self, client: &str, name: &str, began: Duration) -> bool {
         let late = self.history.now() - began;
         if late >= self.calm_wait() {
@@ -99,7 +106,8 @@ impl Shared {
         lock(&self.tally).add(what, 1);
     }
 
-    /// Applies a client's write. The resource accepts the write unless it has seen a higher fencing token.
+    /// Applies a client's write. The resource accepts the write unless it has seen a higher
+    /// fencing token.
     pub(super) fn write(&self, resource: &str, client: &str, token: u64) {
         let accepted = {
             let mut resources = lock(&self.resources);
@@ -124,7 +132,8 @@ struct Process {
     rate: f64,
 }
 
-/// Runs the application on `host`. `incarnation` is the number of times that its process has been started.
+/// Runs the application on `host`. `incarnation` is the number of times that its process has
+/// been started.
 pub(crate) async fn work(
     host: &'static str,
     incarnation: u64,
@@ -145,7 +154,8 @@ pub(crate) async fn work(
     Ok(())
 }
 
-/// Creates the SDK client for the process `name` on `host`, with all servers as endpoints and a clock that runs at `rate`.
+/// Creates the SDK client for the process `name` on `host`, with all servers as endpoints and a
+/// clock that runs at `rate`.
 pub(super) fn sdk_client(
     shared: &Shared,
     host: &'static str,
@@ -247,7 +257,8 @@ impl Process {
         }
     }
 
-    /// Acquires a read lock or semaphore permits. These are not recorded in the history, which covers only exclusive locks.
+    /// Acquires a read lock or semaphore permits. These are not recorded in the history, which
+    /// covers only exclusive locks.
     async fn share(&mut self) {
         let ttl = self.some_ttl();
         let builder = match self.rng.bool() {
@@ -304,7 +315,8 @@ impl Process {
         }
     }
 
-    /// Runs a job with `once`, which marks the lock done on success. Sometimes the job fails, which leaves it to the next client.
+    /// Runs a job with `once`, which marks the lock done on success. Sometimes the job fails, which
+    /// leaves it to the next client.
     async fn once(&mut self) {
         let (name, fails) = (self.some_lock(), self.rng.u8(0..4) == 0);
         let is_unlucky = !fails && self.rng.u8(0..4) == 0 && self.now() < self.shared.plan.chaos;
@@ -360,11 +372,13 @@ impl Process {
         self.hold(&names, guard.map(Some), asked, acquire).await;
     }
 
-    /// Builds an acquire with a lock delay. If such an acquire has to wait, the SDK sends it a second time to confirm the grant.
-    /// A bug there could leak the grant: the session would hold a lock that has no guard.
+    /// Builds an acquire with a lock delay. If such an acquire has to wait, the SDK sends it a
+    /// second time to confirm the grant. A bug there could leak the grant: the session would hold a
+    /// lock that has no guard.
     ///
-    /// To expose such a leak, these acquires all have the same TTL, and therefore share one session. Later acquires keep that
-    /// session alive, so a leaked lock blocks other clients instead of quietly expiring.
+    /// To expose such a leak, these acquires all have the same TTL, and therefore share one
+    /// session. Later acquires keep that session alive, so a leaked lock blocks other clients
+    /// instead of quietly expiring.
     fn delayed(&self, name: &str) -> LockBuilder {
         let ttl = Duration::from_millis(self.shared.plan.ttl_ms.start);
         self.client.lock(name).ttl(ttl).lock_delay(LOCK_DELAY)
@@ -384,7 +398,8 @@ impl Process {
         self.hold(&[name], guard, asked, acquire).await;
     }
 
-    /// Records the result of an acquire. If it was granted, works under the lock and then releases it in one of several ways.
+    /// Records the result of an acquire. If it was granted, works under the lock and then releases
+    /// it in one of several ways.
     async fn hold(
         &mut self,
         names: &[String],
@@ -425,7 +440,8 @@ impl Process {
                 why = guard.lost() => return self.lost(names, &held, why),
                 _ = guard.revoked() => {
                     self.shared.count("holders told of their revocation");
-                    // Half of the holders release the lock in time. The others lose it when the lease expires.
+                    // Half of the holders release the lock in time. The others lose it when the
+                    // lease expires.
                     if self.rng.bool() {
                         break;
                     }
@@ -436,8 +452,8 @@ impl Process {
             }
             self.note_promise(&guard, &held);
             if guard.is_held() {
-                // Once the client has checked its guard and sent the write, the write arrives even if the lock is lost in the
-                // meantime.
+                // Once the client has checked its guard and sent the write, the write arrives even
+                // if the lock is lost in the meantime.
                 let write = self.write(&names[0], token);
                 recording_loss(&guard, &held, &history, write).await;
             }
@@ -455,7 +471,8 @@ impl Process {
             self.annotate(&guard, &held).await;
         }
         held.iter().for_each(|hold| history.releasing(*hold));
-        // Mark locks done only in the chaos phase, because in the calm phase every client must acquire every lock.
+        // Mark locks done only in the chaos phase, because in the calm phase every client must
+        // acquire every lock.
         let may_mark_done = names.len() == 1 && self.now() < self.shared.plan.chaos;
         match self.rng.u8(0..32) {
             0..8 => drop(guard),
@@ -475,8 +492,8 @@ impl Process {
         self.say(&format!("is finished with {names:?}"));
     }
 
-    /// Records why an acquire failed. Returns `true` for a wait timeout or a done mark, which the history treats as definite
-    /// rejections.
+    /// Records why an acquire failed. Returns `true` for a wait timeout or a done mark, which the
+    /// history treats as definite rejections.
     fn not_granted(&self, names: &[String], error: &Error, asked: Duration) -> bool {
         let history = &self.shared.history;
         self.shared.count("acquires without a grant");
@@ -523,7 +540,8 @@ impl Process {
         self.say(&format!("lost {names:?}: {why}"));
     }
 
-    /// Updates a held lock's metadata, and checks that a later read returns it. No other client can change it in between.
+    /// Updates a held lock's metadata, and checks that a later read returns it. No other client can
+    /// change it in between.
     async fn annotate(&mut self, guard: &LockGuard, held: &[HoldId]) {
         let history = self.shared.history.clone();
         let step = self.rng.u32(..).to_string();
@@ -566,7 +584,8 @@ impl Process {
                     self.hold(&[name], guard.map(Some), asked, acquire).await;
                     break;
                 }
-                // An acquire may still fail because of the faults before the calm phase: retry within the limit.
+                // An acquire may still fail because of the faults before the calm phase: retry
+                // within the limit.
                 if self.shared.is_unserved(&self.name, &name, began) {
                     return;
                 }
@@ -576,7 +595,8 @@ impl Process {
     }
 }
 
-/// Runs `work`. If the lock is lost meanwhile, records the loss as soon as another task that uses the guard could see it.
+/// Runs `work`. If the lock is lost meanwhile, records the loss as soon as another task that uses
+/// the guard could see it.
 async fn recording_loss<T>(
     guard: &LockGuard,
     held: &[HoldId],

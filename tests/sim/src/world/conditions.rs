@@ -1,4 +1,5 @@
-//! The steady conditions of a simulated run: link latency, fsync time and DNS lookup time. Unlike faults, they are never healed.
+//! The steady conditions of a simulated run: link latency, fsync time and DNS lookup time. Unlike
+//! faults, they are never healed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,13 +11,15 @@ use super::plan::{CLIENTS, SERVERS};
 use super::probe::PROBE;
 use super::reader::READER;
 
-/// Each run picks one of these maximum round-trip times, in milliseconds. Each link then gets 50% to 100% of that time.
+/// Each run picks one of these maximum round-trip times, in milliseconds. Each link then gets 50%
+/// to 100% of that time.
 const ROUND_TRIPS_MS: [u64; 5] = [4, 20, 45, 70, 100];
 
 /// The fsync time of a slow disk, in milliseconds.
 const FSYNC_MS: RangeInclusive<u64> = 10..=100;
 
-/// The lookup time when the first of two DNS servers is down: the resolver's default timeout, plus the second query.
+/// The lookup time when the first of two DNS servers is down: the resolver's default timeout, plus
+/// the second query.
 const SLOW_LOOKUP_MS: RangeInclusive<u64> = 5_005..=5_100;
 
 /// The maximum jitter, as a fraction of a message's delay.
@@ -29,7 +32,8 @@ pub(crate) struct Conditions {
     round_trips: BTreeMap<(&'static str, &'static str), Duration>,
     /// The fsync time of each server, in the order of [`SERVERS`].
     pub(crate) fsyncs: Vec<Duration>,
-    /// How long a server's DNS lookup takes once the resolver is slow. Zero if the resolver is never slow.
+    /// How long a server's DNS lookup takes once the resolver is slow. Zero if the resolver is
+    /// never slow.
     pub(crate) lookup: Duration,
     /// Whether the resolver is slow from the start. Otherwise it becomes slow after the bootstrap.
     pub(crate) starts_slow: bool,
@@ -48,8 +52,8 @@ impl Conditions {
         Conditions { round_trips, fsyncs, lookup, starts_slow: rng.bool() }
     }
 
-    /// The same round-trip time between all servers, the same fsync time on every disk, and a fast resolver. Clients are midway
-    /// between the servers.
+    /// The same round-trip time between all servers, the same fsync time on every disk, and a fast
+    /// resolver. Clients are midway between the servers.
     pub(crate) fn uniform(round_trip: Duration, fsync: Duration) -> Conditions {
         let time = |(one, other)| match SERVERS.contains(&one) && SERVERS.contains(&other) {
             true => round_trip,
@@ -79,7 +83,8 @@ impl Conditions {
         self.round_trips.get(&(one.min(other), one.max(other))).copied().unwrap_or_default()
     }
 
-    /// The range of one-way delays between two hosts. The simulation rounds each delay up to a multiple of its 5 ms step.
+    /// The range of one-way delays between two hosts. The simulation rounds each delay up to a
+    /// multiple of its 5 ms step.
     pub(crate) fn delay(&self, one: &str, other: &str) -> RangeInclusive<Duration> {
         let least = self.round_trip(one, other) / 2;
         least..=least.mul_f64(1.0 + JITTER)

@@ -1,8 +1,10 @@
-//! A scripted failover test with default server settings, on a slow network or slow disks. The cluster bootstraps, idles, and
-//! then loses one leader to SIGKILL and one to SIGSTOP, while a client acquires, reads and holds locks.
+//! A scripted failover test with default server settings, on a slow network or slow disks. The
+//! cluster bootstraps, idles, and then loses one leader to SIGKILL and one to SIGSTOP, while a
+//! client acquires, reads and holds locks.
 //!
 //! Between the faults, there must be no election, and neither grants nor reads may pause for 2 s.
-//! A failover may take at most 4 s. The client must never lose the lock that it holds with a 10 s TTL.
+//! A failover may take at most 4 s. The client must never lose the lock that it holds with a
+//! 10 s TTL.
 
 use std::time::Duration;
 
@@ -16,7 +18,8 @@ use super::run::{QUIET_LIMIT, World};
 pub struct Setup {
     /// The number of servers, all of them voters.
     pub voters: usize,
-    /// The round-trip time between servers, before jitter. The round trip from a client to any server is half as long.
+    /// The round-trip time between servers, before jitter. The round trip from a client to any
+    /// server is half as long.
     pub round_trip_ms: u64,
     /// The fsync time of every disk.
     pub fsync_ms: u64,
@@ -64,10 +67,12 @@ const GAP_MAX: Duration = Duration::from_secs(2);
 /// The longest time from the loss of a leader until the next leader has served a grant and a read.
 const FAILOVER_MAX: Duration = Duration::from_secs(4);
 
-/// The time between two steps of the script. It is longer than [`GAP_MAX`], so that a stall is detected.
+/// The time between two steps of the script. It is longer than [`GAP_MAX`], so that a stall
+/// is detected.
 const STEADY: Duration = Duration::from_secs(3);
 
-/// How long each server is frozen on a fast network. A pause of this length must not cause an election.
+/// How long each server is frozen on a fast network. A pause of this length must not cause
+/// an election.
 const PAUSE: Duration = Duration::from_millis(500);
 
 impl World {
@@ -76,7 +81,8 @@ impl World {
         let term = self.term();
         self.say("idle");
         if Setup::of(self.plan.seed).is_fast() {
-            // Pause each server while the cluster is idle, when there are no appends and only heartbeats prevent an election.
+            // Pause each server while the cluster is idle, when there are no appends and only
+            // heartbeats prevent an election.
             for host in self.plan.hosts() {
                 faults.freeze(self, host, PAUSE);
                 self.run_for(STEADY, faults)?;
@@ -94,7 +100,8 @@ impl World {
         })?;
         self.stay_steady(STEADY, term, faults)?;
 
-        // Each old leader returns during the steady period after its failover, and must not disturb the new leader.
+        // Each old leader returns during the steady period after its failover, and must not disturb
+        // the new leader.
         let leader = self.leader().ok_or("no leader to kill")?.0;
         faults.kill(self, leader, FAILOVER_MAX);
         let term = self.fail_over("SIGKILL", term, faults)?;
@@ -108,8 +115,8 @@ impl World {
         self.until("every lease ends", QUIET_LIMIT, faults, |world| world.is_idle(hosts))
     }
 
-    /// Waits for the successor of the leader of `old_term`, and then until the old leader has been back for a while. Returns the
-    /// new term.
+    /// Waits for the successor of the leader of `old_term`, and then until the old leader has been
+    /// back for a while. Returns the new term.
     fn fail_over(
         &mut self,
         signal: &str,
@@ -119,8 +126,8 @@ impl World {
         let began = self.now();
         let what = format!("a failover after {signal}");
         self.until(&what, FAILOVER_MAX, faults, |world| world.checker.last_term() > old_term)?;
-        // The new leader has now committed its first entry, and the old leader's last responses arrived before that. So any
-        // response from now on comes from the new leader.
+        // The new leader has now committed its first entry, and the old leader's last responses
+        // arrived before that. So any response from now on comes from the new leader.
         let elected = Some(self.now());
         let left = FAILOVER_MAX.saturating_sub(self.now() - began);
         self.until(&format!("the rest of {what}"), left, faults, |world| {

@@ -1,5 +1,6 @@
-//! Freezes a simulated process, as SIGSTOP does. While the process is frozen, futures wrapped with [`Freezer::around`] are not
-//! polled. The process's clock keeps running and incoming data waits in its sockets, as with a real kernel.
+//! Freezes a simulated process, as SIGSTOP does. While the process is frozen, futures wrapped with
+//! [`Freezer::around`] are not polled. The process's clock keeps running and incoming data waits in
+//! its sockets, as with a real kernel.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
-//! Runs real servers on simulated hosts. Each host has turmoil's simulated network, a clock with an adjustable rate, and a disk
-//! that loses unsynced data in a power cut.
+//! Runs real servers on simulated hosts. Each host has turmoil's simulated network, a clock with an
+//! adjustable rate, and a disk that loses unsynced data in a power cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,7 +23,8 @@ pub(crate) const PEER_PORT: u16 = 50052;
 /// The servers that are up, by host.
 pub(crate) type RunningServers = Arc<Mutex<BTreeMap<&'static str, Arc<Node>>>>;
 
-/// Each host's [`Valve`], which lets the harness delay disk writes. A restarted server gets a new one.
+/// Each host's [`Valve`], which lets the harness delay disk writes. A restarted server gets a
+/// new one.
 pub(crate) type Valves = Arc<Mutex<BTreeMap<&'static str, Valve>>>;
 
 /// The servers that have exited with an error, by host.
@@ -32,7 +33,8 @@ pub(crate) type ExitErrors = Arc<Mutex<BTreeMap<&'static str, NodeError>>>;
 /// The service manager of each host. A restarted server gets a new one.
 pub(crate) type Managers = Arc<Mutex<BTreeMap<&'static str, ServiceManager>>>;
 
-/// A stand-in for a service manager such as systemd. It can ask its server to stop, as SIGTERM does.
+/// A stand-in for a service manager such as systemd. It can ask its server to stop, as
+/// SIGTERM does.
 #[derive(Clone, Default)]
 pub(crate) struct ServiceManager {
     pub(crate) stop: Arc<Notify>,
@@ -42,16 +44,16 @@ pub(crate) struct ServiceManager {
     pub(crate) has_stopped: Arc<AtomicBool>,
 }
 
-/// The hosts for which dials fail with "connection refused". A real kernel does this immediately if no process is listening,
-/// whereas turmoil would queue the connection until the host restarts.
+/// The hosts for which dials fail with "connection refused". A real kernel does this immediately if
+/// no process is listening, whereas turmoil would queue the connection until the host restarts.
 pub(crate) type ClosedHosts = Arc<Mutex<BTreeSet<&'static str>>>;
 
 /// The hosts whose disks have little free space.
 pub(crate) type LowDisks = Arc<Mutex<BTreeSet<&'static str>>>;
 
-/// The peer ports of servers that restarted on a different port, which simulates a change of address. This map plays the role of
-/// DNS. A server that resolves a seed's name gets the new port. A server that dials a peer's stored address still uses the old
-/// one.
+/// The peer ports of servers that restarted on a different port, which simulates a change of
+/// address. This map plays the role of DNS. A server that resolves a seed's name gets the new port.
+/// A server that dials a peer's stored address still uses the old one.
 pub(crate) type Moved = Arc<Mutex<BTreeMap<&'static str, u16>>>;
 
 /// How long a dial takes to fail with "connection refused": the shortest round trip.
@@ -86,7 +88,8 @@ pub(crate) fn environment(
     }
 }
 
-/// Runs a server until its host crashes or `manager` stops it. If the server fails, records the error in `ended`.
+/// Runs a server until its host crashes or `manager` stops it. If the server fails, records the
+/// error in `ended`.
 pub(crate) async fn serve(
     host: &'static str,
     config: Config,

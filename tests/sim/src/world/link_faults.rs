@@ -1,4 +1,5 @@
-//! Links between servers that half work: single connections that go silent, dials that fail, and large messages that are lost.
+//! Links between servers that half work: single connections that go silent, dials that fail, and
+//! large messages that are lost.
 
 use std::collections::BTreeSet;
 use std::io;

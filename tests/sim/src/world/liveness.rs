@@ -1,12 +1,14 @@
-//! Liveness mode, modeled on TigerBeetle's simulator: a majority of voters that can reach each other must serve requests,
-//! whatever is wrong with the other servers. A run has four phases:
+//! Liveness mode, modeled on TigerBeetle's simulator: a majority of voters that can reach each
+//! other must serve requests, whatever is wrong with the other servers. A run has four phases:
 //!
 //! 1. Bootstrap: the cluster forms, with the network, disk and DNS latencies chosen for the run.
 //! 2. Chaos: random faults are injected, as in the `safety` suite.
-//! 3. Majority: a random majority is healed. All other faults remain, and more are added. A new client must get a grant and a
-//!    read within 10 s, and the other clients must each acquire every lock.
-//! 4. Idle: no lock is held, so the leader appends no entries, and only heartbeats confirm its quorum. The network pauses once. A
-//!    new client must again get a grant and a read within 10 s. If the leader is in the majority, it must remain the leader.
+//! 3. Majority: a random majority is healed. All other faults remain, and more are added. A new
+//!    client must get a grant and a read within 10 s, and the other clients must each acquire
+//!    every lock.
+//! 4. Idle: no lock is held, so the leader appends no entries, and only heartbeats confirm its
+//!    quorum. The network pauses once. A new client must again get a grant and a read within 10 s.
+//!    If the leader is in the majority, it must remain the leader.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,10 +21,12 @@ use super::run::{CALM_LIMIT, QUIET_LIMIT, World};
 /// How long a healthy majority may take to serve a grant and a read.
 pub(super) const SERVES_WITHIN: Duration = Duration::from_secs(10);
 
-/// The length of the idle phase. It is longer than a leader keeps serving without hearing from a quorum.
+/// The length of the idle phase. It is longer than a leader keeps serving without hearing from
+/// a quorum.
 const IDLE: Duration = Duration::from_secs(3);
 
-/// How long the network pauses in the idle phase: long enough to delay a heartbeat, but too short to cause an election.
+/// How long the network pauses in the idle phase: long enough to delay a heartbeat, but too short
+/// to cause an election.
 const LATE_HEARTBEAT: Duration = Duration::from_millis(150);
 
 impl World {
@@ -41,8 +45,8 @@ impl World {
 
         self.say("idle");
         let (index, term) = (self.checker.last_index(), self.checker.last_term());
-        // Exempt a leader that runs with `--last-resort-leader`. That flag makes it hand leadership to another server when it
-        // can.
+        // Exempt a leader that runs with `--last-resort-leader`. That flag makes it hand leadership
+        // to another server when it can.
         let leader = majority
             .iter()
             .find(|host| self.leads(host, term) && Some(**host) != self.plan.last_resort);
@@ -52,8 +56,9 @@ impl World {
             .tally
             .add("idle periods without appends", (self.checker.last_index() == index).into());
         self.must_serve("after an idle period", faults)?;
-        // Also check that the term is unchanged. If heartbeats were broken, there would be one election after another. Each new
-        // leader would still serve briefly, so the requests above could succeed anyway.
+        // Also check that the term is unchanged. If heartbeats were broken, there would be one
+        // election after another. Each new leader would still serve briefly, so the requests above
+        // could succeed anyway.
         if let Some(leader) = leader.filter(|_| self.checker.last_term() != term) {
             return Err(format!(
                 "liveness: the healthy leader {leader} was replaced while idle; {}",
@@ -103,8 +108,8 @@ impl World {
         })
     }
 
-    /// Whether the client that measures availability (`probe`) has exited, and one of `hosts` has applied the whole log and has
-    /// no session, lock or waiter.
+    /// Whether the client that measures availability (`probe`) has exited, and one of `hosts` has
+    /// applied the whole log and has no session, lock or waiter.
     pub(super) fn is_idle(&self, hosts: &[&str]) -> bool {
         let servers = lock(&self.servers);
         let mut views = hosts.iter().filter_map(|host| Some(servers.get(host)?.status()));

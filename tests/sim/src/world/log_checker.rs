@@ -1,13 +1,15 @@
 //! Observes every log entry that the simulated servers apply, and checks these invariants:
 //!
-//! - Each log index has the same entry on every server, even after crashes: a committed entry is never lost or changed (Raft's
-//!   leader completeness and state machine safety).
+//! - Each log index has the same entry on every server, even after crashes: a committed entry is
+//!   never lost or changed (Raft's leader completeness and state machine safety).
 //! - Terms never decrease along the log.
-//! - After the same entry, every lock table has the same running hash, even after restarts and snapshots.
+//! - After the same entry, every lock table has the same running hash, even after restarts
+//!   and snapshots.
 //! - A server applies entries in order, without gaps.
-//! - Cluster time, in which leases are measured, never outruns real time. Each entry advances it by exactly the entry's `dt_ms`.
-//! - A lease expires on time: no earlier than one TTL of cluster time after its last renewal, and not much later. In the calm
-//!   phase, after all faults have healed, this also holds in real time.
+//! - Cluster time, in which leases are measured, never outruns real time. Each entry advances it by
+//!   exactly the entry's `dt_ms`.
+//! - A lease expires on time: no earlier than one TTL of cluster time after its last renewal, and
+//!   not much later. In the calm phase, after all faults have healed, this also holds in real time.
 //! - A replay of the log gives exactly the grants that the clients saw.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +28,8 @@ use super::slow_disks::SlowDisks;
 use crate::history::Timelines;
 use crate::tally::Tally;
 
-/// How long cluster time may stall in the calm phase, while servers restart after the last fault or a leader is elected or
-/// replaced.
+/// How long cluster time may stall in the calm phase, while servers restart after the last fault or
+/// a leader is elected or replaced.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
 /// Records the entries that the servers have applied, and the first invariant violation.
@@ -64,7 +66,8 @@ impl LogChecker {
         LogChecker(Arc::new(Mutex::new(State { rates, trace, ..State::default() })))
     }
 
-    /// Creates the hook through which a server reports the entries that it applies. Call this each time the server starts.
+    /// Creates the hook through which a server reports the entries that it applies. Call this each
+    /// time the server starts.
     pub(crate) fn of(&self, host: &'static str) -> Arc<dyn Witness> {
         lock(&self.0).applied.remove(host);
         Arc::new(HostWitness { host, checker: self.clone() })
@@ -101,8 +104,8 @@ impl LogChecker {
         tally
     }
 
-    /// Replays the log into an empty lock table, checks that its hash matches the servers' after each entry, and collects all
-    /// grants. `calm` is the time after which no fault was injected.
+    /// Replays the log into an empty lock table, checks that its hash matches the servers' after
+    /// each entry, and collects all grants. `calm` is the time after which no fault was injected.
     pub(crate) fn replay(&self, calm: Duration, slow_disks: SlowDisks) -> Result<Replay, String> {
         let state = lock(&self.0);
         let (rate_min, rate_max) = state.rates;
@@ -144,7 +147,8 @@ pub(crate) struct Replay {
     calm: Duration,
     slow_disks: SlowDisks,
     rate_min: f64,
-    /// The number of leases that expired in the calm phase. If it is zero, the real-time limit was not tested.
+    /// The number of leases that expired in the calm phase. If it is zero, the real-time limit was
+    /// not tested.
     pub(crate) ended_in_the_calm: u64,
     owners: BTreeMap<u64, String>,
     asked: BTreeMap<(u64, u64), Vec<String>>,
@@ -166,7 +170,8 @@ struct Lease {
 }
 
 impl Replay {
-    /// Records the holders after an entry that was first applied at `at`, and those that held a lock only within this entry.
+    /// Records the holders after an entry that was first applied at `at`, and those that held a
+    /// lock only within this entry.
     fn note_holders(&mut self, at: Duration) {
         for (name, passing) in std::mem::take(&mut self.within) {
             match passing {
@@ -201,9 +206,10 @@ impl Replay {
         });
     }
 
-    /// Checks that a lease expires one TTL of cluster time after its last renewal (check H8 in `tests/sim/README.md`). It may be
-    /// late by `DT_MAX`, the most that one entry advances cluster time. In the calm phase, the upper bound must also hold in real
-    /// time, allowing for a stall of [`STALL_MAX`].
+    /// Checks that a lease expires one TTL of cluster time after its last renewal (check H8 in
+    /// `tests/sim/README.md`). It may be late by `DT_MAX`, the most that one entry advances cluster
+    /// time. In the calm phase, the upper bound must also hold in real time, allowing for a stall
+    /// of [`STALL_MAX`].
     fn note_leases(
         &mut self,
         at: Duration,
@@ -231,7 +237,8 @@ impl Replay {
             if *cause == EndCause::Expired && at >= self.calm {
                 self.ended_in_the_calm += 1;
                 let bound = Duration::from_millis(ttl_ms + late).div_f64(self.rate_min);
-                // Count only the time in the calm phase, because faults may have stalled cluster time before it.
+                // Count only the time in the calm phase, because faults may have stalled cluster
+                // time before it.
                 let lasted = at - renewed.max(self.calm);
                 if lasted > self.slow_disks.scale(bound + STALL_MAX) {
                     return Err(format!(
@@ -251,7 +258,8 @@ impl Replay {
         batch: Batch,
     ) -> Result<(), String> {
         let commands = batch.commands.clone();
-        // Only the renewal or `Open` with a session's highest number sets its TTL. Older ones may arrive late.
+        // Only the renewal or `Open` with a session's highest number sets its TTL. Older ones may
+        // arrive late.
         let lengths: BTreeMap<(u64, u64), Option<u64>> = batch
             .renewals
             .iter()
@@ -354,7 +362,8 @@ impl Replay {
                 .extend(grant.1.iter().map(|name| (name.clone(), TransientState::Held(token))));
         }
         match self.grants.insert(token, grant.clone()) {
-            // A retry returns the same grant again, so a duplicate fencing token is an error only if the grants differ.
+            // A retry returns the same grant again, so a duplicate fencing token is an error only
+            // if the grants differ.
             Some(before) if before != grant => {
                 Err(format!("token {token}: to {before:?} and to {grant:?}"))
             }
@@ -457,8 +466,8 @@ impl State {
 mod tests {
     use super::*;
 
-    /// Checks a lease that is last renewed at second `renewed` and ends at second `over` of real time, while cluster time is
-    /// stalled.
+    /// Checks a lease that is last renewed at second `renewed` and ends at second `over` of real
+    /// time, while cluster time is stalled.
     fn ends(ttl_ms: u64, cause: EndCause, renewed: u64, over: u64) -> Result<(), String> {
         let mut replay =
             Replay { calm: Duration::from_secs(10), rate_min: 1.0, ..Replay::default() };

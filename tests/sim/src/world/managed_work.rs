@@ -1,9 +1,9 @@
-//! The work that simulated applications pass to the SDK's `lead` (leader election) and `once` (run a job once). The SDK acquires
-//! the lock, runs the work, and cancels the work if the lock is lost.
+//! The work that simulated applications pass to the SDK's `lead` (leader election) and `once` (run
+//! a job once). The SDK acquires the lock, runs the work, and cancels the work if the lock is lost.
 //!
-//! Every acquire must appear in the *history*, the record of client operations that is checked after the run. The application
-//! cannot see when the SDK sends one. So this module always keeps one acquire pending in the history, and completes it when the
-//! work starts.
+//! Every acquire must appear in the *history*, the record of client operations that is checked
+//! after the run. The application cannot see when the SDK sends one. So this module always keeps
+//! one acquire pending in the history, and completes it when the work starts.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -28,7 +28,8 @@ pub(super) struct ManagedWork {
     takes: Duration,
 }
 
-/// A hold whose work is in progress. If the SDK cancels the work, dropping this value records the hold as lost.
+/// A hold whose work is in progress. If the SDK cancels the work, dropping this value records the
+/// hold as lost.
 struct ActiveHold {
     history: History,
     hold: HoldId,
@@ -36,7 +37,8 @@ struct ActiveHold {
 }
 
 impl ManagedWork {
-    /// Creates the work and records its first acquire. Call this just before passing the work to the SDK.
+    /// Creates the work and records its first acquire. Call this just before passing the work to
+    /// the SDK.
     pub(super) fn new(
         shared: Shared,
         client: &str,
@@ -71,8 +73,9 @@ impl ManagedWork {
         hold
     }
 
-    /// Records that the current acquire was granted, and returns the earliest time at which it can have been sent. Also records a
-    /// new pending acquire, because the SDK reacquires the lock if it is lost.
+    /// Records that the current acquire was granted, and returns the earliest time at which it can
+    /// have been sent. Also records a new pending acquire, because the SDK reacquires the lock if
+    /// it is lost.
     fn granted(&self, token: u64) -> Duration {
         let history = &self.shared.history;
         let next = (history.asks(&self.client, std::slice::from_ref(&self.lock)), history.now());
@@ -81,8 +84,8 @@ impl ManagedWork {
         asked
     }
 
-    /// Records that the SDK has stopped acquiring the lock. Returns the earliest time at which its last acquire can have been
-    /// sent.
+    /// Records that the SDK has stopped acquiring the lock. Returns the earliest time at which its
+    /// last acquire can have been sent.
     pub(super) fn is_over(&self) -> Duration {
         let (acquire, asked) = *lock(&self.acquire);
         self.shared.history.responded(acquire, AcquireOutcome::Rejected);

@@ -1,8 +1,9 @@
 //! Simulates a whole cluster and its clients on one thread, with simulated time, network and disks.
 //!
-//! The servers and the SDK are the real code, including openraft and SQLite. The harness replaces only their environment, with
-//! turmoil's network, tokio's paused clock, a disk that loses unsynced data, and seeded random numbers. The same seed produces
-//! exactly the same run, provided that tokio's own random choices are seeded too. That requires `--cfg tokio_unstable`, which
+//! The servers and the SDK are the real code, including openraft and SQLite. The harness replaces
+//! only their environment, with turmoil's network, tokio's paused clock, a disk that loses unsynced
+//! data, and seeded random numbers. The same seed produces exactly the same run, provided that
+//! tokio's own random choices are seeded too. That requires `--cfg tokio_unstable`, which
 //! `.cargo/config.toml` sets.
 //!
 //! The environment:
@@ -31,7 +32,8 @@
 //! - `log_checker`: checks each log entry that a server applies.
 //! - `liveness`: heals only a majority, which must then serve requests.
 //! - `failover`: checks failover time and leader stability with default settings.
-//! - `placement`: checks that leadership moves away from a server with `--last-resort-leader`, and does not flap.
+//! - `placement`: checks that leadership moves away from a server with `--last-resort-leader`, and
+//!   does not flap.
 //! - `deposed`: checks that late acknowledgements do not make a deposed leader serve a stale read.
 //! - `scenario`: support for tests that script their own servers, faults and clients.
 
@@ -67,9 +69,10 @@ pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// Advances tokio's task ID counter to a multiple of 64, so that earlier tasks in this process do not affect a run. tokio shards
-/// its task list by the low bits of the ID. These bits therefore determine the order in which a crashed host's tasks are dropped,
-/// and so the order in which its peers see their connections close.
+/// Advances tokio's task ID counter to a multiple of 64, so that earlier tasks in this process do
+/// not affect a run. tokio shards its task list by the low bits of the ID. These bits therefore
+/// determine the order in which a crashed host's tasks are dropped, and so the order in which its
+/// peers see their connections close.
 pub(crate) fn align_task_ids() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     runtime.block_on(async {

@@ -1,8 +1,10 @@
-//! Simulated dials and DNS lookups that take as long as real ones. They are used in runs that specify latencies ([`Conditions`]).
+//! Simulated dials and DNS lookups that take as long as real ones. They are used in runs that
+//! specify latencies ([`Conditions`]).
 //!
-//! In turmoil, the network simulator, a dial takes half a round trip, and fails immediately across a partition. Here a dial takes
-//! as many round trips as TCP and TLS would, and hangs if there is a partition in either direction. To involve the return
-//! direction, a listener sends one byte on each new connection, and the dialer waits for that byte as for a SYN-ACK.
+//! In turmoil, the network simulator, a dial takes half a round trip, and fails immediately across
+//! a partition. Here a dial takes as many round trips as TCP and TLS would, and hangs if there is a
+//! partition in either direction. To involve the return direction, a listener sends one byte on
+//! each new connection, and the dialer waits for that byte as for a SYN-ACK.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,13 +29,15 @@ const SYN_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The round trips that a client needs for the TLS 1.3 handshake, after the TCP handshake.
 const CLIENT_TLS_ROUND_TRIPS: u32 = 1;
 
-/// The TLS round trips when a server dials a peer. The server also waits for the peer to accept its certificate.
+/// The TLS round trips when a server dials a peer. The server also waits for the peer to accept its
+/// certificate.
 const PEER_TLS_ROUND_TRIPS: u32 = 2;
 
 /// The state of the network that all hosts share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Network {
-    /// If `None`, clients dial directly through turmoil, and servers use the simpler network in `hosts.rs`.
+    /// If `None`, clients dial directly through turmoil, and servers use the simpler network
+    /// in `hosts.rs`.
     pub(crate) conditions: Option<Arc<Conditions>>,
     pub(crate) closed_hosts: ClosedHosts,
     /// The hosts whose firewalls silently drop new connections.
@@ -68,8 +72,8 @@ pub(crate) struct HostNet {
 }
 
 impl HostNet {
-    /// Resolves `address`. A slow lookup models a timeout of the first DNS server, followed by a query to the second. So it
-    /// returns the address that is current after the delay.
+    /// Resolves `address`. A slow lookup models a timeout of the first DNS server, followed by a
+    /// query to the second. So it returns the address that is current after the delay.
     async fn look_up(&self, address: &str) -> io::Result<SocketAddr> {
         if address.parse::<SocketAddr>().is_err()
             && self.network.resolver_is_slow.load(Ordering::Relaxed)
@@ -79,8 +83,8 @@ impl HostNet {
         self.address_of(address)
     }
 
-    /// Resolves `address` without delay. A turmoil host cannot change its IP address, so a server that has moved gets another
-    /// port instead.
+    /// Resolves `address` without delay. A turmoil host cannot change its IP address, so a server
+    /// that has moved gets another port instead.
     fn address_of(&self, address: &str) -> io::Result<SocketAddr> {
         if let Ok(numeric) = address.parse() {
             return Ok(numeric);
@@ -113,8 +117,8 @@ impl HostNet {
             }
             match timeout_at(sent + SYN_RETRY_AFTER, handshake(to)).await {
                 Ok(Ok(stream)) => return Ok(stream),
-                // turmoil also reports "connection refused" when a partition drops the SYN, but does so instantly. Only a delayed
-                // error means that the port is closed.
+                // turmoil also reports "connection refused" when a partition drops the SYN, but
+                // does so instantly. Only a delayed error means that the port is closed.
                 Ok(Err(_)) if Instant::now() > sent => {
                     return Err(io::ErrorKind::ConnectionRefused.into());
                 }

@@ -1,6 +1,6 @@
-//! A simulated operator who requests leadership transfers and disconnects after a random time. A disconnect must not leave a
-//! server stuck in mid-transfer. The operator also revokes locks immediately (`raftlock revoke --now`), while their holders may
-//! still rely on them.
+//! A simulated operator who requests leadership transfers and disconnects after a random time. A
+//! disconnect must not leave a server stuck in mid-transfer. The operator also revokes locks
+//! immediately (`raftlock revoke --now`), while their holders may still rely on them.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,7 +22,8 @@ pub(crate) const OPERATOR: &str = "operator";
 /// The pause between transfer requests, in milliseconds. Each request may cause an election.
 const EVERY_MS: std::ops::Range<u64> = 2_000..8_000;
 
-/// How long the operator waits for a response, in milliseconds. A simulated transfer takes tens of milliseconds.
+/// How long the operator waits for a response, in milliseconds. A simulated transfer takes tens of
+/// milliseconds.
 const PATIENCE_MS: std::ops::Range<u64> = 0..100;
 
 /// The pause between revocations, in milliseconds.
@@ -45,8 +46,8 @@ pub(crate) async fn operate(shared: Shared) -> turmoil::Result {
         if shared.history.now() >= shared.plan.chaos {
             break;
         }
-        // A transfer is a fault, so it must not count against the time limit for the bootstrap. Each new leader restarts a snapshot
-        // transfer, which takes about eight fsyncs.
+        // A transfer is a fault, so it must not count against the time limit for the bootstrap.
+        // Each new leader restarts a snapshot transfer, which takes about eight fsyncs.
         if shared.plan.mode == Mode::Liveness && !shared.is_bootstrapped.load(Ordering::Relaxed) {
             continue;
         }
@@ -78,7 +79,8 @@ async fn revoke(shared: Shared) {
         tokio::time::sleep(Duration::from_millis(rng.u64(REVOKES_EVERY_MS))).await;
         let (at, lock) =
             (rng.usize(0..servers.len()), format!("lock-{}", rng.usize(0..shared.plan.locks)));
-        // Ignore errors: the server may be down, and the next iteration picks a server and a lock again.
+        // Ignore errors: the server may be down, and the next iteration picks a server and a
+        // lock again.
         let _ = revoke_immediately(&mut servers[at], lock, &shared).await;
     }
 }

@@ -1,9 +1,10 @@
-//! A scripted test of leader placement. One distant server runs with `--last-resort-leader`, so it should lead only when none of
-//! the other, *near* servers can. A client acquires, reads and holds locks throughout. The seed chooses the last-resort server,
-//! two faults and their timing, and the number of voters (three for odd seeds, otherwise five).
+//! A scripted test of leader placement. One distant server runs with `--last-resort-leader`, so it
+//! should lead only when none of the other, *near* servers can. A client acquires, reads and holds
+//! locks throughout. The seed chooses the last-resort server, two faults and their timing, and the
+//! number of voters (three for odd seeds, otherwise five).
 //!
-//! After each fault, a near server must lead within 30 s, with no further election afterward. The client must never lose its
-//! lock.
+//! After each fault, a near server must lead within 30 s, with no further election afterward. The
+//! client must never lose its lock.
 
 use std::time::Duration;
 
@@ -15,10 +16,12 @@ use super::run::{QUIET_LIMIT, World};
 /// How long the last-resort server may lead while a near server is healthy.
 const MOVES_WITHIN: Duration = Duration::from_secs(30);
 
-/// How long a near leader must then remain the leader: longer than a last-resort leader takes to transfer leadership.
+/// How long a near leader must then remain the leader: longer than a last-resort leader takes to
+/// transfer leadership.
 const STAYS_FOR: Duration = Duration::from_secs(6);
 
-/// How long the last-resort server must keep leading while the near servers can reach it but not each other (a star topology).
+/// How long the last-resort server must keep leading while the near servers can reach it but not
+/// each other (a star topology).
 const STAR_FOR: Duration = Duration::from_secs(10);
 
 /// The longest time from the loss of a leader until the next one has committed an entry.
@@ -30,7 +33,8 @@ enum PlacementFault {
     LeaderFrozen,
     /// A partition forces the last-resort server to lead for a while.
     FarLeads,
-    /// Like `FarLeads`, but when the last-resort server transfers leadership, its successor is killed in mid-transfer.
+    /// Like `FarLeads`, but when the last-resort server transfers leadership, its successor is
+    /// killed in mid-transfer.
     SuccessorKilled,
 }
 
@@ -76,8 +80,8 @@ impl World {
                         servers.into_iter().find(|(_, server)| server.status().term > term);
                     let successor = successor.map(|(host, _)| host).ok_or("no successor")?;
                     faults.kill(self, successor, away);
-                    // The successor has voted for itself in a new term. It restarts in that term, which can cause one more
-                    // election.
+                    // The successor has voted for itself in a new term. It restarts in that term,
+                    // which can cause one more election.
                     self.run_for(away + ELECTED_WITHIN, faults)?;
                 }
             }
@@ -91,7 +95,8 @@ impl World {
         self.until("every lease ends", QUIET_LIMIT, faults, |world| world.is_idle(hosts))
     }
 
-    /// Checks that a near server becomes and remains the leader. The `safety` suite calls this after healing its faults.
+    /// Checks that a near server becomes and remains the leader. The `safety` suite calls this
+    /// after healing its faults.
     pub(super) fn check_placement(&mut self, faults: &mut Faults) -> Result<(), String> {
         let term = self.until_near_leads(faults)?;
         self.run_for(STAYS_FOR, faults)?;
@@ -119,7 +124,8 @@ impl World {
         })
     }
 
-    /// Makes the last-resort server the only one that can win an election. Afterward, lets a near server become eligible again.
+    /// Makes the last-resort server the only one that can win an election. Afterward, lets a near
+    /// server become eligible again.
     fn make_far_lead(
         &mut self,
         leader: &'static str,
@@ -129,13 +135,15 @@ impl World {
     ) -> Result<(), String> {
         self.near_links().for_each(|(one, other)| self.sim.partition(one, other));
         if self.plan.initial_voters == 3 {
-            // The leader and the last-resort server form a quorum, and the third server falls behind. Once the leader is killed,
-            // only the last-resort server has a log that is recent enough to win.
+            // The leader and the last-resort server form a quorum, and the third server falls
+            // behind. Once the leader is killed, only the last-resort server has a log that is
+            // recent enough to win.
             self.run_for(Duration::from_millis(500), faults)?;
             faults.kill(self, leader, Duration::from_secs(1));
             return self.expect_successor(term, true, faults);
         }
-        // With five voters, a near server that reaches only the last-resort server has no quorum, and so cannot win an election.
+        // With five voters, a near server that reaches only the last-resort server has no quorum,
+        // and so cannot win an election.
         self.expect_successor(term, true, faults)?;
         self.until_served(faults)?;
         self.stay_steady(star_for, self.term(), faults)?;
@@ -145,8 +153,9 @@ impl World {
         Ok(())
     }
 
-    /// Waits for a leader with a term above `old_term`. If `is_last_resort` is set, that leader must be the last-resort server.
-    /// If not, it must be a near server, but this is checked only with three voters.
+    /// Waits for a leader with a term above `old_term`. If `is_last_resort` is set, that leader
+    /// must be the last-resort server. If not, it must be a near server, but this is checked only
+    /// with three voters.
     fn expect_successor(
         &mut self,
         old_term: u64,
@@ -159,8 +168,8 @@ impl World {
         self.until("an election", limit, faults, |world| successor(world).is_some())?;
         let host = successor(self).map(|(host, _)| host);
         self.say(&format!("{host:?} leads after {:?}", self.now() - began));
-        // With five voters, the near servers can split the vote for so long that the last-resort server also becomes a candidate.
-        // So accept any winner where a near server is expected.
+        // With five voters, the near servers can split the vote for so long that the last-resort
+        // server also becomes a candidate. So accept any winner where a near server is expected.
         let is_open = !is_last_resort && self.plan.initial_voters > 3;
         match is_open || (host == self.plan.last_resort) == is_last_resort {
             true => Ok(()),

@@ -17,15 +17,18 @@ pub(crate) const CLIENTS: [&str; 8] = ["c1", "c2", "c3", "c4", "c5", "c6", "c7",
 /// The maximum clock drift that RaftLock's guarantees allow: 0.5%.
 const DRIFT_MAX: f64 = 0.005;
 
-/// The maximum drift in runs that deliberately exceed that limit. These runs check only the fencing guarantees.
+/// The maximum drift in runs that deliberately exceed that limit. These runs check only the
+/// fencing guarantees.
 const EXCESSIVE_DRIFT: f64 = 0.1;
 
 /// What a run requires of the cluster, in addition to the safety checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// The `safety` suite: after random faults, everything is healed, and every client must acquire every lock.
+    /// The `safety` suite: after random faults, everything is healed, and every client must acquire
+    /// every lock.
     Healing,
-    /// The `liveness` suite: after random faults, only a majority is healed, and it must serve requests.
+    /// The `liveness` suite: after random faults, only a majority is healed, and it must
+    /// serve requests.
     Liveness,
     /// The scripted test in [`failover`](super::failover).
     Failover,
@@ -62,15 +65,18 @@ pub struct Plan {
     pub chaos: Duration,
     /// The longest delay of a message.
     pub latency_max: Duration,
-    /// Bytes of log after which a server takes a snapshot. With a small value, slow followers need a snapshot to catch up.
+    /// Bytes of log after which a server takes a snapshot. With a small value, slow followers need
+    /// a snapshot to catch up.
     pub snapshot_log_bytes: u64,
     /// Whether dead members are removed.
     pub remove_dead: bool,
     /// Whether servers may restart at different addresses. No disk is lost in such a run.
     pub moves: bool,
-    /// Whether to hold back acknowledgements to a leader until it is deposed, and to test for stale reads after each election.
+    /// Whether to hold back acknowledgements to a leader until it is deposed, and to test for stale
+    /// reads after each election.
     pub late_responses: bool,
-    /// The server with `--last-resort-leader`, if any. It should lead only while no other server can.
+    /// The server with `--last-resort-leader`, if any. It should lead only while no other
+    /// server can.
     pub last_resort: Option<&'static str>,
     /// The clock rates of servers and of clients, in the order of their hosts.
     pub rates: [Vec<f64>; 2],
@@ -78,7 +84,8 @@ pub struct Plan {
     pub excessive_drift: bool,
     /// The pause between two faults, in milliseconds.
     pub pause_ms: std::ops::Range<u64>,
-    /// The ACL file's limit on new locks and sessions per second on each server. If `None`, the run has no ACL file.
+    /// The ACL file's limit on new locks and sessions per second on each server. If `None`, the run
+    /// has no ACL file.
     pub rate: Option<u32>,
 }
 
@@ -94,8 +101,8 @@ impl Plan {
         }
     }
 
-    /// Adds the seed's slow disks, if any. TTLs grow so that a renewal can commit in time, and faults are spread out so that the
-    /// cluster serves between them.
+    /// Adds the seed's slow disks, if any. TTLs grow so that a renewal can commit in time, and
+    /// faults are spread out so that the cluster serves between them.
     fn with_slow_disks(self) -> Plan {
         let slow_disks = SlowDisks::random(self.seed);
         let extra_ttl_ms = 3 * slow_disks.commit_time().as_millis() as u64;
@@ -116,8 +123,9 @@ impl Plan {
         let off = if excessive_drift { EXCESSIVE_DRIFT } else { DRIFT_MAX };
         let rates = [SERVERS.len(), CLIENTS.len()]
             .map(|count| (0..count).map(|_| 1.0 + off * (2.0 * rng.f64() - 1.0)).collect());
-        // TTLs above 10 s cover a special case. A client that waited for a lock must confirm the grant within 10 s, to show that
-        // it is still alive. Otherwise the leader frees the lock before its TTL is over.
+        // TTLs above 10 s cover a special case. A client that waited for a lock must confirm the
+        // grant within 10 s, to show that it is still alive. Otherwise the leader frees the lock
+        // before its TTL is over.
         let ttl_from =
             if rng.u8(0..6) == 0 { rng.u64(10_000..12_000) } else { rng.u64(1_000..5_000) };
         let pause_from = rng.u64(100..1_500);
@@ -146,9 +154,10 @@ impl Plan {
         }
     }
 
-    /// The plan for liveness mode. Dead members are not removed, so that a majority of the initial hosts remains a quorum. Clock
-    /// drift stays within the limit, so that every check applies. The chaos phase is shorter and has fewer clients, because its
-    /// main purpose here is to leave the cluster in a random state.
+    /// The plan for liveness mode. Dead members are not removed, so that a majority of the initial
+    /// hosts remains a quorum. Clock drift stays within the limit, so that every check applies. The
+    /// chaos phase is shorter and has fewer clients, because its main purpose here is to leave the
+    /// cluster in a random state.
     fn liveness(seed: u64) -> Plan {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x11FE_0E55);
         let conditions = Conditions::random(&mut rng);
@@ -163,9 +172,9 @@ impl Plan {
             chaos: bootstrap + Duration::from_millis(rng.u64(8_000..18_000)),
             remove_dead: false,
             late_responses: false,
-            // Keep unary clients rare, because they spoil this mode's test of an idle cluster. The lock table remembers a
-            // finished unary request for a while. Until that record expires, the leader keeps appending entries to advance the
-            // table's clock.
+            // Keep unary clients rare, because they spoil this mode's test of an idle cluster. The
+            // lock table remembers a finished unary request for a while. Until that record expires,
+            // the leader keeps appending entries to advance the table's clock.
             unary: usize::from(rng.u8(0..4) == 0),
             rates: [SERVERS.len(), CLIENTS.len()].map(|count| {
                 (0..count).map(|_| 1.0 + DRIFT_MAX * (2.0 * rng.f64() - 1.0)).collect()
@@ -176,7 +185,8 @@ impl Plan {
         }
     }
 
-    /// The plan for the failover test, which has no random faults and no client other than the availability probe.
+    /// The plan for the failover test, which has no random faults and no client other than the
+    /// availability probe.
     fn failover(seed: u64) -> Plan {
         let Setup { voters, round_trip_ms, fsync_ms } = Setup::of(seed);
         let ms = Duration::from_millis;
@@ -206,8 +216,8 @@ impl Plan {
         }
     }
 
-    /// Like the failover plan, on a fast network. The test repeats its fault until a read reaches a deposed leader, and `chaos`
-    /// is the time limit for those attempts.
+    /// Like the failover plan, on a fast network. The test repeats its fault until a read reaches a
+    /// deposed leader, and `chaos` is the time limit for those attempts.
     fn deposed(seed: u64) -> Plan {
         Plan {
             mode: Mode::Deposed,

@@ -1,6 +1,6 @@
-//! The probe: a simulated client that measures availability. It acquires, releases and reads its own lock in a loop. Each start
-//! creates a new process, with all servers as its endpoints. Like any client, the probe records its operations in the history,
-//! which is checked after the run.
+//! The probe: a simulated client that measures availability. It acquires, releases and reads its
+//! own lock in a loop. Each start creates a new process, with all servers as its endpoints. Like
+//! any client, the probe records its operations in the history, which is checked after the run.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -114,7 +114,8 @@ impl ProbeProcess {
         while self.is_wanted() {
             if let Some((guard, hold)) = self.acquire(&self.name).await {
                 lock(&self.probe.seen).granted = Some(self.shared.history.now());
-                // Release in the background. Waiting would add the release's latency to the measured time between grants.
+                // Release in the background. Waiting would add the release's latency to the
+                // measured time between grants.
                 self.shared.history.releasing(hold);
                 drop(guard);
             }

@@ -1,9 +1,11 @@
-//! A simulated client that looks for stale reads. While faults are being injected, it reads lock holders from every server. That
-//! includes a deposed leader that does not know of the new term yet. Such a server must not respond from its local state. The
-//! client records each response in the history, which is checked after the run.
+//! A simulated client that looks for stale reads. While faults are being injected, it reads lock
+//! holders from every server. That includes a deposed leader that does not know of the new term
+//! yet. Such a server must not respond from its local state. The client records each response in
+//! the history, which is checked after the run.
 //!
-//! In some runs, the client also acquires a lock from each new leader, and then reads that lock from every server. A deposed
-//! leader has not seen the grant, so any response from its local state is stale.
+//! In some runs, the client also acquires a lock from each new leader, and then reads that lock
+//! from every server. A deposed leader has not seen the grant, so any response from its local state
+//! is stale.
 
 use std::time::Duration;
 
@@ -30,8 +32,8 @@ const LIMIT: Duration = Duration::from_secs(2);
 /// How often the reader checks for a new leader.
 const POLL_EVERY: Duration = Duration::from_millis(20);
 
-/// The TTL of the lock that the reader acquires from a new leader. It exceeds [`LIMIT`], so the lock is still held when the
-/// response arrives.
+/// The TTL of the lock that the reader acquires from a new leader. It exceeds [`LIMIT`], so the
+/// lock is still held when the response arrives.
 const TTL: Duration = Duration::from_secs(3);
 
 /// The counter of locks that the reader acquired from a new leader and then read from all servers.
@@ -49,7 +51,8 @@ pub(crate) async fn read(shared: Shared, log: LogChecker) -> turmoil::Result {
     std::future::pending().await
 }
 
-/// A channel from the host `from` to a server's client port. It connects on the first call, and calls time out after [`LIMIT`].
+/// A channel from the host `from` to a server's client port. It connects on the first call, and
+/// calls time out after [`LIMIT`].
 pub(crate) fn channel(shared: &Shared, from: &'static str, host: &'static str) -> Channel {
     connect(&shared.network, from, host, CLIENT_PORT, |endpoint| endpoint.timeout(LIMIT))
 }
@@ -77,8 +80,8 @@ pub(super) fn connect(
         async move { dial.await.map(TokioIo::new) }
     });
     let endpoint = Endpoint::from_shared(format!("http://{host}:{port}")).expect("a valid address");
-    // turmoil, the network simulator, does not retransmit, so a connection that lost data would hang forever. Keepalive pings
-    // detect that and close it.
+    // turmoil, the network simulator, does not retransmit, so a connection that lost data would
+    // hang forever. Keepalive pings detect that and close it.
     let endpoint = endpoint.http2_keep_alive_interval(LIMIT).keep_alive_timeout(LIMIT);
     let endpoint = endpoint.connect_timeout(LIMIT);
     limited(endpoint).connect_with_connector_lazy(dial)
@@ -123,8 +126,8 @@ async fn read_own_write(leader: &'static str, lock: String, shared: Shared) {
     assert!(response.success, "nobody else acquires {lock}: {}", response.message);
     history.responded(acquire, AcquireOutcome::Granted(response.fencing_token));
     history.granted(READER, &lock, response.fencing_token, asked);
-    // The reader lets the lease expire instead of releasing the lock. Record that as a client exit, which ends the hold in the
-    // history.
+    // The reader lets the lease expire instead of releasing the lock. Record that as a client exit,
+    // which ends the hold in the history.
     history.died(READER, history.now());
 
     shared.count(READS_AFTER_ELECTIONS);

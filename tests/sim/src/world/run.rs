@@ -4,8 +4,8 @@
 //! 2. Calm: all faults are healed, and every client must acquire every lock.
 //! 3. Quiet: the clients have finished, and every session, lock and waiter must disappear.
 //!
-//! Most invariants are checked continuously, and all of them at the end. Liveness mode and the scripted tests have their own
-//! phases, but the same checks.
+//! Most invariants are checked continuously, and all of them at the end. Liveness mode and the
+//! scripted tests have their own phases, but the same checks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,17 +33,19 @@ use super::reader::{READER, read};
 use super::{align_task_ids, lock, unary};
 use crate::tally::Tally;
 
-/// One step of the simulation. A message takes at least two steps, so a commit is slower than on a real network.
+/// One step of the simulation. A message takes at least two steps, so a commit is slower than on a
+/// real network.
 pub(super) const TICK: Duration = Duration::from_millis(5);
 
 /// The time limit for the whole calm phase, in which each client waits for several locks in turn.
 pub(super) const CALM_LIMIT: Duration = Duration::from_secs(3 * CALM_WAIT.as_secs());
 
-/// The time limit for the quiet phase: the longest TTL, plus the time for which an election may delay lease expiry, plus a
-/// margin.
+/// The time limit for the quiet phase: the longest TTL, plus the time for which an election may
+/// delay lease expiry, plus a margin.
 pub(super) const QUIET_LIMIT: Duration = Duration::from_secs(30);
 
-/// The number of steps between polls for a log violation. Polling in every step would slow the simulation down.
+/// The number of steps between polls for a log violation. Polling in every step would slow the
+/// simulation down.
 const POLL_EVERY: u64 = 10;
 
 /// The event log of a run, with one line per event.
@@ -97,7 +99,8 @@ pub fn run(mode: Mode, seed: u64) -> Result<Outcome, Failure> {
             }
         }
         Err(panic) => {
-            // The world may be in an inconsistent state. Dropping it could panic again and abort the process.
+            // The world may be in an inconsistent state. Dropping it could panic again and abort
+            // the process.
             std::mem::forget(world);
             let said = panic.downcast_ref::<String>().cloned();
             let said = said.or_else(|| panic.downcast_ref::<&str>().map(|said| (*said).to_owned()));
@@ -170,8 +173,8 @@ impl World {
                 }
                 if let Some(port) = lock(&network.moved).get(host) {
                     config.peer_listen = format!("0.0.0.0:{port}");
-                    // In liveness mode, a server moves like a Kubernetes pod: it keeps its name, which resolves to the new
-                    // address.
+                    // In liveness mode, a server moves like a Kubernetes pod: it keeps its name,
+                    // which resolves to the new address.
                     config.peer_advertise =
                         (plan.mode == Mode::Liveness).then(|| format!("{host}:{PEER_PORT}"));
                 }
@@ -328,7 +331,8 @@ impl World {
         self.until("time passes", time, faults, |world| world.now() >= until)
     }
 
-    /// Runs without new faults until `holds`. `limit` is the bound for healthy disks, and is scaled for slow ones.
+    /// Runs without new faults until `holds`. `limit` is the bound for healthy disks, and is scaled
+    /// for slow ones.
     pub(super) fn until(
         &mut self,
         what: &str,
@@ -429,7 +433,8 @@ impl World {
         Ok(tally)
     }
 
-    /// Tears down the simulation. Disables the disks first, so that destructors cannot write to them.
+    /// Tears down the simulation. Disables the disks first, so that destructors cannot write
+    /// to them.
     fn end(self) {
         let World { plan, sim, servers, .. } = self;
         let ids = plan.hosts().iter().map(|host| disk_id(plan.seed, host));

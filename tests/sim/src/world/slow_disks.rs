@@ -1,5 +1,5 @@
-//! Throttled cloud volumes: steady fsyncs of up to 1 s, or recurring stalls of up to 3 s, on one server or on all. They are never
-//! healed, so a run's progress bounds grow with the delay.
+//! Throttled cloud volumes: steady fsyncs of up to 1 s, or recurring stalls of up to 3 s, on one
+//! server or on all. They are never healed, so a run's progress bounds grow with the delay.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -22,7 +22,8 @@ pub(crate) struct SlowDisks {
 }
 
 impl SlowDisks {
-    /// One seed in seven has slow fsyncs, and another has stalls. About a quarter of those runs are at the limit.
+    /// One seed in seven has slow fsyncs, and another has stalls. About a quarter of those runs are
+    /// at the limit.
     pub(crate) fn random(seed: u64) -> SlowDisks {
         let (mut rng, ms) = (fastrand::Rng::with_seed(seed ^ 0x510D_15C5), Duration::from_millis);
         let only = (rng.u8(0..3) == 0).then(|| SERVERS[rng.usize(0..3)]);
@@ -40,12 +41,14 @@ impl SlowDisks {
         if self.only.is_none_or(|only| only == host) { self } else { SlowDisks::default() }
     }
 
-    /// The longest commit of a healthy cluster. A command waits for the two batches in flight, and then for its own fsync.
+    /// The longest commit of a healthy cluster. A command waits for the two batches in flight, and
+    /// then for its own fsync.
     pub(crate) fn commit_time(self) -> Duration {
         3 * self.fsync + self.stall
     }
 
-    /// Scales a progress bound for healthy disks: by four with fsyncs of 1 s, and by two with stalls of 3 s.
+    /// Scales a progress bound for healthy disks: by four with fsyncs of 1 s, and by two with
+    /// stalls of 3 s.
     pub(crate) fn scale(self, bound: Duration) -> Duration {
         bound + bound.mul_f64((3 * self.fsync + self.stall / 3).as_secs_f64())
     }

@@ -1,5 +1,5 @@
-//! Simulated clients that make unary gRPC calls instead of using the SDK, like applications in other languages. They follow the
-//! protocol described in `docs/guides/other-languages.md`.
+//! Simulated clients that make unary gRPC calls instead of using the SDK, like applications in
+//! other languages. They follow the protocol described in `docs/guides/other-languages.md`.
 
 use std::time::Duration;
 
@@ -26,30 +26,35 @@ const PATIENCE_MS: std::ops::Range<u64> = 0..3_000;
 /// The timeout for a call that does not wait for a lock.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// The TTL of the lock in the cancellation check (`check_cancellation`). The lease must outlast the check.
+/// The TTL of the lock in the cancellation check (`check_cancellation`). The lease must outlast
+/// the check.
 const OWN_TTL: Duration = Duration::from_secs(10);
 
 /// How long the client waits in the cancellation check before it cancels its calls.
 const CANCEL_AFTER: Duration = Duration::from_millis(500);
 
-/// How long the cancellation check waits for a canceled call to leave the queue. The leader keeps the position of a forwarded
-/// call for 2 s, in case the client retries.
+/// How long the cancellation check waits for a canceled call to leave the queue. The leader keeps
+/// the position of a forwarded call for 2 s, in case the client retries.
 const LEFT_AFTER: Duration = Duration::from_secs(4);
 
-/// Each renewal requests a TTL this much longer than the last, to test that a delayed earlier renewal does not shorten the lease.
+/// Each renewal requests a TTL this much longer than the last, to test that a delayed earlier
+/// renewal does not shorten the lease.
 const TTL_STEP: Duration = Duration::from_millis(500);
 
 /// How long a long poll lasts, in milliseconds.
 const POLL_MS: std::ops::Range<i64> = 100..3_000;
 
-/// From this TTL on, the leader briefly delays routine renewals (those that keep the TTL), so that several can share a commit.
-/// Clients with such a TTL sometimes send a routine renewal, to cover that path.
+/// From this TTL on, the leader briefly delays routine renewals (those that keep the TTL), so that
+/// several can share a commit. Clients with such a TTL sometimes send a routine renewal, to cover
+/// that path.
 const LINGERS_FROM: Duration = Duration::from_secs(5);
 
-/// The fraction of its lease that a client relies on. The rest is a margin for clock rates that differ by up to 1%.
+/// The fraction of its lease that a client relies on. The rest is a margin for clock rates that
+/// differ by up to 1%.
 const RELIED_ON: f64 = 0.98;
 
-/// Runs the application on `host`. `incarnation` is the number of times that its process has been started.
+/// Runs the application on `host`. `incarnation` is the number of times that its process has
+/// been started.
 pub(crate) async fn work(
     host: &'static str,
     incarnation: u64,
@@ -73,7 +78,8 @@ struct UnaryClient {
     /// The index of the server that receives the next call.
     at: usize,
     requests: u64,
-    /// The `lease_version` of the latest grant or renewal. Sending it back lets the server recognize outdated renewals.
+    /// The `lease_version` of the latest grant or renewal. Sending it back lets the server
+    /// recognize outdated renewals.
     lease_version: u64,
 }
 
@@ -131,19 +137,20 @@ impl UnaryClient {
                 self.pause(50..200).await;
             }
         }
-        // The cancellation check needs the first two servers, which may never recover in liveness mode.
+        // The cancellation check needs the first two servers, which may never recover in
+        // liveness mode.
         if self.shared.plan.mode == Mode::Liveness {
             return;
         }
-        // If the leader changes during the check, the cancellation can be lost. The waiter then rightly stays queued until its
-        // lease expires. So allow three attempts.
+        // If the leader changes during the check, the cancellation can be lost. The waiter then
+        // rightly stays queued until its lease expires. So allow three attempts.
         let mut stayed = 0;
         loop {
             match self.check_cancellation().await {
                 Some(true) => return,
                 Some(false) => stayed += 1,
-                // The call was not queued, perhaps because of the rate limit that all clients share. The run's time limit bounds
-                // the retries.
+                // The call was not queued, perhaps because of the rate limit that all clients
+                // share. The run's time limit bounds the retries.
                 None => {}
             }
             assert!(stayed < 3, "{} canceled its call, but is still queued", self.name);
@@ -151,9 +158,9 @@ impl UnaryClient {
         }
     }
 
-    /// Checks that a canceled call leaves the queue. Acquires a lock, waits for the same lock with two copies of one call (as
-    /// after a lost connection), and cancels both. Returns whether the waiter was removed in time, or `None` if it was never
-    /// queued.
+    /// Checks that a canceled call leaves the queue. Acquires a lock, waits for the same lock with
+    /// two copies of one call (as after a lost connection), and cancels both. Returns whether the
+    /// waiter was removed in time, or `None` if it was never queued.
     async fn check_cancellation(&mut self) -> Option<bool> {
         let first = self.requests + 1;
         let name = format!("own-{}-{first}", self.name);
@@ -200,8 +207,8 @@ impl UnaryClient {
         tokio::time::sleep(Duration::from_millis(self.rng.u64(ms))).await;
     }
 
-    /// Waits for a lock, works under it, and releases it. Cancels the wait after `patience`. Returns whether the lock was
-    /// acquired.
+    /// Waits for a lock, works under it, and releases it. Cancels the wait after `patience`.
+    /// Returns whether the lock was acquired.
     async fn take(&mut self, name: &str, wait: Duration, patience: Duration) -> bool {
         let ttl = Duration::from_millis(self.rng.u64(self.shared.plan.ttl_ms.clone()));
         self.requests += 1;
@@ -240,9 +247,10 @@ impl UnaryClient {
         }
         let token = response.fencing_token;
         self.lease_version = response.lease_version;
-        // The client cannot know when during the wait its lease began, so it must assume the earliest time. After a brief
-        // poll, it counts the lease from when it sent that poll. Otherwise too little might be left, so it renews immediately and
-        // counts from when it sent the renewal.
+        // The client cannot know when during the wait its lease began, so it must assume the
+        // earliest time. After a brief poll, it counts the lease from when it sent that poll.
+        // Otherwise too little might be left, so it renews immediately and counts from when it sent
+        // the renewal.
         let lease = Duration::from_millis(response.remaining_ms as u64).min(ttl);
         let confirmed = match self.uses_batch() && self.now() < sent + lease / 3 {
             true => RenewOutcome::Until(sent + lease.mul_f64(RELIED_ON).div_f64(self.rate)),
@@ -268,13 +276,15 @@ impl UnaryClient {
         true
     }
 
-    /// Whether the current request uses `Batch` calls and long polling, as the Go, JavaScript and Java clients do.
+    /// Whether the current request uses `Batch` calls and long polling, as the Go, JavaScript and
+    /// Java clients do.
     fn uses_batch(&self) -> bool {
         self.requests.is_multiple_of(3)
     }
 
-    /// Sends the `Lock` call, and retries on another server if it fails. A retry resumes the original queue position or returns
-    /// the original grant. Returns the response, and the time at which the last attempt was sent.
+    /// Sends the `Lock` call, and retries on another server if it fails. A retry resumes the
+    /// original queue position or returns the original grant. Returns the response, and the time at
+    /// which the last attempt was sent.
     async fn wait_for(
         &mut self,
         request: &LockRequest,
@@ -299,7 +309,8 @@ impl UnaryClient {
             let status = match response {
                 Ok(response) if response.queued => continue,
                 Ok(response) => return Some((response, sent)),
-                // The cluster still runs state machine version 1, which does not support long polling.
+                // The cluster still runs state machine version 1, which does not support
+                // long polling.
                 Err(status) if status.message().contains("answerMs") => return None,
                 Err(status) => status,
             };
@@ -343,8 +354,8 @@ impl UnaryClient {
             }
         }
         for _ in 0..self.rng.u8(0..=3) {
-            // Once the client has checked its lease and sent the write, the write arrives even if the lock is lost in the
-            // meantime.
+            // Once the client has checked its lease and sent the write, the write arrives even if
+            // the lock is lost in the meantime.
             let arrives = Duration::from_millis(self.rng.u64(1..300));
             self.relying(&held, tokio::time::sleep(arrives)).await;
             self.shared.write(&held.name, &self.name, held.token);
@@ -396,7 +407,8 @@ impl UnaryClient {
         let request = RenewRequest {
             resource_id: name.to_owned(),
             client_id: self.name.clone(),
-            // Send a TTL only with a lease version. Otherwise a delayed renewal could shorten the lease.
+            // Send a TTL only with a lease version. Otherwise a delayed renewal could shorten
+            // the lease.
             ttl_ms: if is_at_least || self.lease_version == 0 { 0 } else { ttl_ms },
             at_least_ms: if is_at_least { ttl_ms } else { 0 },
             lease_version: self.lease_version,

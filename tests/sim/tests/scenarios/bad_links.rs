@@ -1,4 +1,5 @@
-//! A leader whose heartbeats arrive, but whose entries do not, is replaced quickly. Ordinary conditions do not look like that fault.
+//! A leader whose heartbeats arrive, but whose entries do not, is replaced quickly. Ordinary
+//! conditions do not look like that fault.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,8 +17,8 @@ use crate::transfers::transfer_to;
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
 
-/// Requests locks through each of `servers` in turn for `time`, without waiting for earlier requests. Each is too large for one
-/// packet. Returns the longest time without a grant.
+/// Requests locks through each of `servers` in turn for `time`, without waiting for earlier
+/// requests. Each is too large for one packet. Returns the longest time without a grant.
 async fn longest_pause(cluster: &Cluster, servers: &[Server], time: Duration) -> Duration {
     let (began, grants) = (now(), Rc::new(RefCell::new(vec![now()])));
     let clients = Vec::from_iter(servers.iter().map(|server| cluster.raw_client(server)));
@@ -94,7 +95,8 @@ fn grants_resume_soon_if_a_new_leader_cannot_dial() {
     });
 }
 
-/// TCP backs off on each connection separately, so heartbeats can get through long before the appends do.
+/// TCP backs off on each connection separately, so heartbeats can get through long before the
+/// appends do.
 #[test]
 fn a_brief_outage_causes_no_election_even_if_replication_recovers_last() {
     scenario(async |cluster| {

@@ -1,8 +1,9 @@
 //! Unary commands that share a commit.
 //!
-//! A *handover* is a release together with the grant to the next waiter. A command *lingers* when the leader delays it briefly so
-//! that it can share a commit with later ones. A *routine* renewal arrives on schedule, after a third of the TTL. A *tick* is a
-//! log entry that the leader commits periodically to advance cluster time.
+//! A *handover* is a release together with the grant to the next waiter. A command *lingers* when
+//! the leader delays it briefly so that it can share a commit with later ones. A *routine* renewal
+//! arrives on schedule, after a third of the TTL. A *tick* is a log entry that the leader commits
+//! periodically to advance cluster time.
 
 use std::time::Duration;
 
@@ -88,7 +89,8 @@ fn counters(cluster: &Cluster, leader: Server) -> Counters {
     cluster.status(leader).counters.expect("the leader has counters")
 }
 
-/// Waits for a tick on an idle leader, so that no tick disturbs the measurement that follows. Returns the leader's counters.
+/// Waits for a tick on an idle leader, so that no tick disturbs the measurement that follows.
+/// Returns the leader's counters.
 async fn after_a_tick(cluster: &Cluster, leader: Server) -> Counters {
     let before = counters(cluster, leader).batches;
     cluster.until("a tick is committed", || counters(cluster, leader).batches > before).await;

@@ -1,5 +1,5 @@
-//! Followers that need a snapshot, but cannot receive one, must not keep the other servers from purging their logs. Nor may
-//! compaction keep a slow follower from receiving a snapshot.
+//! Followers that need a snapshot, but cannot receive one, must not keep the other servers from
+//! purging their logs. Nor may compaction keep a slow follower from receiving a snapshot.
 
 use std::time::Duration;
 
@@ -66,7 +66,8 @@ fn a_silent_or_dead_follower_does_not_stop_compaction() {
     });
 }
 
-/// The leader replaces its snapshot twice a second, and the follower needs an fsync of 1 s to respond to a transfer.
+/// The leader replaces its snapshot twice a second, and the follower needs an fsync of 1 s to
+/// respond to a transfer.
 #[test]
 fn a_follower_with_a_slow_disk_receives_a_snapshot_during_frequent_compaction() {
     scenario(async |cluster| {

@@ -49,7 +49,8 @@ async fn until_reported(cluster: &Cluster, server: Server, problem: &str) {
         .await;
 }
 
-/// Replaces a server's disk as the manual says, and waits until the server votes again and has every lock.
+/// Replaces a server's disk as the manual says, and waits until the server votes again and has
+/// every lock.
 async fn replace_disk(cluster: &Cluster, server: Server) {
     let locks = cluster.status(cluster.leader().await).locks;
     cluster.kill(server).await;

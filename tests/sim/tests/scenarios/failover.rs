@@ -1,6 +1,6 @@
-//! Tests failover, availability on slow networks and disks, leader placement, and reads from a deposed leader. Most tests run one
-//! seed of a scripted suite. The scripts and their time limits are in `failover.rs`, `placement.rs` and `deposed.rs` under
-//! `tests/sim/src/world`.
+//! Tests failover, availability on slow networks and disks, leader placement, and reads from a
+//! deposed leader. Most tests run one seed of a scripted suite. The scripts and their time limits
+//! are in `failover.rs`, `placement.rs` and `deposed.rs` under `tests/sim/src/world`.
 
 use raftlock_sim::world::Mode;
 use raftlock_sim::world::failover::{SETUPS, Setup};

@@ -1,4 +1,5 @@
-//! Scripted tests of whole clusters in simulated time. `tests/sim/README.md` explains how to write one.
+//! Scripted tests of whole clusters in simulated time. `tests/sim/README.md` explains how to
+//! write one.
 
 mod bad_links;
 mod batching;
@@ -39,8 +40,8 @@ async fn fill(cluster: &Cluster, server: Server, prefix: &str, count: usize) {
     }
 }
 
-/// Acquires locks until the first 400 are in the leader's snapshot and no longer in its log. The snapshot is then larger than SQLite's
-/// page cache. Needs a small `snapshot_log_bytes`.
+/// Acquires locks until the first 400 are in the leader's snapshot and no longer in its log. The
+/// snapshot is then larger than SQLite's page cache. Needs a small `snapshot_log_bytes`.
 async fn fill_until_purged(cluster: &Cluster, leader: Server) {
     fill(cluster, leader, "large", 400).await;
     let filled = cluster.status(leader).applied_index;

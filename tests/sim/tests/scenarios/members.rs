@@ -1,4 +1,5 @@
-//! Membership tests: servers join, leave, crash, restart with an empty disk, and replace each other.
+//! Membership tests: servers join, leave, crash, restart with an empty disk, and replace
+//! each other.
 
 use std::time::Duration;
 
@@ -80,7 +81,8 @@ fn a_wiped_server_replaces_its_old_member_as_a_voter() {
     });
 }
 
-/// The new member catches up before the old one counts as dead, and promoting it would reach the target of five voters.
+/// The new member catches up before the old one counts as dead, and promoting it would reach the
+/// target of five voters.
 #[test]
 fn a_wiped_server_is_not_promoted_beside_its_old_member() {
     scenario(async |cluster| {
@@ -328,7 +330,8 @@ fn a_learner_replaces_a_dead_voter_after_the_configured_delay() {
         let killed = now();
         cluster.kill(dead).await;
         until_members(cluster, &[leader, follower, "n4"], &[]).await;
-        // The 10 s period starts at the dead server's last response to a ping, which was shortly before the kill.
+        // The 10 s period starts at the dead server's last response to a ping, which was shortly
+        // before the kill.
         assert_elapsed(killed, 9_500..=11_000);
         cluster.start(dead).await;
         assert_removed(cluster, dead).await;
@@ -374,7 +377,8 @@ fn a_rejected_join_names_the_cause() {
         ] {
             assert_eq!(assert_rejected(join(cluster, request).await, text).code(), code);
         }
-        // This request claims a new address for n1. The address must not take effect, because n1 does not respond there.
+        // This request claims a new address for n1. The address must not take effect, because n1
+        // does not respond there.
         let members = || {
             Vec::from_iter(
                 cluster.status("n1").members.into_iter().map(|member| member.peer_address),

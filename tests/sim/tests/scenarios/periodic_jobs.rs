@@ -17,8 +17,9 @@ fn a_periodic_run_keeps_its_start_time_when_the_leader_requeues_it() {
         let first = tokio::spawn(async move { host.lock(patient(run("host"))).await });
         sleep(Duration::from_secs(3)).await;
 
-        // Make the leader requeue the run. A retry with the same request ID shares the first call's queue entry. When the retry times
-        // out, that entry is removed. The first call is still open, so the leader queues it again.
+        // Make the leader requeue the run. A retry with the same request ID shares the first call's
+        // queue entry. When the retry times out, that entry is removed. The first call is still
+        // open, so the leader queues it again.
         let mut retry = tonic::Request::new(run("host"));
         retry.set_timeout(Duration::from_secs(1));
         client.lock(retry).await.expect_err("the retry times out");
@@ -34,7 +35,8 @@ fn a_periodic_run_keeps_its_start_time_when_the_leader_requeues_it() {
             .await
             .expect("a response");
         let skipped = client.lock(run("other")).await.expect("a response").into_inner();
-        // The simulated wall clock does not advance, so the age of the run is just its wait before the requeue.
+        // The simulated wall clock does not advance, so the age of the run is just its wait before
+        // the requeue.
         assert!(skipped.done && (3_950..=4_050).contains(&skipped.last_run_ms), "{skipped:?}");
     });
 }

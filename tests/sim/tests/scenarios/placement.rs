@@ -1,8 +1,8 @@
-//! Tests leader placement. A server that runs with `--last-resort-leader` (a *marked* server) must lead only while no other
-//! server can.
+//! Tests leader placement. A server that runs with `--last-resort-leader` (a *marked* server) must
+//! lead only while no other server can.
 //!
-//! The tests mark the follower with the lower member ID, because it would otherwise be the first to start an election. They call
-//! that follower `far`, and the unmarked one `near`.
+//! The tests mark the follower with the lower member ID, because it would otherwise be the first to
+//! start an election. They call that follower `far`, and the unmarked one `near`.
 
 use std::time::Duration;
 
@@ -36,8 +36,9 @@ fn a_crash_of_the_leader_elects_the_unmarked_server_within_a_second() {
         // No lock is held, so the log does not grow and both followers can win.
         let [leader, far, near] = cluster.bootstrap().await;
         mark(cluster, far).await;
-        // The restarted server briefly dials the leader to check that the leader is alive. Wait for that to finish before the
-        // kill. In the simulator, a dial in flight would hang instead of failing, and delay the failover.
+        // The restarted server briefly dials the leader to check that the leader is alive. Wait for
+        // that to finish before the kill. In the simulator, a dial in flight would hang instead of
+        // failing, and delay the failover.
         sleep(Duration::from_millis(500)).await;
         let killed = now();
         cluster.kill(leader).await;
@@ -93,7 +94,8 @@ fn a_leader_that_is_low_on_disk_space_waits_until_its_successor_reaches_a_quorum
         cluster.kill(successor).await;
         cluster.fill_disk(leader).await;
         let (term, restarted) = (cluster.status(leader).term, now());
-        // The restarted server receives the log immediately, but cannot request votes until it has resolved its peers' names.
+        // The restarted server receives the log immediately, but cannot request votes until it has
+        // resolved its peers' names.
         cluster.slow_down_dns();
         cluster.start(successor).await;
         until_leads(cluster, successor).await;
@@ -129,7 +131,8 @@ fn a_cluster_of_marked_servers_serves_and_prefers_the_first_that_loses_its_mark(
     });
 }
 
-/// Restarts a server with `--last-resort-leader`, and waits until the leader has learned of the setting.
+/// Restarts a server with `--last-resort-leader`, and waits until the leader has learned of
+/// the setting.
 async fn mark(cluster: &Cluster, server: Server) {
     cluster.configure(server, |settings| settings.extra.last_resort_leader = true);
     cluster.restart(server).await;
@@ -137,7 +140,8 @@ async fn mark(cluster: &Cluster, server: Server) {
     replicate(cluster, &cluster.running()).await;
 }
 
-/// Acquires a lock, and waits until the grant is replicated to `followers`. Returns the fencing token.
+/// Acquires a lock, and waits until the grant is replicated to `followers`. Returns the
+/// fencing token.
 async fn acquire(cluster: &Cluster, name: &str, followers: &[Server]) -> u64 {
     let mut leader = cluster.raw_client(cluster.leader().await);
     let granted = leader.lock(lock(name, "a")).await.expect("the leader serves").into_inner();

@@ -18,14 +18,16 @@ async fn bootstrap<const N: usize>(cluster: &Cluster, fsync_ms: u64) -> [Server;
     cluster.bootstrap().await
 }
 
-/// For longer than the default TTL, a holder keeps its lock, every call succeeds, and there is no election.
+/// For longer than the default TTL, a holder keeps its lock, every call succeeds, and there is
+/// no election.
 async fn assert_steady(cluster: &Cluster, leader: Server) {
     let (term, client, began) = (cluster.status(leader).term, cluster.client("a"), now());
     let held = client.lock("held").await.expect("granted");
     while now() - began < 35 * SECOND {
         client.lock("k").await.expect("granted").release().await.expect("released");
         client.get("k").await.expect("read");
-        // A new client must open a session, while the holder's lease keeps the leader's pipeline full.
+        // A new client must open a session, while the holder's lease keeps the leader's
+        // pipeline full.
         let newcomer = cluster.client("newcomer");
         drop(newcomer.lock("new").wait(15 * SECOND).await.expect("granted"));
         // A lock with its own session must not be starved by the client's other requests.

@@ -1,5 +1,5 @@
-//! Tests leadership transfers. A failed transfer causes an outage until the next election, so a leader must start only transfers
-//! that can succeed.
+//! Tests leadership transfers. A failed transfer causes an outage until the next election, so a
+//! leader must start only transfers that can succeed.
 
 use std::time::Duration;
 
@@ -34,9 +34,10 @@ fn leadership_moves_to_the_named_voter_or_to_any_other() {
     });
 }
 
-/// A former leader must not report itself as ready until it has connected to its successor and can forward requests. Normally,
-/// the successor's vote request first leaves it without a leader, and therefore unready. This test drops that request, so the old
-/// leader goes directly from leading to following.
+/// A former leader must not report itself as ready until it has connected to its successor and can
+/// forward requests. Normally, the successor's vote request first leaves it without a leader, and
+/// therefore unready. This test drops that request, so the old leader goes directly from leading
+/// to following.
 #[test]
 fn a_former_leader_is_not_ready_until_it_reaches_its_successor() {
     scenario(async |cluster| {
@@ -65,9 +66,10 @@ fn a_former_leader_is_not_ready_until_it_reaches_its_successor() {
 fn a_transfer_to_a_server_that_has_just_restarted_succeeds() {
     scenario(async |cluster| {
         let [first, second, _] = cluster.bootstrap().await;
-        // The leader has one connection to the target for appends, and another for heartbeats and transfers. After the restart,
-        // the first is redialed immediately, while the second may still be backing off. So the target can be caught up before it
-        // is reachable for a transfer. Varying the downtime starts the transfer at different points in that backoff.
+        // The leader has one connection to the target for appends, and another for heartbeats and
+        // transfers. After the restart, the first is redialed immediately, while the second may
+        // still be backing off. So the target can be caught up before it is reachable for a
+        // transfer. Varying the downtime starts the transfer at different points in that backoff.
         let targets = [second, first].into_iter().cycle();
         for (target, downtime_ms) in targets.zip((100..400).step_by(30)) {
             cluster.stop(target).await;
@@ -82,8 +84,9 @@ fn a_transfer_to_a_server_that_has_just_restarted_succeeds() {
     });
 }
 
-/// Nothing is written during the restart, so the target is always caught up. After a short downtime, the leader may start the
-/// transfer before it has sent the new process a heartbeat. After a longer one, the leader has not heard from the target recently.
+/// Nothing is written during the restart, so the target is always caught up. After a short
+/// downtime, the leader may start the transfer before it has sent the new process a heartbeat.
+/// After a longer one, the leader has not heard from the target recently.
 #[test]
 fn a_transfer_to_a_restarted_server_of_an_idle_cluster_succeeds() {
     scenario(async |cluster| {
@@ -148,7 +151,8 @@ fn a_transfer_from_a_last_resort_leader_to_a_follower_that_hangs_ends() {
     });
 }
 
-/// The third server cannot connect to the leader, so only the leader itself can end the transfer and win the next election.
+/// The third server cannot connect to the leader, so only the leader itself can end the transfer
+/// and win the next election.
 async fn assert_survives_a_hung_successor(cluster: &Cluster) {
     let [leader, successor, other] = cluster.bootstrap().await;
     let channel = cluster.channel(leader);
@@ -183,7 +187,8 @@ fn no_transfer_starts_to_a_server_that_is_low_on_disk_space() {
             let rejected =
                 assert_rejected(cluster.change(leader, transfer_to(target)).await, "disk space");
             assert_eq!(rejected.code(), Code::FailedPrecondition);
-            // A leader that has started a transfer commits nothing more in its term, so a commit proves that no transfer started.
+            // A leader that has started a transfer commits nothing more in its term, so a commit
+            // proves that no transfer started.
             replicate(cluster, &[one, other]).await;
             assert_eq!(cluster.status(leader).term, term);
         }
@@ -195,7 +200,8 @@ fn a_stopping_leader_transfers_to_a_voter_that_is_alive() {
     scenario(async |cluster| {
         let [_, one, other] = cluster.bootstrap().await;
         for dead in [other, one] {
-            // Both followers have the whole log. They differ only in that one of them no longer responds.
+            // Both followers have the whole log. They differ only in that one of them no
+            // longer responds.
             cluster.change(dead, transfer_to("n1")).await.expect("n1 leads");
             replicate(cluster, &[one, other]).await;
             cluster.kill(dead).await;
@@ -253,7 +259,8 @@ fn a_stopping_leader_still_transfers_if_every_voter_is_stopping() {
     });
 }
 
-/// The first voter exits without having reported that it is stopping, so the leader would prefer it.
+/// The first voter exits without having reported that it is stopping, so the leader would
+/// prefer it.
 #[test]
 fn a_stopping_leader_waits_only_a_second_for_a_voter_that_is_gone() {
     scenario(async |cluster| {
@@ -311,7 +318,8 @@ async fn with_long_elections(cluster: &Cluster) -> [Server; 3] {
     cluster.bootstrap().await
 }
 
-/// Stops `server` gracefully, and runs `steps` while the server waits for its last client to disconnect.
+/// Stops `server` gracefully, and runs `steps` while the server waits for its last client
+/// to disconnect.
 async fn while_stopping(cluster: &Cluster, server: Server, steps: impl Future<Output = ()>) {
     let mut stream = Stream::over(cluster.raw_client(server)).await;
     let delay_exit = async move {
@@ -326,11 +334,12 @@ pub fn transfer_to(name: &str) -> Change {
     Change::TransferLeader(name.to_owned())
 }
 
-/// Commits an entry, and waits until the leader knows that `followers` have it. Their responses also tell the leader how suitable
-/// each is as a successor.
+/// Commits an entry, and waits until the leader knows that `followers` have it. Their responses
+/// also tell the leader how suitable each is as a successor.
 pub async fn replicate(cluster: &Cluster, followers: &[Server]) {
     let leader = cluster.leader().await;
-    // Set a limit rather than acquire a lock. While a lease runs, the leader keeps appending entries to advance the lease clock.
+    // Set a limit rather than acquire a lock. While a lease runs, the leader keeps appending
+    // entries to advance the lease clock.
     let limit = SetLimit { name: "table_bytes_max".into(), value: 256 << 20 };
     cluster.change(leader, Change::Limit(limit)).await.expect("the limit is set");
     until_replicated(cluster, followers).await;

@@ -1,4 +1,5 @@
-//! Tests when a cluster switches to a newer state machine version (`rules` in the status) during a rolling upgrade.
+//! Tests when a cluster switches to a newer state machine version (`rules` in the status) during a
+//! rolling upgrade.
 
 use std::time::Duration;
 
@@ -28,8 +29,8 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         cluster.configure_all(|settings| settings.max_version = RULES_OLDEST);
         grow_to_three(cluster).await;
         let load = Load::start(cluster);
-        // The token floor (a lower bound for fencing tokens) requires the newer version, so it takes effect only after the
-        // switch.
+        // The token floor (a lower bound for fencing tokens) requires the newer version, so it
+        // takes effect only after the switch.
         cluster.configure_all(|settings| settings.config.token_floor = TOKEN_FLOOR);
         for server in ["n1", "n2", "n3"] {
             load.continues().await;
@@ -47,7 +48,8 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         load.continues().await;
         assert!(all_use(RULES_OLDEST), "a member does not support the newer version");
 
-        // Upgrading the last member restarts the countdown. Neither a plain restart nor a leader change resets it.
+        // Upgrading the last member restarts the countdown. Neither a plain restart nor a leader
+        // change resets it.
         upgrade(cluster, "n4").await;
         until_left(cluster, 24 * HOUR).await;
         cluster.jump_clocks(23 * HOUR);
@@ -56,7 +58,8 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
         cluster.restart(old_leader).await;
         until_left(cluster, HOUR).await;
 
-        // The switch waits for a member that is down, because that member might restart with an older version.
+        // The switch waits for a member that is down, because that member might restart with an
+        // older version.
         cluster.kill(old_leader).await;
         until_dead(cluster, old_leader).await;
         cluster.jump_clocks(2 * HOUR);
@@ -90,7 +93,8 @@ fn the_version_is_upgraded_a_day_after_the_last_member_supports_it() {
     });
 }
 
-/// Restarts a server with support for the newest state machine version, and waits until every server lists that version for it.
+/// Restarts a server with support for the newest state machine version, and waits until every
+/// server lists that version for it.
 async fn upgrade(cluster: &Cluster, server: Server) {
     cluster.configure(server, |settings| settings.max_version = RULES_NEWEST);
     cluster.restart(server).await;
@@ -102,10 +106,12 @@ async fn upgrade(cluster: &Cluster, server: Server) {
         .await;
 }
 
-/// Waits until every running server reports that the upgrade is due in `left`, or up to a minute sooner.
+/// Waits until every running server reports that the upgrade is due in `left`, or up to a
+/// minute sooner.
 async fn until_left(cluster: &Cluster, left: Duration) {
     let left_ms = left.as_millis() as u64;
-    // Exclude `left` itself: a server also reports the full 24 hours before its countdown has started.
+    // Exclude `left` itself: a server also reports the full 24 hours before its countdown
+    // has started.
     let expected = left_ms.saturating_sub(60_000)..=left_ms.saturating_sub(1);
     let counts = |server| {
         let status = cluster.status(server);

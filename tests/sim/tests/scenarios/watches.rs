@@ -25,7 +25,8 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 /// One step of the simulation.
 const STEP: Duration = Duration::from_millis(5);
 
-/// Opens a watch without the SDK, which would hide a restart. The task returns the status that ends the watch.
+/// Opens a watch without the SDK, which would hide a restart. The task returns the status that ends
+/// the watch.
 fn watch(cluster: &Cluster, server: Server) -> JoinHandle<Status> {
     let mut client = cluster.raw_client(server);
     spawn_local(async move {
@@ -39,14 +40,16 @@ fn watch(cluster: &Cluster, server: Server) -> JoinHandle<Status> {
     })
 }
 
-/// Drops the leader's connections to `follower`, as a firewall does. The follower's own connections keep working.
+/// Drops the leader's connections to `follower`, as a firewall does. The follower's own connections
+/// keep working.
 fn block_inbound(cluster: &Cluster, follower: Server) {
     cluster.block_connections(follower);
     let inbound = cluster.connections(follower).into_iter().filter(|link| link.ends[1] == follower);
     inbound.for_each(|link| link.silence());
 }
 
-/// Asserts that the watches on `servers` survive `event`. Their keepalives are due in each step of the event's first 200 ms.
+/// Asserts that the watches on `servers` survive `event`. Their keepalives are due in each step of
+/// the event's first 200 ms.
 async fn assert_watches_survive(cluster: &Cluster, servers: &[Server], event: impl AsyncFnOnce()) {
     let began = now();
     let mut watches = Vec::new();
@@ -247,7 +250,8 @@ fn a_client_that_lists_only_a_server_with_a_wrong_mtu_keeps_many_locks() {
     assert_locks_survive_on_the_stuck_server(Fault::Mtu, 300);
 }
 
-/// The first leader has never heard from a leader, and its successor last heard from one before its own term.
+/// The first leader has never heard from a leader, and its successor last heard from one before its
+/// own term.
 #[test]
 fn transfers_end_no_watch() {
     scenario(async |cluster| {

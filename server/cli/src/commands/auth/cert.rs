@@ -38,27 +38,31 @@ Examples:
 
 /// Create TLS certificates for servers and clients.
 ///
-/// Creates one certificate directory in DIR for each server and client. Pass that directory to --tls.
+/// Creates one certificate directory in DIR for each server and client. Pass that
+/// directory to --tls.
 ///
-/// The first run also creates a certificate authority (CA) in DIR, valid for 10 years. Keep ca.key off the servers: anyone who has it can
-/// join the cluster.
+/// The first run also creates a certificate authority (CA) in DIR, valid for 10 years. Keep ca.key
+/// off the servers: anyone who has it can join the cluster.
 ///
-/// Certificates are valid for one year. To renew them, run the command again and distribute the new files. Running servers and clients
-/// reload them automatically.
+/// Certificates are valid for one year. To renew them, run the command again and distribute the new
+/// files. Running servers and clients reload them automatically.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Directory for the CA and the certificates. Created if it does not exist.
     dir: PathBuf,
-    /// Cluster name. Must match `raftlock serve --cluster-name`. Required when replacing a certificate of a non-default cluster.
+    /// Cluster name. Must match `raftlock serve --cluster-name`. Required when replacing a
+    /// certificate of a non-default cluster.
     #[arg(long, value_name = "NAME", default_value = "raftlock")]
     cluster_name: String,
-    /// Servers to create certificates for, by the host name or IP address that clients and peers connect to.
+    /// Servers to create certificates for, by the host name or IP address that clients and peers
+    /// connect to.
     #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
     node: Vec<String>,
     /// Additional host names or IP addresses to include in each server certificate.
     ///
-    /// For example, a DNS name that resolves to all servers. Wildcards such as `*.example.com` are allowed.
+    /// For example, a DNS name that resolves to all servers. Wildcards such as `*.example.com`
+    /// are allowed.
     #[arg(long, value_name = "A,B,C", value_delimiter = ',', requires = "node")]
     also: Vec<String>,
     /// Clients to create certificates for, by name.
@@ -84,8 +88,8 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         args.node.iter().chain(&args.client).try_for_each(|name| check_replaceable(&args, name))?;
     }
     warn_about_other_clusters(&args);
-    // Show the CA and the cluster name: a mistyped directory or a forgotten --cluster-name yields certificates that the cluster
-    // rejects.
+    // Show the CA and the cluster name: a mistyped directory or a forgotten --cluster-name yields
+    // certificates that the cluster rejects.
     let which = if args.dir.join("ca.key").exists() { "the existing CA" } else { "a new CA" };
     let ca = Ca::open(&args.dir)?;
     print::aside(format_args!(
@@ -110,7 +114,8 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails if `name` already has a certificate, but not for this cluster. Servers would reload its replacement, and reject it.
+/// Fails if `name` already has a certificate, but not for this cluster. Servers would reload its
+/// replacement, and reject it.
 fn check_replaceable(args: &Args, name: &str) -> Result<(), Failure> {
     let path = args.dir.join(name).join("tls.crt");
     let cluster = &args.cluster_name;
@@ -206,9 +211,9 @@ impl Ca {
         Ok(Ca { certificates: read(&ca_crt)?, issuer: Issuer::new(Ca::params(&key), key) })
     }
 
-    /// The parameters of the CA certificate. Its subject name is derived from the key, for two reasons. Later runs can
-    /// reconstruct the name without parsing `ca.crt`. And different CAs get different names, which TLS needs to find a
-    /// certificate's CA.
+    /// The parameters of the CA certificate. Its subject name is derived from the key, for two
+    /// reasons. Later runs can reconstruct the name without parsing `ca.crt`. And different CAs get
+    /// different names, which TLS needs to find a certificate's CA.
     fn params(key: &KeyPair) -> CertificateParams {
         // Use four bytes of the public key. Skip the first byte, which is a constant format tag.
         let id: String =
@@ -222,7 +227,8 @@ impl Ca {
         params
     }
 
-    /// Issues a certificate, and writes it to the subdirectory `name` in the layout that --tls expects.
+    /// Issues a certificate, and writes it to the subdirectory `name` in the layout
+    /// that --tls expects.
     fn certify(
         &self,
         directory: &Path,

@@ -14,8 +14,8 @@ Examples:
 
 /// Generate an auth token for a client.
 ///
-/// Prints the auth token to stdout, and the matching entry for the servers' ACL file to stderr. The entry contains only a hash of the auth
-/// token.
+/// Prints the auth token to stdout, and the matching entry for the servers' ACL file to stderr. The
+/// entry contains only a hash of the auth token.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {

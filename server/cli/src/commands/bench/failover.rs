@@ -1,5 +1,5 @@
-//! The `failover` and `transfer` benchmarks. They kill the leader under load, or transfer its leadership, and measure the longest
-//! time in which no lock is granted.
+//! The `failover` and `transfer` benchmarks. They kill the leader under load, or transfer its
+//! leadership, and measure the longest time in which no lock is granted.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -20,7 +20,8 @@ use crate::output::print;
 /// Time between two leader changes. Longer than a failover, so that the load is steady again.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// The time of the last grant, and the longest time between two grants since [`Gaps::take_longest`] was called.
+/// The time of the last grant, and the longest time between two grants since [`Gaps::take_longest`]
+/// was called.
 struct Gaps {
     clock: Arc<dyn Clock>,
     last: Cell<Duration>,

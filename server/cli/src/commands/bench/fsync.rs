@@ -1,4 +1,5 @@
-//! Measures the latency of a 4 KiB write and fsync, which is a lower bound on the latency of a replicated write.
+//! Measures the latency of a 4 KiB write and fsync, which is a lower bound on the latency of a
+//! replicated write.
 
 use std::fs::File;
 use std::io;
@@ -19,8 +20,8 @@ const PAGE: usize = 4096;
 /// The number of writers that simulates three servers on one disk.
 pub const WRITERS: usize = 3;
 
-/// Writes in `writers` threads for at least `time`, each to its own file in `directory`. Returns the latencies of all writes, in
-/// microseconds.
+/// Writes in `writers` threads for at least `time`, each to its own file in `directory`. Returns
+/// the latencies of all writes, in microseconds.
 pub fn measure_fsyncs(
     directory: &Path,
     writers: usize,

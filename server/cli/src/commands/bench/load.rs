@@ -1,5 +1,6 @@
-//! Load generators. In a closed loop, each client starts an operation when its previous operation completes. In an open loop,
-//! operations start at a fixed rate, whether or not earlier operations have completed.
+//! Load generators. In a closed loop, each client starts an operation when its previous operation
+//! completes. In an open loop, operations start at a fixed rate, whether or not earlier operations
+//! have completed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,7 +16,8 @@ use tokio::task::JoinSet;
 use super::results::{histogram, micros};
 use crate::output::failure::Failure;
 
-/// The maximum number of in-flight calls in an open loop. Reaching it means that the cluster cannot sustain the rate.
+/// The maximum number of in-flight calls in an open loop. Reaching it means that the cluster cannot
+/// sustain the rate.
 pub const IN_FLIGHT_MAX: usize = 100_000;
 
 /// The latencies and the total duration of `ops` operations.
@@ -40,7 +42,8 @@ impl Measured {
     }
 }
 
-/// Runs a closed loop of `clients` clients while `should_continue` returns true for the elapsed time. `op` gets its client's number.
+/// Runs a closed loop of `clients` clients while `should_continue` returns true for the elapsed
+/// time. `op` gets its client's number.
 pub async fn closed<F, Fut>(
     clock: &Arc<dyn Clock>,
     clients: usize,
@@ -80,7 +83,8 @@ where
     Ok(Measured::new(times, ops, clock.monotonic() - began))
 }
 
-/// Runs an open loop of `per_second` operations per second for `time`. Latency counts from each operation's scheduled start.
+/// Runs an open loop of `per_second` operations per second for `time`. Latency counts from each
+/// operation's scheduled start.
 pub async fn open<F, Fut>(
     clock: &Arc<dyn Clock>,
     per_second: f64,

@@ -16,8 +16,8 @@ use crate::os::scratch::{ScratchDir, free_ports};
 use crate::output::failure::Failure;
 use crate::rpc::calls;
 
-/// How long the servers may take to start and elect a leader. This allows for a busy machine, and for a restart that has to load
-/// ten million locks.
+/// How long the servers may take to start and elect a leader. This allows for a busy machine, and
+/// for a restart that has to load ten million locks.
 const READY_LIMIT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -47,7 +47,8 @@ struct SpawnedServer {
 }
 
 impl SpawnedCluster {
-    /// Starts `count` servers with the flags in `settings` and the certificate directory of `target`. Waits until they are ready.
+    /// Starts `count` servers with the flags in `settings` and the certificate directory of
+    /// `target`. Waits until they are ready.
     pub async fn start(
         count: usize,
         settings: &[String],
@@ -115,7 +116,8 @@ impl SpawnedCluster {
         }
         // The servers must exit with this process, even if it is killed.
         let parent = std::process::id();
-        // SAFETY: `kill_with_parent` makes system calls that are safe after a fork, and allocates nothing.
+        // SAFETY: `kill_with_parent` makes system calls that are safe after a fork, and
+        // allocates nothing.
         unsafe { command.pre_exec(move || kill_with_parent(parent)) };
         server.child = Some(command.kill_on_drop(true).spawn().map_err(failed)?);
         Ok(())

@@ -1,4 +1,5 @@
-//! `raftlock bench`: puts a cluster under load, and measures its throughput, latency and resource usage.
+//! `raftlock bench`: puts a cluster under load, and measures its throughput, latency and
+//! resource usage.
 //!
 //! ```text
 //! fsync         measures the disk: no replicated write can be faster
@@ -41,7 +42,8 @@ use crate::output::failure::Failure;
 use crate::output::logging::{self, LogFormat};
 use crate::output::print;
 
-/// How long the disk is measured before each run: enough for thousands of fsyncs on a fast disk, and dozens on a slow disk.
+/// How long the disk is measured before each run: enough for thousands of fsyncs on a fast disk,
+/// and dozens on a slow disk.
 const FLOOR_TIME: Duration = Duration::from_millis(500);
 
 /// The maximum number of concurrent clients. With more, this process would be the bottleneck.
@@ -60,20 +62,23 @@ const EXAMPLES: &str = "Examples:
 
 /// Measure throughput, latency and resource usage.
 ///
-/// Benchmarks the cluster given by --endpoints, --host or --port. Without these flags, starts a temporary three-server cluster on this
-/// machine. With --tls, the temporary servers share the clients' certificate directory: create it with `raftlock cert certs
-/// --cluster-name bench --node bench`, and pass `--tls certs/bench`.
+/// Benchmarks the cluster given by --endpoints, --host or --port. Without these flags, starts a
+/// temporary three-server cluster on this machine. With --tls, the temporary servers share the
+/// clients' certificate directory: create it with
+/// `raftlock cert certs --cluster-name bench --node bench`, and pass `--tls certs/bench`.
 ///
-/// Prints one row per run, with throughput, latency percentiles, median fsync latency with one and with three writers (flush, flush3),
-/// write-ahead log bytes per operation, operations per batch, CPU seconds and the number of elections.
+/// Prints one row per run, with throughput, latency percentiles, median fsync latency with one and
+/// with three writers (flush, flush3), write-ahead log bytes per operation, operations per batch,
+/// CPU seconds and the number of elections.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Workload to run.
     #[arg(value_enum)]
     workload: Workload,
-    /// Number of concurrent clients or, depending on the workload, of sessions, connections, locks or waiters. Each value is a
-    /// separate run. The default depends on the workload: 1,64,256 for `pairs`.
+    /// Number of concurrent clients or, depending on the workload, of sessions, connections, locks
+    /// or waiters. Each value is a separate run. The default depends on the workload: 1,64,256
+    /// for `pairs`.
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     clients: Vec<u32>,
     /// Duration of each run, in seconds.
@@ -82,19 +87,21 @@ pub struct Args {
     /// Duration of the `steady` workload, in minutes.
     #[arg(long, value_name = "MINUTES", default_value = "10", value_parser = clap::value_parser!(u64).range(1..=1_440))]
     mins: u64,
-    /// Start this many temporary servers on this machine, at most 7. Their data is stored in the current directory and deleted
-    /// afterwards. Throughput workloads first warm them up, for at most 10s. 0 uses an existing cluster.
-    /// Default: 0 with --endpoints, --host or --port, otherwise 3.
+    /// Start this many temporary servers on this machine, at most 7. Their data is stored in the
+    /// current directory and deleted afterwards. Throughput workloads first warm them up, for at
+    /// most 10s. 0 uses an existing cluster. Default: 0 with --endpoints, --host or --port,
+    /// otherwise 3.
     #[arg(long, value_name = "SERVERS", value_parser = clap::value_parser!(u32).range(0..=7))]
     local: Option<u32>,
-    /// Configuration file for the temporary servers, in the format of `serve --config`. Use it to measure the effect of a setting.
+    /// Configuration file for the temporary servers, in the format of `serve --config`. Use it to
+    /// measure the effect of a setting.
     #[arg(long, value_name = "FILE")]
     settings: Option<PathBuf>,
     /// API that the clients use. Only `pairs` and `steady` support `unary`.
     #[arg(long, value_enum, default_value = "session")]
     api: Api,
-    /// Start this many operations per second without waiting for responses (open loop). Latency is measured from each operation's
-    /// scheduled start. Only for `pairs`.
+    /// Start this many operations per second without waiting for responses (open loop). Latency is
+    /// measured from each operation's scheduled start. Only for `pairs`.
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     rate: Option<u32>,
     /// Number of times that `failover` kills the leader, or that `transfer` transfers leadership.
@@ -125,7 +132,8 @@ enum Workload {
     Steady,
     /// Renew sessions with a 10s TTL, first alone and then alongside 64 other clients.
     Renew,
-    /// Let many sessions, each holding a lock, expire simultaneously. Latency is measured on 64 other clients.
+    /// Let many sessions, each holding a lock, expire simultaneously. Latency is measured on 64
+    /// other clients.
     Expire,
     /// Memory per session, and the latency of 64 other clients.
     Sessions,
@@ -137,7 +145,8 @@ enum Workload {
     Waiters,
     /// Kill all servers while locks are held. Latency is from their restart to the first grant.
     Restart,
-    /// Latency of 64 clients while the servers snapshot many held locks and a lagging server installs a snapshot.
+    /// Latency of 64 clients while the servers snapshot many held locks and a lagging server
+    /// installs a snapshot.
     Snapshot,
 }
 
@@ -176,7 +185,8 @@ fn name(value: impl ValueEnum) -> String {
 /// Runs the workload once for each number of clients, and prints the results.
 pub fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
     logging::start("error", LogFormat::Text)?;
-    // `target` is an error if the connection flags are invalid. That error is reported later, once the workload needs to connect.
+    // `target` is an error if the connection flags are invalid. That error is reported later, once
+    // the workload needs to connect.
     let are_named = target.as_ref().map_or(true, |target| target.is_named);
     let servers = args.local.unwrap_or(if are_named { 0 } else { 3 });
     check(&args, servers)?;
@@ -185,7 +195,8 @@ pub fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failur
             "warning: this debug build is several times slower than a release build; benchmark the binary from `cargo install`",
         );
     }
-    // The `connections` workload needs more than the usual soft limit. If this fails, that workload reports the error.
+    // The `connections` workload needs more than the usual soft limit. If this fails, that workload
+    // reports the error.
     let _ = raise_descriptors_max();
     let rows = crate::os::runtime::block_on(async {
         let mut signals = Signals::listen()?;
@@ -397,7 +408,8 @@ fn row(
     row.timed(&times)
 }
 
-/// A progress bar on stderr, which indicatif shows only on a terminal. It advances automatically and is cleared on drop.
+/// A progress bar on stderr, which indicatif shows only on a terminal. It advances automatically
+/// and is cleared on drop.
 struct Progress(ProgressBar);
 
 impl Progress {
@@ -408,7 +420,8 @@ impl Progress {
             ProgressBar::new(time.as_millis() as u64),
         );
         let moved = bar.0.clone();
-        // Update the bar from a separate thread, so that it does not wake the event loop that is being measured.
+        // Update the bar from a separate thread, so that it does not wake the event loop that is
+        // being measured.
         std::thread::spawn(move || {
             while !moved.is_finished() {
                 moved.set_position(moved.elapsed().as_millis() as u64);

@@ -1,5 +1,6 @@
-//! Workloads in which each client acquires a lock, releases it and waits for the response. The clients use separate locks
-//! (`pairs`), one exclusive lock (`hot`) or one shared lock (`shared`). `mixed` mostly renews, as real clients do.
+//! Workloads in which each client acquires a lock, releases it and waits for the response. The
+//! clients use separate locks (`pairs`), one exclusive lock (`hot`) or one shared lock (`shared`).
+//! `mixed` mostly renews, as real clients do.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -20,11 +21,12 @@ use crate::rpc::calls;
 /// The TTL is long, so that renewals barely affect the measurement.
 const TTL: Duration = Duration::from_secs(30);
 
-/// The number of locks that a run with `--rate` cycles through. Equals the limit on in-flight calls, so that no two calls contend
-/// for a lock.
+/// The number of locks that a run with `--rate` cycles through. Equals the limit on in-flight
+/// calls, so that no two calls contend for a lock.
 const LOCKS: usize = load::IN_FLIGHT_MAX;
 
-/// A new server is slower until its write-ahead log has reached its full size, which takes about 1,000 consecutive pairs.
+/// A new server is slower until its write-ahead log has reached its full size, which takes about
+/// 1,000 consecutive pairs.
 const WARM_UP_PAIRS: usize = 1_100;
 
 /// Limits the warm-up on a slow disk.
@@ -57,7 +59,8 @@ pub async fn run(
     }
 }
 
-/// Connects one SDK client. The benchmark's clients are tasks that share it, as the tasks of one application would.
+/// Connects one SDK client. The benchmark's clients are tasks that share it, as the tasks of one
+/// application would.
 pub async fn connect(target: &Target) -> Result<Client, Failure> {
     let builder = target.client().owner("bench").default_ttl(TTL);
     Ok(builder.connect().await?)
@@ -92,8 +95,8 @@ pub async fn private(client: Client, number: usize) -> Result<(), Failure> {
     Ok(guard.release().await?)
 }
 
-/// Mimics Chubby's traffic (OSDI 2006, section 4.1): 93% of the operations renew a lease, 6% read a lock, and 1% release and
-/// reacquire a lock.
+/// Mimics Chubby's traffic (OSDI 2006, section 4.1): 93% of the operations renew a lease, 6% read a
+/// lock, and 1% release and reacquire a lock.
 async fn mixed(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, Failure> {
     let client = connect(&bench.target).await?;
     let name = |number: usize| format!("bench-{number}");
@@ -213,7 +216,8 @@ where
     }
 }
 
-/// All clients contend for one lock. Latency is measured from the start of a release until the next holder has its grant.
+/// All clients contend for one lock. Latency is measured from the start of a release until the next
+/// holder has its grant.
 async fn hot(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, Failure> {
     let client = connect(&bench.target).await?;
     let (worker, clock) = (client.clone(), bench.clock.clone());

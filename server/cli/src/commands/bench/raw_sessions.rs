@@ -1,5 +1,5 @@
-//! Opens thousands of sessions (leases) on a few gRPC streams, to put load on the cluster. Bypasses the SDK, which shares one
-//! session among all locks with the same TTL.
+//! Opens thousands of sessions (leases) on a few gRPC streams, to put load on the cluster. Bypasses
+//! the SDK, which shares one session among all locks with the same TTL.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,7 +34,8 @@ const MESSAGE_OPS: usize = 500;
 /// The maximum number of in-flight operations on one stream.
 const IN_FLIGHT_MAX: usize = 4_000;
 
-/// The maximum number of in-flight operations on all streams together: half the capacity of the leader's proposal queue.
+/// The maximum number of in-flight operations on all streams together: half the capacity of the
+/// leader's proposal queue.
 const TOTAL_IN_FLIGHT_MAX: usize = 32_768;
 
 /// How long a response may take before the run fails.
@@ -53,12 +54,14 @@ pub struct RawStream {
     /// The maximum number of in-flight operations on this stream.
     in_flight_max: usize,
     number: u64,
-    /// The highest ticket used so far. A ticket is the sequence number of a request within its session.
+    /// The highest ticket used so far. A ticket is the sequence number of a request within
+    /// its session.
     ticket: u64,
 }
 
 impl RawSessions {
-    /// Opens `sessions` sessions, [`STREAM_SESSIONS`] on each stream. The streams are spread over the servers.
+    /// Opens `sessions` sessions, [`STREAM_SESSIONS`] on each stream. The streams are spread over
+    /// the servers.
     pub async fn open(
         bench: &Bench,
         sessions: usize,
@@ -91,7 +94,8 @@ impl RawSessions {
 }
 
 impl RawStream {
-    /// Opens a stream with `sessions` sessions. `streams` is the total number of streams that share [`TOTAL_IN_FLIGHT_MAX`].
+    /// Opens a stream with `sessions` sessions. `streams` is the total number of streams that share
+    /// [`TOTAL_IN_FLIGHT_MAX`].
     async fn open(
         target: &Target,
         address: &str,
@@ -134,7 +138,8 @@ impl RawStream {
         Ok(stream)
     }
 
-    /// Sends the operations, and waits until each has its response. `is_response` returns whether an event is such a response.
+    /// Sends the operations, and waits until each has its response. `is_response` returns whether
+    /// an event is such a response.
     async fn execute(
         &mut self,
         ops: Vec<Op>,
@@ -161,8 +166,9 @@ impl RawStream {
         sent.map_err(|_| Failure::Other("a session stream closed unexpectedly".to_owned()))
     }
 
-    /// Receives the events of the next message. The run fails on an error, a lost session, or `Moved`, which means that the
-    /// server's route to the leader changed and pending operations may be lost.
+    /// Receives the events of the next message. The run fails on an error, a lost session, or
+    /// `Moved`, which means that the server's route to the leader changed and pending operations
+    /// may be lost.
     async fn next_events(&mut self) -> Result<Vec<Event>, Failure> {
         let received = tokio::time::timeout(PATIENCE, self.receive.message()).await;
         let received = received.map_err(|_| {
@@ -207,8 +213,8 @@ impl RawStream {
         Ok(())
     }
 
-    /// Acquires the locks, assigning them round-robin to the stream's sessions. If `waits` is true, another client holds the
-    /// locks, and it is enough that the requests are queued.
+    /// Acquires the locks, assigning them round-robin to the stream's sessions. If `waits` is true,
+    /// another client holds the locks, and it is enough that the requests are queued.
     pub async fn acquire(&mut self, names: Vec<String>, waits: bool) -> Result<(), Failure> {
         let mut ops = Vec::with_capacity(names.len());
         for (at, name) in names.into_iter().enumerate() {
@@ -219,8 +225,9 @@ impl RawStream {
                 ticket: self.ticket,
                 names: vec![name],
                 wait: waits.then_some(acquire::Wait::WaitForever(true)),
-                // `acked` lets the server forget the outcomes of all lower tickets. At most `IN_FLIGHT_MAX` operations are in
-                // flight, so the outcomes of tickets that far back have arrived.
+                // `acked` lets the server forget the outcomes of all lower tickets. At most
+                // `IN_FLIGHT_MAX` operations are in flight, so the outcomes of tickets that far
+                // back have arrived.
                 acked: self.ticket.saturating_sub(IN_FLIGHT_MAX as u64).max(1),
                 ..Acquire::default()
             }));

@@ -10,7 +10,8 @@ use super::cost::Cost;
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// The results of one run. Latencies are in microseconds. A field is `None` if it could not be measured.
+/// The results of one run. Latencies are in microseconds. A field is `None` if it could not
+/// be measured.
 #[derive(Debug, Default, Serialize)]
 pub struct Measurement {
     pub workload: String,
@@ -25,7 +26,8 @@ pub struct Measurement {
     pub p99_us: u64,
     pub p999_us: u64,
     pub max_us: u64,
-    /// Median latency of a 4 KiB write and fsync on the servers' disk, with one writer and with three.
+    /// Median latency of a 4 KiB write and fsync on the servers' disk, with one writer and
+    /// with three.
     pub flush_us: Option<u64>,
     pub flush3_us: Option<u64>,
     #[serde(flatten)]

@@ -1,5 +1,5 @@
-//! Workloads with many sessions, connections, held locks or waiters. They measure memory use, renewals, expiry, restarts and
-//! snapshots.
+//! Workloads with many sessions, connections, held locks or waiters. They measure memory use,
+//! renewals, expiry, restarts and snapshots.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -27,12 +27,14 @@ const BACKGROUND_CLIENTS: usize = 64;
 /// How long the cluster may take to free expired sessions.
 const FREED_LIMIT: Duration = Duration::from_secs(120);
 
-/// How long the `snapshot` workload waits for the leader to compact its log, and for the lagging server to install a snapshot.
+/// How long the `snapshot` workload waits for the leader to compact its log, and for the lagging
+/// server to install a snapshot.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(300);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The maximum number of locks per session. With more, renewing or closing a single session would dominate the measurement.
+/// The maximum number of locks per session. With more, renewing or closing a single session would
+/// dominate the measurement.
 const SESSION_LOCKS: usize = 1_000;
 
 /// Runs the workload with `count` sessions, connections, locks or waiters.
@@ -55,8 +57,9 @@ pub async fn run(
     }
 }
 
-/// Renews all sessions every third of their TTL: first for `time` on an idle cluster, then for `time` with background clients.
-/// Latency is measured in the first phase, from when a stream's renewal was due until its last response.
+/// Renews all sessions every third of their TTL: first for `time` on an idle cluster, then for
+/// `time` with background clients. Latency is measured in the first phase, from when a stream's
+/// renewal was due until its last response.
 async fn renew(bench: &Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
     let mut raw_sessions = RawSessions::open(bench, count, TTL).await?;
     let leader = match &bench.local {
@@ -105,7 +108,8 @@ async fn renewed(
     Ok(Measured::new(times, ops, bench.clock.monotonic() - began))
 }
 
-/// Lets many sessions, each holding a lock, expire simultaneously. Latency is measured on the background clients.
+/// Lets many sessions, each holding a lock, expire simultaneously. Latency is measured on the
+/// background clients.
 async fn expire(bench: &Bench, count: usize) -> Result<Measured, Failure> {
     let mut raw_sessions = RawSessions::open(bench, count, TTL).await?;
     let holding = raw_sessions.streams.iter_mut().enumerate().map(|(at, stream)| {
@@ -172,7 +176,8 @@ async fn waiters(bench: &Bench, count: usize, time: Duration) -> Result<Measured
     measure_memory(bench, before, count, "rss_bytes_per_waiter", time).await
 }
 
-/// Kills all servers while `count` locks are held. Measures the time from their restart until the cluster grants a lock.
+/// Kills all servers while `count` locks are held. Measures the time from their restart until the
+/// cluster grants a lock.
 async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     let began = bench.clock.monotonic();
     let raw_sessions = hold(bench, count).await?;
@@ -206,9 +211,10 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     Ok(Measured::new(times, count as u64, bench.clock.monotonic() - began))
 }
 
-/// Measures the latency of background clients while the servers take snapshots of `count` held locks. One follower is kept down
-/// until the leader has compacted its log, so that the follower must install a snapshot to catch up. Runs for at least `time`,
-/// and until that follower has caught up.
+/// Measures the latency of background clients while the servers take snapshots of `count` held
+/// locks. One follower is kept down until the leader has compacted its log, so that the follower
+/// must install a snapshot to catch up. Runs for at least `time`, and until that follower has
+/// caught up.
 async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Measured, Failure> {
     let _raw_sessions = hold(bench, count).await?;
     let local = bench.local.as_mut().expect("this workload requires a local cluster");
@@ -262,7 +268,8 @@ async fn hold(bench: &Bench, count: usize) -> Result<RawSessions, Failure> {
     Ok(raw_sessions)
 }
 
-/// Acquires `count` locks, spread evenly over the streams. `name` gets the index of the stream and of the lock on that stream.
+/// Acquires `count` locks, spread evenly over the streams. `name` gets the index of the stream and
+/// of the lock on that stream.
 async fn spread(
     raw_sessions: &mut RawSessions,
     count: usize,
@@ -277,8 +284,8 @@ async fn spread(
     Ok(())
 }
 
-/// Measures the memory growth since `before`, divided by `count`, on the server that uses the most memory. Then measures the
-/// latency of background clients.
+/// Measures the memory growth since `before`, divided by `count`, on the server that uses the most
+/// memory. Then measures the latency of background clients.
 async fn measure_memory(
     bench: &Bench,
     before: Option<u64>,

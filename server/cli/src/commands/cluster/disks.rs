@@ -17,7 +17,8 @@ pub fn problem(member: &MemberStatus) -> Option<&'static str> {
     }
 }
 
-/// Returns `view` with each member's own report of its disk. A leader of an older release does not pass those reports on.
+/// Returns `view` with each member's own report of its disk. A leader of an older release does not
+/// pass those reports on.
 pub fn with_own_reports(view: &StatusResponse, statuses: &[ServerStatus]) -> StatusResponse {
     let mut view = view.clone();
     for own in statuses.iter().filter_map(own_member) {
@@ -34,14 +35,16 @@ pub fn own_member((_, response): &ServerStatus) -> Option<&MemberStatus> {
     status.members.iter().find(|member| Some(member.id) == status.node.as_ref().map(|node| node.id))
 }
 
-/// Which file a member has lost, in its own words. `None` if it is not among the endpoints, or runs an older release.
+/// Which file a member has lost, in its own words. `None` if it is not among the endpoints, or runs
+/// an older release.
 fn deletion<'a>(member: &MemberStatus, statuses: &'a [ServerStatus]) -> Option<&'a str> {
     let is_own = |own: &MemberStatus| own.id == member.id && own.disk_problem == "deleted";
     let (_, status) = statuses.iter().find(|server| own_member(server).is_some_and(is_own))?;
     status.as_ref().ok()?.no_new_locks.as_deref().filter(|why| why.ends_with(" was deleted"))
 }
 
-/// One warning for each live member with a disk problem, including the next step. At most one member is to be replaced at a time.
+/// One warning for each live member with a disk problem, including the next step. At most one
+/// member is to be replaced at a time.
 pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String> {
     let mut affected = Vec::from_iter(
         view.members.iter().filter(|member| member.state != "dead" && problem(member).is_some()),
@@ -58,7 +61,8 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
         others().all(is_up)
             && 2 * others().filter(|voter| voter.disk_problem != "slow").count() > voters().count()
     };
-    // A graceful shutdown copies the open WAL into its database, so that repair needs no healthy voter.
+    // A graceful shutdown copies the open WAL into its database, so that repair needs no
+    // healthy voter.
     let lacks_only_wal =
         |member: &MemberStatus| deletion(member, statuses).is_some_and(|why| why.contains("-wal "));
     let may_stop = |member: &MemberStatus| match lacks_only_wal(member) {
@@ -110,7 +114,8 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
 mod tests {
     use super::*;
 
-    /// The warnings for voters n1, n2 and so on, of which n1 leads. Each word is a disk problem, `ok` or `dead`. The prefix `-` means lagging.
+    /// The warnings for voters n1, n2 and so on, of which n1 leads. Each word is a disk problem,
+    /// `ok` or `dead`. The prefix `-` means lagging.
     fn warnings_for(voters: &str) -> Vec<String> {
         let member = |(word, id): (&str, u64)| MemberStatus {
             id,

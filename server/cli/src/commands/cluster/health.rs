@@ -27,33 +27,38 @@ Examples:
 
 /// Check that the servers are healthy.
 ///
-/// Exits with 0 if every server in --endpoints is ready, can reach a leader and belongs to the same cluster, and with 69 otherwise.
+/// Exits with 0 if every server in --endpoints is ready, can reach a leader and belongs to the same
+/// cluster, and with 69 otherwise.
 ///
-/// A disk that is stalled, corrupt or too slow causes only a warning, as long as its server can serve requests. So does a voter
-/// whose round trip to a quorum is much longer than that of another server in --endpoints. An ACL, TLS or JWKS file that
-/// fails to load also causes only a warning.
+/// A disk that is stalled, corrupt or too slow causes only a warning, as long as its server can
+/// serve requests. So does a voter whose round trip to a quorum is much longer than that of another
+/// server in --endpoints. An ACL, TLS or JWKS file that fails to load also causes only a warning.
 ///
-/// For a readiness probe, set --endpoints to the server's own address only. Do not use this command as a liveness probe.
+/// For a readiness probe, set --endpoints to the server's own address only. Do not use this command
+/// as a liveness probe.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Also exit with 69 if the cluster is rejecting new locks.
     ///
-    /// This happens when a limit is reached or the leader is low on disk space. Do not use this flag in probes: the servers can still renew
-    /// and release locks in that state.
+    /// This happens when a limit is reached or the leader is low on disk space. Do not use this
+    /// flag in probes: the servers can still renew and release locks in that state.
     #[arg(long)]
     new_locks: bool,
     /// Check that the servers can restart one at a time without losing the quorum.
     ///
-    /// Exits with 69 unless the cluster has at least three voters, and every voter is listed in --endpoints, is ready, has a healthy disk and
-    /// can reach every other voter. Also exits with 69 if a server would fail to start with its ACL or TLS files. Checks twice, 2s
-    /// apart. Endpoints that are not voters may be down.
+    /// Exits with 69 unless the cluster has at least three voters, and every voter is listed
+    /// in --endpoints, is ready, has a healthy disk and can reach every other voter. Also exits
+    /// with 69 if a server would fail to start with its ACL or TLS files. Checks twice, 2s apart.
+    /// Endpoints that are not voters may be down.
     #[arg(long)]
     before_restart: bool,
-    /// With --before-restart: the name of the server that restarts first, which may be down or have a disk problem.
+    /// With --before-restart: the name of the server that restarts first, which may be down or have
+    /// a disk problem.
     ///
-    /// Use this to roll back an upgrade that failed on its first server. Restart no other server until this one is ready. Invalid
-    /// ACL or TLS files then cause only a warning, because the rollback may repair them.
+    /// Use this to roll back an upgrade that failed on its first server. Restart no other server
+    /// until this one is ready. Invalid ACL or TLS files then cause only a warning, because the
+    /// rollback may repair them.
     #[arg(long, value_name = "NAME", requires = "before_restart")]
     restart_first: Option<String>,
     /// Print this text after the reasons if the check fails, such as a link to your runbook.

@@ -1,17 +1,20 @@
-//! What `raftlock health` says about a voter whose network link or CPU is much slower than those of the other voters.
+//! What `raftlock health` says about a voter whose network link or CPU is much slower than those of
+//! the other voters.
 
 use raftlock_proto::v1::StatusResponse;
 
 use super::restart_check::is_from;
 use super::status::ServerStatus;
 
-/// A voter is slow if its round trip to a quorum exceeds this multiple of the best voter's, plus [`MARGIN_US`].
+/// A voter is slow if its round trip to a quorum exceeds this multiple of the best voter's, plus
+/// [`MARGIN_US`].
 const SLOW_FACTOR: u64 = 4;
 
 /// Allows for the scheduling delays of a busy server on a fast network.
 const MARGIN_US: u64 = 20_000;
 
-/// One warning for each slow voter, including the next step. Only the servers in `statuses` are compared.
+/// One warning for each slow voter, including the next step. Only the servers in `statuses`
+/// are compared.
 pub fn warnings(statuses: &[ServerStatus]) -> Vec<String> {
     let views = Vec::from_iter(statuses.iter().filter_map(|(_, response)| response.as_ref().ok()));
     let best_us = views
@@ -41,12 +44,14 @@ pub fn warnings(statuses: &[ServerStatus]) -> Vec<String> {
     views.iter().copied().filter_map(warning).collect()
 }
 
-/// The round trip to the slowest member of a voter's fastest quorum. `None` for a learner, or if too few voters respond.
+/// The round trip to the slowest member of a voter's fastest quorum. `None` for a learner, or if
+/// too few voters respond.
 fn quorum_round_trip_us(view: &StatusResponse, views: &[&StatusResponse]) -> Option<u64> {
     let voters = || view.members.iter().filter(|member| member.role == "voter");
     let id = view.node.as_ref()?.id;
     voters().find(|voter| voter.id == id)?;
-    // Use the longer of the two directions. A throttled server pings only while it runs, so its own times can look normal.
+    // Use the longer of the two directions. A throttled server pings only while it runs, so its own
+    // times can look normal.
     let inbound = |from: u64| {
         let peer = views.iter().find(|peer| is_from(peer, from))?;
         peer.members.iter().find(|member| member.id == id)?.round_trip_us
@@ -63,7 +68,8 @@ mod tests {
 
     use super::*;
 
-    /// The slow servers of a cluster that n0 leads. Each server adds its delay to all its round trips.
+    /// The slow servers of a cluster that n0 leads. Each server adds its delay to all its
+    /// round trips.
     fn named(delays_ms: &[u64], change: impl Fn(&mut StatusResponse)) -> Vec<String> {
         let status = |at: usize| {
             let member = |other: usize| MemberStatus {

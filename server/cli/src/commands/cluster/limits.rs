@@ -21,18 +21,19 @@ Examples:
 
 /// Show or change the cluster's limits.
 ///
-/// Without arguments, lists all limits. With LIMIT and VALUE, changes that limit for the whole cluster. The new value applies to new
-/// requests only.
+/// Without arguments, lists all limits. With LIMIT and VALUE, changes that limit for the whole
+/// cluster. The new value applies to new requests only.
 ///
-/// The limits on names, metadata, TTLs and wait times can be made stricter than their defaults, but not looser.
+/// The limits on names, metadata, TTLs and wait times can be made stricter than their defaults, but
+/// not looser.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Limit to change, such as table_bytes_max (the memory available for locks on each server).
     #[arg(value_name = "LIMIT", requires = "value")]
     name: Option<String>,
-    /// New value: a number, a size such as 2GiB, or a duration such as 1h. Sizes and durations without a unit are in bytes and
-    /// milliseconds.
+    /// New value: a number, a size such as 2GiB, or a duration such as 1h. Sizes and durations
+    /// without a unit are in bytes and milliseconds.
     value: Option<String>,
     /// Print a JSON object.
     #[arg(long, conflicts_with = "name")]
@@ -57,7 +58,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     )
 }
 
-/// Parses the value of the limit `name`. A bare number is in the limit's own unit, which is milliseconds for durations.
+/// Parses the value of the limit `name`. A bare number is in the limit's own unit, which is
+/// milliseconds for durations.
 fn read(name: &str, value: &str) -> Result<u64, String> {
     match bytes(value) {
         Ok(value) => Ok(value),

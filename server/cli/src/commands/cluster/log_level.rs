@@ -22,11 +22,12 @@ Examples:
 
 /// Change the log level of running servers.
 ///
-/// `debug` adds Raft votes and elections, failed TLS handshakes, and the result and duration of every unary call. No level affects the
-/// audit log. Each server restores its configured level (RAFTLOCK_LOG) after --for, or when it restarts.
+/// `debug` adds Raft votes and elections, failed TLS handshakes, and the result and duration of
+/// every unary call. No level affects the audit log. Each server restores its configured level
+/// (RAFTLOCK_LOG) after --for, or when it restarts.
 ///
-/// Applies to every server in --endpoints that responds, warns about the others, and works without a quorum. Requires the `operate`
-/// permission.
+/// Applies to every server in --endpoints that responds, warns about the others, and works without
+/// a quorum. Requires the `operate` permission.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -71,7 +72,8 @@ pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<
     let mut changed = Vec::new();
     for (endpoint, response) in responses {
         match response {
-            // Report each server only once, even if it responded at several addresses of one DNS name.
+            // Report each server only once, even if it responded at several addresses of one
+            // DNS name.
             Ok(response) if changed.contains(&response.node_name) => {}
             Ok(response) => {
                 print::line(format_args!("{}: {result}", response.node_name))?;

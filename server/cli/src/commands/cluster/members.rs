@@ -1,4 +1,5 @@
-//! `raftlock members`: shows the members of the cluster as the leader sees them, and changes the membership.
+//! `raftlock members`: shows the members of the cluster as the leader sees them, and changes
+//! the membership.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::rpc::calls;
 /// How long a change may take: a learner may have to catch up first.
 const CHANGE_WAIT: Duration = Duration::from_secs(60);
 
-/// How long to wait before reporting what a change is waiting for. An ordinary change has finished by then.
+/// How long to wait before reporting what a change is waiting for. An ordinary change has finished
+/// by then.
 const PROGRESS_AFTER: Duration = Duration::from_secs(3);
 
 /// Interval between further reports.
@@ -33,8 +35,8 @@ Examples:
 
 /// List or change the cluster's members.
 ///
-/// Without a subcommand, lists each member's role, state, addresses, replication lag (in log entries), last contact and round-trip time.
-/// The list comes from the leader if it is reachable.
+/// Without a subcommand, lists each member's role, state, addresses, replication lag (in log
+/// entries), last contact and round-trip time. The list comes from the leader if it is reachable.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = EXAMPLES)]
@@ -54,16 +56,18 @@ enum Verb {
     Remove {
         /// Name or ID of the member to remove.
         member: String,
-        /// Remove the member even if it is the only voter, or if only one voter would remain. With one voter, locks are stored on a single
-        /// disk.
+        /// Remove the member even if it is the only voter, or if only one voter would remain. With
+        /// one voter, locks are stored on a single disk.
         #[arg(long)]
         force: bool,
     },
     /// Replace a member with a learner in a single step.
     ///
-    /// Waits up to a minute for the learner to catch up with the leader. Fails if NEW is dead, or if OLD is a learner and NEW is a voter.
+    /// Waits up to a minute for the learner to catch up with the leader. Fails if NEW is dead, or
+    /// if OLD is a learner and NEW is a voter.
     Replace {
-        /// Name or ID of the member to remove. A server that rejoined with an empty disk keeps its name, so use `replace n3 n3`.
+        /// Name or ID of the member to remove. A server that rejoined with an empty disk keeps its
+        /// name, so use `replace n3 n3`.
         old: String,
         /// Name or ID of the learner that takes its place.
         new: String,
@@ -129,7 +133,8 @@ fn awaited(change: &Change, view: &StatusResponse) -> String {
     }
 }
 
-/// Sends a cluster change to any server, which forwards it to the leader. Retries are safe, because changes are idempotent.
+/// Sends a cluster change to any server, which forwards it to the leader. Retries are safe, because
+/// changes are idempotent.
 pub async fn request_change(
     change: Change,
     force: bool,
@@ -163,8 +168,8 @@ async fn show(args: &Args, target: &Target) -> Result<(), Failure> {
     )
 }
 
-/// The leader's status if the leader responds, because only the leader knows each member's replication lag. Otherwise the status
-/// with the highest term.
+/// The leader's status if the leader responds, because only the leader knows each member's
+/// replication lag. Otherwise the status with the highest term.
 pub async fn best_view(target: &Target) -> Result<StatusResponse, Failure> {
     let statuses = status::ask_all(target).await;
     let views = statuses.iter().filter_map(|(_, response)| response.as_ref().ok());

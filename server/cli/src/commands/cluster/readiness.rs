@@ -1,4 +1,5 @@
-//! Decides from a server's status whether it is ready, and describes the result for `raftlock health`.
+//! Decides from a server's status whether it is ready, and describes the result for
+//! `raftlock health`.
 
 use raftlock_proto::v1::StatusResponse;
 use raftlock_server::lacks_voters;

@@ -1,7 +1,9 @@
-//! `raftlock health --before-restart`: decides whether the given servers can restart one at a time without losing the quorum.
+//! `raftlock health --before-restart`: decides whether the given servers can restart one at a time
+//! without losing the quorum.
 //!
-//! Plain `health` requires every endpoint to be ready. This check requires every voter to be ready, and allows other endpoints to
-//! be down. It runs before upgrades, so it must work with the status of every release.
+//! Plain `health` requires every endpoint to be ready. This check requires every voter to be ready,
+//! and allows other endpoints to be down. It runs before upgrades, so it must work with the status
+//! of every release.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +20,9 @@ use crate::rpc::dial::endpoint;
 /// With fewer voters, a quorum requires all of them.
 const VOTERS_MIN: usize = 3;
 
-/// Requests the statuses again, once a voter that has just restarted no longer counts as alive because of its old process. In
-/// every release, a server reports a peer as dead at most 1.75 s after that peer's last response.
+/// Requests the statuses again, once a voter that has just restarted no longer counts as alive
+/// because of its old process. In every release, a server reports a peer as dead at most 1.75 s
+/// after that peer's last response.
 pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<ServerStatus> {
     tokio::time::sleep(Duration::from_secs(2)).await;
     // An endpoint that was allowed to be down would only time out again, so repeat its error.
@@ -37,8 +40,9 @@ pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<Serv
 
 /// Returns the reasons against a rolling restart: none if it is safe.
 ///
-/// `first` names the voter that will restart first. It need not be ready, because restarting a server that is already down cannot
-/// break the quorum. The next restart must wait until this voter is ready.
+/// `first` names the voter that will restart first. It need not be ready, because restarting a
+/// server that is already down cannot break the quorum. The next restart must wait until this voter
+/// is ready.
 pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String> {
     let Some(view) = newest_view(statuses) else { return statuses.iter().map(in_words).collect() };
     let view = disks::with_own_reports(view, statuses);
@@ -46,8 +50,8 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
     voters.sort_by_key(|voter| &voter.name);
     let guessed = status_by_elimination(&view.members, statuses);
 
-    // `first` is exempt from the checks only if it is not ready. If it is ready but other voters cannot reach it, the network is
-    // at fault, and a restart would not fix that.
+    // `first` is exempt from the checks only if it is not ready. If it is ready but other voters
+    // cannot reach it, the network is at fault, and a restart would not fix that.
     let is_excused = |voter: &MemberStatus| {
         let own = own_status(voter, statuses).or(guessed);
         first == Some(&voter.name) && own.is_some_and(|own| !is_healthy(own))
@@ -59,8 +63,8 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
             objection(voter, statuses, guessed).or_else(|| broken_links(voter, &voters, statuses))
         })
         .collect();
-    // A slow voter matters only if a restart would make the quorum depend on it. If the quorum already does, the restart may be the
-    // one that sets longer timeouts.
+    // A slow voter matters only if a restart would make the quorum depend on it. If the quorum
+    // already does, the restart may be the one that sets longer timeouts.
     let needs_slow =
         voters.iter().filter(|voter| voter.disk_problem != "slow").count() == voters.len() / 2 + 1;
     let others = voters
@@ -105,8 +109,9 @@ fn belongs_to((endpoint, response): &ServerStatus, member: &MemberStatus) -> boo
     }
 }
 
-/// A stopped server cannot report its ID, and its endpoint may differ from its advertised address, as `localhost` does. If exactly one
-/// voter has no endpoint, and exactly one failed endpoint has no member, returns the status of that endpoint.
+/// A stopped server cannot report its ID, and its endpoint may differ from its advertised address,
+/// as `localhost` does. If exactly one voter has no endpoint, and exactly one failed endpoint has
+/// no member, returns the status of that endpoint.
 fn status_by_elimination<'a>(
     members: &[MemberStatus],
     statuses: &'a [ServerStatus],
@@ -126,7 +131,8 @@ fn status_by_elimination<'a>(
     }
 }
 
-/// `guessed` is the result of [`status_by_elimination`]. It can be wrong, if the endpoints still list a server that was replaced.
+/// `guessed` is the result of [`status_by_elimination`]. It can be wrong, if the endpoints still
+/// list a server that was replaced.
 fn objection(
     voter: &MemberStatus,
     statuses: &[ServerStatus],
@@ -157,8 +163,9 @@ fn objection(
     }
 }
 
-/// Returns an objection if other voters see `voter` as dead. It is not enough that the leader reaches every voter: when the
-/// leader restarts, the others must reach each other to elect its successor.
+/// Returns an objection if other voters see `voter` as dead. It is not enough that the leader
+/// reaches every voter: when the leader restarts, the others must reach each other to elect
+/// its successor.
 fn broken_links(
     voter: &MemberStatus,
     voters: &[&MemberStatus],
@@ -189,8 +196,10 @@ mod tests {
     use super::*;
     use crate::output::failure::Failure;
 
-    /// Returns the objections for a cluster in which member 1 leads. In `members`, `v1` is a voter and `l2` a learner; the suffix
-    /// `!` means dead, `-` lagging, `#` a stalled disk, and `~` a slow one. In `endpoints`, `3!` is unreachable, `3?` is not ready, and `3x2` sees member 2 as dead.
+    /// Returns the objections for a cluster in which member 1 leads. In `members`, `v1` is a voter
+    /// and `l2` a learner; the suffix `!` means dead, `-` lagging, `#` a stalled disk, and `~` a
+    /// slow one. In `endpoints`, `3!` is unreachable, `3?` is not ready, and `3x2` sees member 2
+    /// as dead.
     fn check(members: &str, endpoints: &str) -> String {
         check_with_first(members, endpoints, None)
     }

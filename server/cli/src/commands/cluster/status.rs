@@ -21,8 +21,9 @@ Examples:
 
 /// Show the status of each server.
 ///
-/// Prints one column for each server in --endpoints. The `rules` row is the state machine version, and `table` is the memory used by the
-/// lock table. The timing rows are averages since the server started.
+/// Prints one column for each server in --endpoints. The `rules` row is the state machine version,
+/// and `table` is the memory used by the lock table. The timing rows are averages since the
+/// server started.
 ///
 /// Exits with 69 if no server responds, and with 2 if the servers belong to different clusters.
 #[derive(Debug, clap::Args)]
@@ -58,7 +59,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     split_brain(&statuses).map_or(Ok(()), |why| Err(Failure::Usage(why)))
 }
 
-/// Returns an error message if the servers do not all belong to one cluster, in which case two clients can hold the same lock.
+/// Returns an error message if the servers do not all belong to one cluster, in which case two
+/// clients can hold the same lock.
 pub fn split_brain(statuses: &[ServerStatus]) -> Option<String> {
     let responses =
         statuses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
@@ -72,8 +74,8 @@ pub fn split_brain(statuses: &[ServerStatus]) -> Option<String> {
             "--endpoints: {first} and {other} belong to different clusters and can grant the same lock twice"
         ));
     }
-    // A server may be reachable at several endpoints, but it advertises only one peer address. So two peer addresses for one ID
-    // mean that a data directory was copied.
+    // A server may be reachable at several endpoints, but it advertises only one peer address. So
+    // two peer addresses for one ID mean that a data directory was copied.
     let mut servers = BTreeMap::new();
     bootstrapped.iter().find_map(|(other, status)| {
         let node = status.node.as_ref()?;
@@ -169,8 +171,8 @@ fn table(status: &StatusResponse) -> String {
     }
 }
 
-/// Describes the state machine version. If an upgrade is pending, adds when it will happen, or which members delay it because
-/// they are down or do not support the new version.
+/// Describes the state machine version. If an upgrade is pending, adds when it will happen, or
+/// which members delay it because they are down or do not support the new version.
 fn state_machine_version(status: &StatusResponse) -> String {
     let newest = status.members.iter().map(|member| member.rules).max().unwrap_or_default();
     let is_missing = |member: &&MemberStatus| member.rules < newest || member.state == "dead";

@@ -1,4 +1,5 @@
-//! `raftlock teams`: shows usage, quotas and request rates for each principal (a client identity in the ACL file).
+//! `raftlock teams`: shows usage, quotas and request rates for each principal (a client identity in
+//! the ACL file).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,13 +20,15 @@ const RATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Show usage and quotas for each principal.
 ///
-/// A principal (TEAM in the output) is a client identity defined in the ACL file. Its holders are named PRINCIPAL/OWNER. Principals are
-/// sorted by memory use, highest first. The request rate is measured over one second.
+/// A principal (TEAM in the output) is a client identity defined in the ACL file. Its holders are
+/// named PRINCIPAL/OWNER. Principals are sorted by memory use, highest first. The request rate is
+/// measured over one second.
 ///
-/// The streams quota applies per server, so if one is set, STREAMS shows the count on the busiest server. Otherwise, and always in JSON,
-/// it shows the total.
+/// The streams quota applies per server, so if one is set, STREAMS shows the count on the busiest
+/// server. Otherwise, and always in JSON, it shows the total.
 ///
-/// List all servers in --endpoints: each server counts only the streams and requests that it handles itself.
+/// List all servers in --endpoints: each server counts only the streams and requests that it
+/// handles itself.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Print a JSON array.
@@ -108,7 +111,8 @@ pub async fn ask_each(target: &Target) -> Result<Vec<TeamUsage>, Failure> {
         .collect())
 }
 
-/// The STREAMS cell. The quota applies per server, so it is compared with the count on the busiest server, not with the total.
+/// The STREAMS cell. The quota applies per server, so it is compared with the count on the busiest
+/// server, not with the total.
 fn streams(total: &TeamUsage, busiest: &BTreeMap<&str, u64>) -> String {
     of(
         if total.streams_max > 0 { busiest[total.name.as_str()] } else { total.streams },

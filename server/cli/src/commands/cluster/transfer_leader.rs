@@ -1,4 +1,5 @@
-//! `raftlock transfer-leader`: transfers leadership to another voter, for example before maintenance.
+//! `raftlock transfer-leader`: transfers leadership to another voter, for example before
+//! maintenance.
 
 use futures_util::future::select_ok;
 use raftlock_proto::v1::StatusResponse;
@@ -20,7 +21,8 @@ pub struct Args {
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let (member, before) = (args.member.unwrap_or_default(), first_ready_status(target).await);
     let outcome = members::change(Change::TransferLeader(member.clone()), false, target).await;
-    // A leader with a stalled disk cannot store the new term, so it reports a failure even if its successor has taken over.
+    // A leader with a stalled disk cannot store the new term, so it reports a failure even if its
+    // successor has taken over.
     if let (Err(Failure::Other(_)), Some(before)) = (&outcome, before)
         && let Some(after) = with_new_leader(&before, target).await
         && ["", &after.leader_name, &after.leader_id.to_string()].contains(&member.as_str())
@@ -38,7 +40,8 @@ async fn first_ready_status(target: &Target) -> Option<StatusResponse> {
     Some(select_ok(target.endpoints.iter().map(|address| Box::pin(ask(address)))).await.ok()?.0)
 }
 
-/// The cluster's status, if its leader has changed since `before`. Also asks the members that `target` omits.
+/// The cluster's status, if its leader has changed since `before`. Also asks the members that
+/// `target` omits.
 async fn with_new_leader(before: &StatusResponse, target: &Target) -> Option<StatusResponse> {
     let addresses = before.members.iter().map(|member| &member.address).chain(&target.endpoints);
     let after = members::best_view(&target.with(addresses.cloned().collect())).await.ok()?;

@@ -1,4 +1,5 @@
-//! The dashboard's API: the same calls as `status`, `list`, `get`, `why`, `history`, `teams` and `revoke`.
+//! The dashboard's API: the same calls as `status`, `list`, `get`, `why`, `history`, `teams`
+//! and `revoke`.
 
 use raftlock_proto::v1::{GetLockRequest, ListLocksRequest, LockSummary, RevokeRequest};
 use serde_json::{Value, json};
@@ -74,7 +75,8 @@ impl DashboardApi<'_> {
         Some(response.map(for_javascript))
     }
 
-    /// The first page of a lock's holders and waiters. Also includes the holder with `fencing_token`, unless that is 0.
+    /// The first page of a lock's holders and waiters. Also includes the holder with
+    /// `fencing_token`, unless that is 0.
     async fn lock(&self, resource_id: String, fencing_token: u64) -> Result<Value, Failure> {
         let request = GetLockRequest { resource_id, ..Default::default() };
         let mut lock = get::ask(request.clone(), self.target).await?;
@@ -94,7 +96,8 @@ impl DashboardApi<'_> {
         Ok(json!({ "cycles": cycles, "incomplete": found.is_incomplete }))
     }
 
-    /// The status of the servers, and the locks that have waiters. If either query fails, the result still contains the other.
+    /// The status of the servers, and the locks that have waiters. If either query fails, the
+    /// result still contains the other.
     async fn overview(&self, prefix: String) -> Value {
         let request = ListLocksRequest {
             prefix,
@@ -121,12 +124,14 @@ impl DashboardApi<'_> {
             .collect();
         let mut view = json!({ "servers": servers, "locks": [], "read_only": self.read_only });
         if self.target.is_named {
-            // The dashboard shows `raftlock` commands for the user to copy, and these need the same `--endpoints`.
+            // The dashboard shows `raftlock` commands for the user to copy, and these need the same
+            // `--endpoints`.
             view["endpoints"] = json!(self.target.endpoints.join(","));
         }
         match locks {
             Ok(page) => {
-                // A server of an older release ignores `waited_for` and returns all locks, so filter here too.
+                // A server of an older release ignores `waited_for` and returns all locks, so
+                // filter here too.
                 let waited_for = page.locks.iter().filter(|lock| lock.queue_length > 0);
                 view["locks"] = waited_for.map(row).collect();
                 view["more"] = json!(!page.next_page_token.is_empty());
@@ -143,8 +148,8 @@ impl DashboardApi<'_> {
     }
 }
 
-/// Converts integers of 2^53 or more to strings, because JavaScript would round them. `--token-floor` can raise fencing tokens
-/// that high.
+/// Converts integers of 2^53 or more to strings, because JavaScript would round them.
+/// `--token-floor` can raise fencing tokens that high.
 fn for_javascript(value: Value) -> Value {
     const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
     match value {
@@ -159,8 +164,8 @@ fn for_javascript(value: Value) -> Value {
     }
 }
 
-/// The fields that the lock list and its cards need. Kept small: the dashboard fetches hundreds of rows every two
-/// seconds.
+/// The fields that the lock list and its cards need. Kept small: the dashboard fetches hundreds of
+/// rows every two seconds.
 fn row(lock: &LockSummary) -> Value {
     let owner = |owner: &str| json!({ "owner": owner });
     let holder = lock
@@ -176,7 +181,8 @@ fn row(lock: &LockSummary) -> Value {
     })
 }
 
-/// A deadlock's size, the hold to revoke, and its first locks. Each lock's `blocker` waits for the next lock.
+/// A deadlock's size, the hold to revoke, and its first locks. Each lock's `blocker` waits for the
+/// next lock.
 fn deadlock(cycle: &[WaitLink<'_>]) -> Value {
     let lock = |WaitLink { lock, blocker, .. }: &WaitLink<'_>| {
         let holder = match blocker {

@@ -1,5 +1,5 @@
-//! Lock history for the dashboard: the past grants of one lock, and all grants that were lost (expired or revoked) in the last
-//! hour.
+//! Lock history for the dashboard: the past grants of one lock, and all grants that were lost
+//! (expired or revoked) in the last hour.
 
 use raftlock_proto::v1::past_hold::End;
 use raftlock_proto::v1::{HistoryRequest, HistoryResponse, PastHold};
@@ -56,8 +56,9 @@ pub async fn lost(prefix: String, target: &Target) -> Result<Value, Failure> {
     Ok(lost_among(&responses, since_ms))
 }
 
-/// Merges the lost grants in the responses. If no server's response is complete back to `since_ms`, sets `only_since_ms` to the
-/// time from which the list is complete. An empty list is then not mistaken for an hour without losses.
+/// Merges the lost grants in the responses. If no server's response is complete back to `since_ms`,
+/// sets `only_since_ms` to the time from which the list is complete. An empty list is then not
+/// mistaken for an hour without losses.
 fn lost_among(responses: &[HistoryResponse], since_ms: i64) -> Value {
     let mut holds = history::merged(responses, usize::MAX);
     holds.retain(is_lost);

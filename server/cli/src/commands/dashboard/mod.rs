@@ -1,7 +1,7 @@
 //! `raftlock dashboard`: serves the dashboard to a local browser.
 //!
-//! The browser calls this process, which calls the cluster with the credentials of the user who started it. So all other callers
-//! must be kept out:
+//! The browser calls this process, which calls the cluster with the credentials of the user who
+//! started it. So all other callers must be kept out:
 //!
 //! | Threat | Defense |
 //! |---|---|
@@ -46,12 +46,13 @@ const EXAMPLES: &str = "Examples:
 
 /// Inspect and revoke locks in a web dashboard.
 ///
-/// Serves a dashboard that shows holders, waiters, deadlocks and cluster health, and prints its URL. The dashboard listens on
-/// loopback only. The URL contains an access key: anyone on this machine who has the URL can act with your permissions. Press Ctrl-C
-/// to stop.
+/// Serves a dashboard that shows holders, waiters, deadlocks and cluster health, and prints its
+/// URL. The dashboard listens on loopback only. The URL contains an access key: anyone on this
+/// machine who has the URL can act with your permissions. Press Ctrl-C to stop.
 ///
-/// For remote access, start the dashboard on HOST with --page-port 29100, and run `ssh -L 8080:127.0.0.1:29100 HOST` on your own
-/// machine. Then open the printed URL, replacing the port with 8080. `kubectl port-forward` works the same way.
+/// For remote access, start the dashboard on HOST with --page-port 29100, and run
+/// `ssh -L 8080:127.0.0.1:29100 HOST` on your own machine. Then open the printed URL, replacing the
+/// port with 8080. `kubectl port-forward` works the same way.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -63,7 +64,8 @@ pub struct Args {
     read_only: bool,
 }
 
-/// The maximum number of concurrent connections. A browser opens six, so this is enough for several tabs.
+/// The maximum number of concurrent connections. A browser opens six, so this is enough for
+/// several tabs.
 const CONNECTIONS_MAX: usize = 64;
 
 /// The maximum size of a request body. Lock names and revocation reasons are much shorter.
@@ -72,7 +74,8 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// How long a request may take to arrive.
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 
-/// Security headers: the dashboard cannot load external resources, run injected scripts, or be embedded in another site.
+/// Security headers: the dashboard cannot load external resources, run injected scripts, or be
+/// embedded in another site.
 const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
@@ -242,8 +245,8 @@ impl DashboardServer<'_> {
     }
 }
 
-/// Whether the `host` header names the loopback interface. In a DNS rebinding attack, the header contains the attacker's domain,
-/// so checking the name is enough, and any port is allowed.
+/// Whether the `host` header names the loopback interface. In a DNS rebinding attack, the header
+/// contains the attacker's domain, so checking the name is enough, and any port is allowed.
 fn is_loopback_host(headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let is_port =

@@ -1,4 +1,5 @@
-//! Finds the principals (client identities) that are close to exhausting a quota, for the dashboard.
+//! Finds the principals (client identities) that are close to exhausting a quota, for
+//! the dashboard.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -7,11 +8,13 @@ use raftlock_proto::v1::TeamUsage;
 use raftlock_server::brief_bytes;
 use serde_json::{Value, json};
 
-/// A principal is shown once it uses this percentage of a quota, which leaves the operator time to act.
+/// A principal is shown once it uses this percentage of a quota, which leaves the operator time
+/// to act.
 const NEAR_PERCENT: u64 = 80;
 
-/// The quotas that are nearly exhausted, fullest first. `reports` has one report per principal and server. The highest count is
-/// used rather than the sum: the streams quota applies per server, and each server already reports cluster-wide locks and memory.
+/// The quotas that are nearly exhausted, fullest first. `reports` has one report per principal and
+/// server. The highest count is used rather than the sum: the streams quota applies per server, and
+/// each server already reports cluster-wide locks and memory.
 pub fn nearly_used(reports: &[TeamUsage]) -> Value {
     let mut near = Vec::new();
     for principal in reports {

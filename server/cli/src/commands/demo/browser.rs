@@ -15,7 +15,8 @@ use crate::output::failure::Failure;
 
 const WORKERS: [&str; 3] = ["worker-1", "worker-2", "worker-3"];
 
-/// How long a killed server stays down after the workers have resumed: long enough to notice it in the dashboard's header.
+/// How long a killed server stays down after the workers have resumed: long enough to notice it in
+/// the dashboard's header.
 const DOWN: Duration = Duration::from_secs(6);
 
 /// Runs the interactive demo until `stop` completes.
@@ -77,8 +78,8 @@ async fn kill_leaders(servers: &mut DemoServers, scene: &DemoScene) -> Result<()
     }
 }
 
-/// Connection settings for the demo's servers. Ignores endpoints, certificates and auth tokens in the environment, which are
-/// meant for another cluster.
+/// Connection settings for the demo's servers. Ignores endpoints, certificates and auth tokens in
+/// the environment, which are meant for another cluster.
 fn target_of(endpoints: Vec<String>) -> Target {
     let defaults = Target::augment_args(Command::new("demo")).get_matches_from(["demo"]);
     let mut target =

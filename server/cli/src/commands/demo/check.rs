@@ -22,7 +22,8 @@ pub struct Findings {
     pub longest_pause: Duration,
 }
 
-/// Checks that no two holds of a lock overlap, and that its fencing tokens increase. The error names the workers.
+/// Checks that no two holds of a lock overlap, and that its fencing tokens increase. The error
+/// names the workers.
 pub fn check(holds: &[Hold]) -> Result<Findings, String> {
     let mut by_time: Vec<&Hold> = holds.iter().collect();
     by_time.sort_by_key(|hold| hold.from);

@@ -1,7 +1,8 @@
 //! `raftlock demo`: runs three servers and some workers in this process, and kills the leader.
 //!
-//! The servers are embedded, and the workers use the SDK to reach them over 127.0.0.1. At the end, `check.rs` verifies that no
-//! lock had two holders. With `--page`, the interactive demo in `browser.rs` runs instead.
+//! The servers are embedded, and the workers use the SDK to reach them over 127.0.0.1. At the end,
+//! `check.rs` verifies that no lock had two holders. With `--page`, the interactive demo in
+//! `browser.rs` runs instead.
 
 mod browser;
 mod check;
@@ -46,19 +47,21 @@ const EXAMPLES: &str = "Examples:
 
 /// Watch a temporary cluster survive a leader crash.
 ///
-/// Starts three servers in one process, lets workers compete for locks, and kills the leader. At the end, verifies that no lock had
-/// two holders at the same time and that fencing tokens always increased. All data is deleted on exit.
+/// Starts three servers in one process, lets workers compete for locks, and kills the leader. At
+/// the end, verifies that no lock had two holders at the same time and that fencing tokens always
+/// increased. All data is deleted on exit.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Number of workers competing for the locks, from 2 to 100.
     #[arg(long, value_name = "N", default_value = "6", value_parser = clap::value_parser!(u32).range(2..=100))]
     workers: u32,
-    /// Duration of the demo in seconds, from 3 to 3600. The leader is killed a third of the way through.
+    /// Duration of the demo in seconds, from 3 to 3600. The leader is killed a third of the
+    /// way through.
     #[arg(long, value_name = "SECONDS", default_value = "9", value_parser = clap::value_parser!(u64).range(3..=3600))]
     seconds: u64,
-    /// Run an interactive demo in the browser, with buttons to pause a worker, partition it from the cluster, and kill the leader.
-    /// Press Ctrl-C to stop.
+    /// Run an interactive demo in the browser, with buttons to pause a worker, partition it from
+    /// the cluster, and kill the leader. Press Ctrl-C to stop.
     #[arg(long, conflicts_with_all = ["workers", "seconds"])]
     page: bool,
     /// Local port for the interactive demo. Requires --page. Default: any free port.
@@ -67,7 +70,8 @@ pub struct Args {
 }
 
 pub fn execute(args: Args) -> Result<(), Failure> {
-    // Without --page, reject --page-port but tolerate RAFTLOCK_PAGE_PORT, which may have been set for `raftlock dashboard`.
+    // Without --page, reject --page-port but tolerate RAFTLOCK_PAGE_PORT, which may have been set
+    // for `raftlock dashboard`.
     if !args.page && env::source("page-port").as_deref() == Some("--page-port") {
         return Err(Failure::Usage("--page-port requires --page".into()));
     }

@@ -1,6 +1,8 @@
-//! The state of the browser demo: the workers, the simulated account that they write to, and the effects of the last fault.
+//! The state of the browser demo: the workers, the simulated account that they write to, and the
+//! effects of the last fault.
 //!
-//! Each button injects a fault. The *story* is the text that narrates the fault's effects to the user, line by line.
+//! Each button injects a fault. The *story* is the text that narrates the fault's effects to the
+//! user, line by line.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Weak;
@@ -13,13 +15,15 @@ use tokio::sync::watch;
 
 use crate::output::failure::Failure;
 
-/// The workers' TTL: longer than a leader failover, and short enough for the user to watch a lease expire.
+/// The workers' TTL: longer than a leader failover, and short enough for the user to watch a
+/// lease expire.
 pub const LEASE: Duration = Duration::from_secs(5);
 
 /// How many recent writes the dashboard has room for.
 const WRITES_MAX: usize = 6;
 
-/// How long a story waits for another worker to get the lock. This is much longer than the TTL, to allow for a busy machine.
+/// How long a story waits for another worker to get the lock. This is much longer than the TTL, to
+/// allow for a busy machine.
 const NEXT_HOLDER_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
@@ -49,8 +53,8 @@ pub struct AccountWrite {
     pub token: u64,
 }
 
-/// Shared by the workers and the dashboard. Only one fault is active at a time, so two servers and two workers are always
-/// healthy.
+/// Shared by the workers and the dashboard. Only one fault is active at a time, so two servers and
+/// two workers are always healthy.
 #[derive(Default)]
 pub struct DemoScene(watch::Sender<SceneState>);
 
@@ -59,8 +63,8 @@ struct SceneState {
     workers: BTreeMap<&'static str, (Activity, Weak<LockGuard>)>,
     /// The last write that the account accepted, which has the highest fencing token.
     accepted: AccountWrite,
-    /// Recent writes, newest first. A rejected write is paired with the higher fencing token that caused the rejection, and stays
-    /// in the list until the next story starts.
+    /// Recent writes, newest first. A rejected write is paired with the higher fencing token that
+    /// caused the rejection, and stays in the list until the next story starts.
     writes: VecDeque<(AccountWrite, Option<u64>)>,
     button: Option<Button>,
     /// The button was pressed, but no task has started to inject its fault.
@@ -70,8 +74,8 @@ struct SceneState {
 }
 
 impl DemoScene {
-    /// Returns the current state to the browser. The request may also `press` a button, which is ignored while a story is in
-    /// progress.
+    /// Returns the current state to the browser. The request may also `press` a button, which is
+    /// ignored while a story is in progress.
     pub fn handle(&self, request: &Value) -> Result<Value, Failure> {
         let pressed = Option::<Button>::deserialize(&request["press"]);
         let pressed = pressed.map_err(|error| Failure::Usage(format!("press: {error}")))?;
@@ -100,8 +104,8 @@ impl DemoScene {
         }))
     }
 
-    /// Waits until `button` is pressed. Each press wakes only one caller, which must then call [`end_story`](Self::end_story).
-    /// Cancel safe.
+    /// Waits until `button` is pressed. Each press wakes only one caller, which must then call
+    /// [`end_story`](Self::end_story). Cancel safe.
     pub async fn pressed(&self, button: Button) {
         let mut changes = self.0.subscribe();
         while !self.0.send_if_modified(|state| {
@@ -124,7 +128,8 @@ impl DemoScene {
         self.0.send_modify(|state| drop(state.workers.insert(worker, (activity, guard))));
     }
 
-    /// Writes to the account, which checks fencing tokens as a database would. Fails with the higher token if `write` is stale.
+    /// Writes to the account, which checks fencing tokens as a database would. Fails with the
+    /// higher token if `write` is stale.
     pub fn write(&self, write: AccountWrite) -> Result<(), u64> {
         let mut higher = None;
         self.0.send_modify(|state| {
@@ -146,8 +151,8 @@ impl DemoScene {
         self.0.borrow().accepted.token
     }
 
-    /// Waits for a write whose fencing token is above `token`. Returns `None` on timeout, which happens if a client other than
-    /// the demo's workers holds the lock.
+    /// Waits for a write whose fencing token is above `token`. Returns `None` on timeout, which
+    /// happens if a client other than the demo's workers holds the lock.
     pub async fn write_after(&self, token: u64) -> Option<AccountWrite> {
         let mut changes = self.0.subscribe();
         let written = changes.wait_for(|state| state.accepted.token > token);
@@ -155,7 +160,8 @@ impl DemoScene {
     }
 }
 
-/// The last five digits of a fencing token, which are easier to compare at a glance than all sixteen.
+/// The last five digits of a fencing token, which are easier to compare at a glance than
+/// all sixteen.
 pub fn short(token: u64) -> String {
     format!("#{:05}", token % 100_000)
 }

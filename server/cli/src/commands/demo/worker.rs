@@ -1,5 +1,5 @@
-//! A worker of `raftlock demo --page`: acquires a lock with the SDK, writes to a simulated account that checks fencing tokens,
-//! and releases the lock.
+//! A worker of `raftlock demo --page`: acquires a lock with the SDK, writes to a simulated account
+//! that checks fencing tokens, and releases the lock.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -57,7 +57,8 @@ impl<'a> DemoWorker<'a> {
             self.scene.show(self.name, Activity::Waits, Weak::new());
             match self.client.lock(LOCK).await {
                 Ok(guard) => self.take_turn(&Arc::new(guard)).await,
-                // The worker is still reconnecting after a partition, or this machine was suspended.
+                // The worker is still reconnecting after a partition, or this machine
+                // was suspended.
                 Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Lost) => {
                     sleep(WRITE_PAUSE).await
                 }
@@ -83,7 +84,8 @@ impl<'a> DemoWorker<'a> {
     /// Simulates a process that pauses between checking its lease and writing.
     async fn freeze(&self, guard: &Arc<LockGuard>) {
         let (name, token) = (self.name, short(guard.token().get()));
-        // A paused process sends no renewals. The SDK's renewal thread cannot be paused, so cut its connections instead.
+        // A paused process sends no renewals. The SDK's renewal thread cannot be paused, so cut its
+        // connections instead.
         self.wires.isolate(name, self.endpoints);
         self.show(Activity::Frozen, guard);
         self.scene.narrate(format!("{name} held the lock with fencing token {token}. It checked its lease, then paused just before a write. With no renewals, the lease expired."));
@@ -101,7 +103,8 @@ impl<'a> DemoWorker<'a> {
         }
     }
 
-    /// Simulates a partition from the servers. The worker keeps writing until the SDK cancels the work.
+    /// Simulates a partition from the servers. The worker keeps writing until the SDK cancels
+    /// the work.
     async fn lose_network(&self, guard: &Arc<LockGuard>) {
         let name = self.name;
         self.wires.isolate(name, self.endpoints);
@@ -110,8 +113,8 @@ impl<'a> DemoWorker<'a> {
             "{name} was partitioned from the lock servers and could not renew its lease. It could still reach the account, and kept writing while the lease was valid."
         ));
         match guard.run(self.write_until_rejected(guard)).await {
-            // Another worker wrote while this lease was still valid, so the user must have revoked the lock with immediate
-            // effect.
+            // Another worker wrote while this lease was still valid, so the user must have revoked
+            // the lock with immediate effect.
             Ok(higher) => self.narrate_rejection(higher, guard),
             Err(_) => {
                 self.show(Activity::Stopped, guard);
@@ -123,7 +126,8 @@ impl<'a> DemoWorker<'a> {
         }
     }
 
-    /// Writes until the account rejects a write. Returns the higher fencing token that the account has seen.
+    /// Writes until the account rejects a write. Returns the higher fencing token that the account
+    /// has seen.
     async fn write_until_rejected(&self, guard: &LockGuard) -> u64 {
         loop {
             if let Err(higher) = self.write(guard) {

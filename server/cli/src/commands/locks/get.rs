@@ -21,14 +21,16 @@ Examples:
 
 /// Show a lock's holders and waiters.
 ///
-/// Lists up to 1,000 holders and 1,000 waiters. Exits with 0 whether the lock is held or free, unless you pass --token.
+/// Lists up to 1,000 holders and 1,000 waiters. Exits with 0 whether the lock is held or free,
+/// unless you pass --token.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Lock name.
     #[arg(value_name = "NAME")]
     resource: String,
-    /// Show only the holder with this fencing token. Exits with 75 if the fencing token does not currently hold the lock.
+    /// Show only the holder with this fencing token. Exits with 75 if the fencing token does not
+    /// currently hold the lock.
     #[arg(long, value_name = "TOKEN", value_parser = above_zero)]
     token: Option<u64>,
     /// Print the response as JSON.
@@ -64,7 +66,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if is_held { Ok(()) } else { Err(not_held()) }
 }
 
-/// Requests the holders and waiters to display: up to 1,000 of each. No decision may depend on these.
+/// Requests the holders and waiters to display: up to 1,000 of each. No decision may depend
+/// on these.
 pub async fn shown(resource_id: String, target: &Target) -> Result<GetLockResponse, Failure> {
     let mut lock = ask(GetLockRequest { resource_id, ..Default::default() }, target).await?;
     while let Some(rest) = lock.rest() {
@@ -75,13 +78,15 @@ pub async fn shown(resource_id: String, target: &Target) -> Result<GetLockRespon
     Ok(lock)
 }
 
-/// Requests every holder that keeps the lock throughout the call, in the order of their fencing tokens.
+/// Requests every holder that keeps the lock throughout the call, in the order of their
+/// fencing tokens.
 pub async fn holders(name: &str, target: &Target) -> Result<Vec<LockHolder>, Failure> {
     let first = ask(holders_after(name, 0), target).await?;
     with_other_holders(name, first.holders, first.holder_count, target).await
 }
 
-/// Requests every holder and waiter that keeps its position throughout the call. A waiter that moves up can appear twice.
+/// Requests every holder and waiter that keeps its position throughout the call. A waiter that
+/// moves up can appear twice.
 pub async fn whole(resource_id: String, target: &Target) -> Result<GetLockResponse, Failure> {
     let mut lock = ask(GetLockRequest { resource_id, ..Default::default() }, target).await?;
     lock.holders =
@@ -101,7 +106,8 @@ fn holders_after(name: &str, token: u64) -> GetLockRequest {
     }
 }
 
-/// Reads on until there are `count` holders, so that a stream of new holders cannot prolong the call.
+/// Reads on until there are `count` holders, so that a stream of new holders cannot prolong
+/// the call.
 async fn with_other_holders(
     name: &str,
     mut holders: Vec<LockHolder>,
@@ -118,7 +124,8 @@ async fn with_other_holders(
     Ok(holders)
 }
 
-/// Reads the queue from its tail to its head. Waiters only move toward the head, so none can slip between two pages.
+/// Reads the queue from its tail to its head. Waiters only move toward the head, so none can slip
+/// between two pages.
 async fn waiters(first: &GetLockResponse, target: &Target) -> Result<Vec<LockWaiter>, Failure> {
     let (mut end, mut step, mut reversed) =
         (first.queue_length, first.waiters.len() as u32, Vec::new());

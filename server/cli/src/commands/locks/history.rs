@@ -1,7 +1,8 @@
 //! `raftlock history`: past and current holders of locks.
 //!
-//! A *hold* is one grant of a lock, from its acquisition to its end. A server's history can be incomplete, because the server was
-//! down or skipped short holds under load. So this command queries all servers and merges their results.
+//! A *hold* is one grant of a lock, from its acquisition to its end. A server's history can be
+//! incomplete, because the server was down or skipped short holds under load. So this command
+//! queries all servers and merges their results.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -33,15 +34,16 @@ Examples:
 ///
 /// Each row is one grant: who held the lock, over what period, and how the grant ended.
 ///
-/// Servers started with --history, such as `raftlock serve --history 256MiB`, record all grants. Other servers remember only the last 1,000
-/// grants that were lost or revoked.
+/// Servers started with --history, such as `raftlock serve --history 256MiB`, record all grants.
+/// Other servers remember only the last 1,000 grants that were lost or revoked.
 ///
-/// List all servers in --endpoints: each server reports only what it has seen itself. Without a leader, prints only past grants and
-/// exits with 69.
+/// List all servers in --endpoints: each server reports only what it has seen itself. Without a
+/// leader, prints only past grants and exits with 69.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// Lock name. Without NAME or --prefix, shows all locks, which requires permission to read all of them.
+    /// Lock name. Without NAME or --prefix, shows all locks, which requires permission to read all
+    /// of them.
     #[arg(value_name = "NAME")]
     resource: Option<String>,
     /// Show only locks whose names start with PREFIX.
@@ -58,8 +60,8 @@ pub struct Args {
     holder: String,
     /// Show only grants that were held at or after TIME.
     ///
-    /// TIME is a duration before now (24h), a time of day (02:13), a date (2026-01-31), or a date and time
-    /// (2026-01-31T02:13:00+01:00). Times without an offset are in UTC.
+    /// TIME is a duration before now (24h), a time of day (02:13), a date (2026-01-31), or a date
+    /// and time (2026-01-31T02:13:00+01:00). Times without an offset are in UTC.
     #[arg(long, value_name = "TIME", value_parser = timestamp::parse)]
     since: Option<i64>,
     /// Show only grants that were held at TIME. Accepts the same formats as --since.
@@ -103,12 +105,14 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let responses = most_complete(responses);
     let timed_out = responses.iter().all(|response| response.timed_out);
     let unreadable = responses.iter().all(|response| response.unreadable);
-    // Past and current holds share --limit. If the user named a lock, its current holds take priority. Otherwise current holds
-    // get only the room that the past holds leave.
+    // Past and current holds share --limit. If the user named a lock, its current holds take
+    // priority. Otherwise current holds get only the room that the past holds leave.
     let room = args.limit as usize - if args.resource.is_some() { 0 } else { holds.len() };
-    // Reading the current holds needs a leader. Without one, still print the past holds, which matter most during an outage.
+    // Reading the current holds needs a leader. Without one, still print the past holds, which
+    // matter most during an outage.
     let (now, outcome) = match current_holds(&args, room, target).await {
-        // Exit with an error afterwards, so that a script does not mistake the partial result for a complete one.
+        // Exit with an error afterwards, so that a script does not mistake the partial result for a
+        // complete one.
         Err(failure @ Failure::NoLeader(_)) => (Vec::new(), Err(failure)),
         now => (now?, Ok(())),
     };
@@ -138,7 +142,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         true if unreadable || timed_out => {
             print::line("Unknown: the history could not be searched completely")?
         }
-        // A hold is recorded only when it ends. One that was active at the requested time is missing if it ended in a later gap.
+        // A hold is recorded only when it ends. One that was active at the requested time is
+        // missing if it ended in a later gap.
         true if args.at.is_some() && !unseen.is_empty() => {
             print::line("Unknown: these servers' history has a gap at that time or later")?
         }
@@ -228,13 +233,14 @@ pub fn span(hold: &PastHold) -> TimeSpan {
 
 /// Merges the responses, and returns the newest holds up to the limit `most`, oldest first.
 pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
-    // If several servers report a hold, prefer the earliest end time. A server that lacks the exact time reports when it learned
-    // of the end, which can only be later.
+    // If several servers report a hold, prefer the earliest end time. A server that lacks the exact
+    // time reports when it learned of the end, which can only be later.
     let doubt = |hold: &PastHold| (span(hold).to_ms, hold.end_estimated, hold.start_estimated);
     let mut all: BTreeMap<(u64, &str, i32), &PastHold> = BTreeMap::new();
     for hold in responses.iter().flat_map(|response| &response.holds) {
-        // The key includes how the hold ended, because one fencing token can have two records. A holder can end its hold by
-        // marking the lock's job as done, and an operator can later revoke that mark.
+        // The key includes how the hold ended, because one fencing token can have two records. A
+        // holder can end its hold by marking the lock's job as done, and an operator can later
+        // revoke that mark.
         let best = all.entry((hold.fencing_token, &hold.resource_id, hold.end)).or_insert(hold);
         if doubt(hold) < doubt(best) {
             *best = hold;
@@ -245,8 +251,9 @@ pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
     holds.split_off(holds.len().saturating_sub(most))
 }
 
-/// Keeps only the most complete responses, for reporting which periods the history covers. A server cannot fill another server's
-/// gaps if its search timed out, or if it records only expired and revoked holds (the default without `--history`).
+/// Keeps only the most complete responses, for reporting which periods the history covers. A server
+/// cannot fill another server's gaps if its search timed out, or if it records only expired and
+/// revoked holds (the default without `--history`).
 pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse> {
     let lack =
         |response: &HistoryResponse| (response.only_lost, !response.unreadable, response.timed_out);
@@ -255,8 +262,9 @@ pub fn most_complete(mut responses: Vec<HistoryResponse>) -> Vec<HistoryResponse
     responses
 }
 
-/// The gaps since `since_ms`: the periods for which no server has history. Includes the first gap after `until_ms`, because a
-/// hold is recorded only when it ends, and a hold that began before `until_ms` may have ended in that gap.
+/// The gaps since `since_ms`: the periods for which no server has history. Includes the first gap
+/// after `until_ms`, because a hold is recorded only when it ends, and a hold that began before
+/// `until_ms` may have ended in that gap.
 pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Vec<TimeSpan> {
     let of = |response: &HistoryResponse| -> Vec<TimeSpan> {
         let before = TimeSpan { from_ms: i64::MIN, to_ms: response.reaches_back_ms };

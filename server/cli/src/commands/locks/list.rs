@@ -34,7 +34,8 @@ Examples:
 
 /// List locks that are held or have waiters.
 ///
-/// Locks are sorted by name. A lock that is marked done shows `done` under MODE, and the rest of its retention period under REMAINING.
+/// Locks are sorted by name. A lock that is marked done shows `done` under MODE, and the rest of
+/// its retention period under REMAINING.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -55,8 +56,8 @@ pub struct Args {
     /// For disaster recovery after quorum loss. No running server is needed.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["waiting", "holder"])]
     stopped: Option<PathBuf>,
-    /// With --stopped: print shell commands that restore this server's limits, voter count and done marks in a new cluster.
-    /// Prefer `raftlock backup` and `raftlock restore`.
+    /// With --stopped: print shell commands that restore this server's limits, voter count and done
+    /// marks in a new cluster. Prefer `raftlock backup` and `raftlock restore`.
     #[arg(long, requires = "stopped", conflicts_with_all = ["waiting", "holder"])]
     commands: bool,
     /// List at most N locks.
@@ -86,8 +87,8 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
                 ));
             }
             if args.commands {
-                // Honor only an explicit --json. A user who has RAFTLOCK_JSON set still expects `--commands > FILE` to write a
-                // shell script.
+                // Honor only an explicit --json. A user who has RAFTLOCK_JSON set still expects
+                // `--commands > FILE` to write a shell script.
                 return match env::source("json").as_deref() {
                     Some("--json") => server.print_commands_as_json(&args.prefix),
                     _ => server.print_commands(&args.prefix),
@@ -148,9 +149,9 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
     }
 }
 
-/// The `limit` locks with the most waiters, as one page. A server sorts only roughly: locks with 8 to 15 waiters come before
-/// those with 4 to 7, and so on. So this function reads pages until no unread lock can make the top `limit`, and sorts the
-/// result.
+/// The `limit` locks with the most waiters, as one page. A server sorts only roughly: locks with 8
+/// to 15 waiters come before those with 4 to 7, and so on. So this function reads pages until no
+/// unread lock can make the top `limit`, and sorts the result.
 async fn longest_queues(
     mut next: ListLocksRequest,
     limit: u64,
@@ -161,8 +162,8 @@ async fn longest_queues(
     next.page_size = PAGE_SIZE;
     loop {
         let page = ask(&next, target).await?;
-        // A server of an older release ignores `waited_for`, and returns all locks in name order. A lock without waiters reveals
-        // such a server, and all pages must then be read.
+        // A server of an older release ignores `waited_for`, and returns all locks in name order. A
+        // lock without waiters reveals such a server, and all pages must then be read.
         let is_ordered = page.locks.iter().all(|lock| lock.queue_length > 0);
         let last = page.locks.last().filter(|_| is_ordered);
         let later_max = last.map_or(u32::MAX, |last| u32::MAX >> last.queue_length.leading_zeros());
@@ -181,8 +182,9 @@ async fn longest_queues(
     }
 }
 
-/// Requests one page, and applies the `holder` filter again, because the page can contain locks that do not match. A server of an
-/// older release ignores the filter. A current server returns every lock with over 64 holders, to avoid checking them all.
+/// Requests one page, and applies the `holder` filter again, because the page can contain locks
+/// that do not match. A server of an older release ignores the filter. A current server returns
+/// every lock with over 64 holders, to avoid checking them all.
 pub async fn page(
     request: &ListLocksRequest,
     target: &Target,

@@ -1,4 +1,5 @@
-//! `raftlock list --stopped DIR`: reads a stopped server's locks, for disaster recovery after quorum loss.
+//! `raftlock list --stopped DIR`: reads a stopped server's locks, for disaster recovery after
+//! quorum loss.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -12,8 +13,9 @@ use crate::output::durations::{brief, brief_word};
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// The safety margin for the suggested `--token-floor`. The other servers may have issued more fencing tokens after this one lost
-/// contact with them, and the new cluster must start above those too.
+/// The safety margin for the suggested `--token-floor`. The other servers may have issued more
+/// fencing tokens after this one lost contact with them, and the new cluster must start above
+/// those too.
 pub const TOKENS_LATER: u64 = 1 << 32;
 
 /// The lock table of a stopped server, as read from its data directory.
@@ -71,7 +73,8 @@ impl StoppedServer {
         ));
     }
 
-    /// Prints a shell script that restores the cluster's limits and its done marks, which keep completed jobs from running again.
+    /// Prints a shell script that restores the cluster's limits and its done marks, which keep
+    /// completed jobs from running again.
     pub fn print_commands(&self, prefix: &str) -> Result<(), Failure> {
         // The script must fail if the new cluster is not ready yet, or rejects a command.
         print::line("set -e")?;

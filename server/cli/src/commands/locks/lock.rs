@@ -1,6 +1,7 @@
 //! `raftlock lock NAME`: acquires a lock without renewing it.
 //!
-//! Each invocation has a new random request ID, so the server can tell its retries from a later invocation.
+//! Each invocation has a new random request ID, so the server can tell its retries from a
+//! later invocation.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -25,8 +26,9 @@ Examples:
 
 /// Acquire a lock and print its fencing token.
 ///
-/// You hold the lock until you release it with `raftlock unlock` or its lease expires. The lease is not renewed automatically: extend it
-/// with `raftlock renew`, or use `raftlock run`, which holds and renews a lock while a command runs.
+/// You hold the lock until you release it with `raftlock unlock` or its lease expires. The lease is
+/// not renewed automatically: extend it with `raftlock renew`, or use `raftlock run`, which holds
+/// and renews a lock while a command runs.
 ///
 /// Exits with 75 if the lock is not acquired.
 #[derive(Debug, clap::Args)]
@@ -39,7 +41,8 @@ pub struct Args {
     wait: Duration,
     #[command(flatten)]
     hold: HoldArgs,
-    /// Print the response as JSON. If the lock is not acquired, `fencing_token` is the holder's, so never pass it to `unlock`.
+    /// Print the response as JSON. If the lock is not acquired, `fencing_token` is the holder's, so
+    /// never pass it to `unlock`.
     #[arg(long)]
     json: bool,
 }
@@ -70,8 +73,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let wait_ms = millis(wait.saturating_sub(attempt.elapsed));
         let request = attempt.request(LockRequest { wait_ms, ..request.clone() });
         let mut response = attempt.client.lock(request).await?;
-        // If an earlier attempt succeeded, the response to a retry can say "already held". The user ran only one command, so
-        // report an ordinary grant.
+        // If an earlier attempt succeeded, the response to a retry can say "already held". The user
+        // ran only one command, so report an ordinary grant.
         if attempt.is_retry && response.get_ref().success {
             // Do not reword this message: scripts match it.
             response.get_mut().message = "Lock acquired".to_owned();
@@ -117,7 +120,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Keeps an attempt that got no response from acquiring the lock later. Returns whether the cluster has confirmed that.
+/// Keeps an attempt that got no response from acquiring the lock later. Returns whether the cluster
+/// has confirmed that.
 async fn cancel(request: &LockRequest, target: &Target) -> bool {
     let LockRequest { resource_id, client_id, request_id, .. } = request.clone();
     let request = UnlockRequest { resource_id, client_id, request_id, ..UnlockRequest::default() };
@@ -143,7 +147,8 @@ pub fn millis(duration: Duration) -> i64 {
 fn not_acquired(name: &str, id: &str, response: &LockResponse) -> String {
     let mut text = match (response.holder.as_str(), response.holder_count) {
         ("", _) => return format!("{name}: {}", response.message),
-        // Without a fencing token, `holder` names an earlier waiter that blocks the request, not an actual holder.
+        // Without a fencing token, `holder` names an earlier waiter that blocks the request, not an
+        // actual holder.
         (waiter, _) if response.fencing_token == 0 => {
             format!("Lock not acquired: {name}: {waiter} is ahead in the queue")
         }

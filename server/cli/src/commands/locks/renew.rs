@@ -1,8 +1,9 @@
 //! `raftlock renew NAME`: renews the lease of a held lock.
 //!
-//! `--ttl` can shorten a lease. If such a request were delayed in the network, it could undo a later renewal that the holder
-//! relies on. So `--ttl` takes two calls. The first only extends the lease, and returns the lease's version, which changes with
-//! every renewal. The second sets the exact TTL, but shortens the lease only if that version is still current.
+//! `--ttl` can shorten a lease. If such a request were delayed in the network, it could undo a
+//! later renewal that the holder relies on. So `--ttl` takes two calls. The first only extends the
+//! lease, and returns the lease's version, which changes with every renewal. The second sets the
+//! exact TTL, but shortens the lease only if that version is still current.
 
 use std::time::Duration;
 
@@ -25,16 +26,19 @@ Examples:
 
 /// Renew the lease on a lock that you hold.
 ///
-/// The lease restarts from now. Use the same --id that acquired the lock. Exits with 75 if you do not hold the lock.
+/// The lease restarts from now. Use the same --id that acquired the lock. Exits with 75 if you do
+/// not hold the lock.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     #[command(flatten)]
     lease: LeaseArgs,
-    /// Extend the lease to at least --ttl, but never shorten it. Requires state machine version 3 or later (`rules` in `raftlock status`).
+    /// Extend the lease to at least --ttl, but never shorten it. Requires state machine version 3
+    /// or later (`rules` in `raftlock status`).
     #[arg(long)]
     extend_only: bool,
-    /// Renew the lock only if it is held under this fencing token. Without this flag, or with 0, renews whichever grant --id currently holds.
+    /// Renew the lock only if it is held under this fencing token. Without this flag, or with 0,
+    /// renews whichever grant --id currently holds.
     #[arg(long, value_name = "TOKEN", value_parser = values::fencing_token)]
     token: Option<u64>,
     /// Print the response as JSON.

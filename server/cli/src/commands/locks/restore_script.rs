@@ -1,5 +1,6 @@
-//! `raftlock list --stopped DIR --commands`: the commands that restore a lost cluster's limits and done marks in a new one. A
-//! *done mark* on a lock records that a job has completed, and keeps it from running again during a retention period.
+//! `raftlock list --stopped DIR --commands`: the commands that restore a lost cluster's limits and
+//! done marks in a new one. A *done mark* on a lock records that a job has completed, and keeps it
+//! from running again during a retention period.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,8 +18,9 @@ const PAGE_SIZE: usize = 1_000;
 /// The default number of voters in a new cluster.
 const VOTERS_DEFAULT: u32 = 3;
 
-/// The commands, in the order in which they must run. Limits that are looser than the defaults come first, because the done marks
-/// may not fit within the defaults. Stricter limits come after the marks, because they could block restoring a mark.
+/// The commands, in the order in which they must run. Limits that are looser than the defaults come
+/// first, because the done marks may not fit within the defaults. Stricter limits come after the
+/// marks, because they could block restoring a mark.
 pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item = String> + 'a {
     let limits = |stricter: bool| {
         let chosen = state
@@ -34,15 +36,17 @@ pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item
         std::iter::successors(Some(state.locks(prefix, None, PAGE_SIZE)), next_page).flatten();
     let marks = locks.filter(|lock| lock.done).filter_map(|lock| done_mark(state, &lock));
     let voters = state.voters().filter(|voters| *voters != VOTERS_DEFAULT);
-    // The voter count comes last, because that command fails if too few servers have joined the new cluster.
+    // The voter count comes last, because that command fails if too few servers have joined the
+    // new cluster.
     limits(false)
         .chain(marks)
         .chain(limits(true))
         .chain(voters.map(|voters| format!("raftlock members voters {voters}")))
 }
 
-/// The `raftlock once` flags that restore a done mark's retention period. A periodic job keeps the start time of its last run, so
-/// that its next run is due on schedule however long the recovery takes.
+/// The `raftlock once` flags that restore a done mark's retention period. A periodic job keeps the
+/// start time of its last run, so that its next run is due on schedule however long the
+/// recovery takes.
 fn retention(state: &LastState, lock: &LockSummary) -> String {
     match state
         .periodic_run(&lock.resource_id)
@@ -65,7 +69,8 @@ fn retention(state: &LastState, lock: &LockSummary) -> String {
     }
 }
 
-/// Warns about what no command line can express: a NUL character, and a metadata key that is empty or contains `=`.
+/// Warns about what no command line can express: a NUL character, and a metadata key that is empty
+/// or contains `=`.
 fn done_mark(state: &LastState, lock: &LockSummary) -> Option<String> {
     let name = &lock.resource_id;
     let omit = |what: String| {

@@ -25,20 +25,22 @@ Examples:
 ///
 /// Use the same --id that acquired the lock. Exits with 75 if you do not hold the lock.
 ///
-/// Give each script a unique --id. All callers share the default, so a script that failed to acquire the lock could release it while
-/// another script holds it.
+/// Give each script a unique --id. All callers share the default, so a script that failed to
+/// acquire the lock could release it while another script holds it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Lock name.
     #[arg(value_name = "NAME")]
     resource: String,
-    /// Release the lock only if it is held under this fencing token. Without this flag, or with 0, releases whichever grant --id currently holds.
+    /// Release the lock only if it is held under this fencing token. Without this flag, or with 0,
+    /// releases whichever grant --id currently holds.
     #[arg(long, value_name = "TOKEN", value_parser = values::fencing_token)]
     token: Option<u64>,
     /// Mark the lock done for this retention period, from 1s to 366d.
     ///
-    /// Until the mark expires, nobody can acquire the lock, and clients that try are told that the work is done. Exclusive locks only.
+    /// Until the mark expires, nobody can acquire the lock, and clients that try are told that the
+    /// work is done. Exclusive locks only.
     #[arg(long, value_name = "TIME", default_value = "0", hide_default_value = true, value_parser = values::duration)]
     keep: Duration,
     /// Print the response as JSON.
@@ -80,9 +82,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             .iter()
             .any(|held| Some(held.fencing_token) == token)
     {
-        // The retry failed, but this fencing token no longer holds the lock. An earlier attempt released it, or its lease has
-        // expired, so report success. This is unnecessary with --keep: the first attempt leaves a done mark, from which the
-        // server recognizes the retry.
+        // The retry failed, but this fencing token no longer holds the lock. An earlier attempt
+        // released it, or its lease has expired, so report success. This is unnecessary
+        // with --keep: the first attempt leaves a done mark, from which the server recognizes
+        // the retry.
         //
         // Do not reword this message: scripts match it.
         response = UnlockResponse { success: true, message: "Lock released".to_owned() };
@@ -98,9 +101,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// The fencing token with which --id holds the lock. Sending it keeps a retry from releasing a later grant. Returns `None` if
-/// --id holds no grant of this lock, or several. `Unlock` is then sent without a fencing token, and the server reports the
-/// problem.
+/// The fencing token with which --id holds the lock. Sending it keeps a retry from releasing a
+/// later grant. Returns `None` if --id holds no grant of this lock, or several. `Unlock` is then
+/// sent without a fencing token, and the server reports the problem.
 async fn token_held(resource: &str, target: &Target) -> Result<Option<u64>, Failure> {
     // A server with an ACL file reports the owner as PRINCIPAL/ID.
     let is_mine = |holder: &LockHolder| {

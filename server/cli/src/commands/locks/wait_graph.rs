@@ -1,8 +1,8 @@
 //! The wait-for graph of `raftlock why` and the dashboard, and the deadlocks in it.
 //!
-//! The servers do not detect deadlocks. The graph is built from all locks that have waiters, but those are not read atomically, so
-//! a cycle in it may never have existed at any one time. A real deadlock persists, so each cycle is read again and reported only if
-//! it is unchanged.
+//! The servers do not detect deadlocks. The graph is built from all locks that have waiters, but
+//! those are not read atomically, so a cycle in it may never have existed at any one time. A real
+//! deadlock persists, so each cycle is read again and reported only if it is unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,18 +20,21 @@ use crate::output::print;
 /// The maximum number of cycles to look for. Further deadlocks appear once these are resolved.
 pub const CYCLES_MAX: usize = 10;
 
-/// How many locks are read concurrently when the list response lacks some of their holders or waiters.
+/// How many locks are read concurrently when the list response lacks some of their holders
+/// or waiters.
 const READS_MAX: usize = 16;
 
 /// The maximum number of locks in one response.
 const PAGE_SIZE: u32 = 1_000;
 
-/// A cycle must last this long. Busy processes whose tasks share an owner name form brief cycles all the time.
+/// A cycle must last this long. Busy processes whose tasks share an owner name form brief cycles
+/// all the time.
 const CYCLE_AGE_MIN: Duration = Duration::from_secs(1);
 
 pub struct WaitGraph {
     pub locks: Vec<GetLockResponse>,
-    /// For each owner that waits: the index of each of its locks, and of its first request in that lock's queue.
+    /// For each owner that waits: the index of each of its locks, and of its first request in that
+    /// lock's queue.
     waits: BTreeMap<String, BTreeMap<usize, usize>>,
 }
 
@@ -46,7 +49,8 @@ pub struct WaitLink<'a> {
 #[derive(Clone, Copy)]
 pub enum Blocker<'a> {
     Holder(&'a LockHolder),
-    /// The first waiter, which could have this lock, but has requested it atomically with others. Later waiters cannot overtake it.
+    /// The first waiter, which could have this lock, but has requested it atomically with others.
+    /// Later waiters cannot overtake it.
     Head(&'a LockWaiter),
 }
 
@@ -92,8 +96,8 @@ impl WaitGraph {
         WaitGraph { locks, waits }
     }
 
-    /// The edges that start at `owner`. Omits edges from an owner to itself: the tasks of one process share an owner name, and
-    /// one task waiting for another is not a deadlock.
+    /// The edges that start at `owner`. Omits edges from an owner to itself: the tasks of one
+    /// process share an owner name, and one task waiting for another is not a deadlock.
     pub fn links<'a>(&'a self, owner: &'a str) -> impl Iterator<Item = WaitLink<'a>> {
         self.waits.get(owner).into_iter().flatten().flat_map(move |(&at, &ahead)| {
             let (lock, waiter) = (&self.locks[at], &self.locks[at].waiters[ahead]);
@@ -127,8 +131,9 @@ impl WaitGraph {
         Ok(deadlocks)
     }
 
-    /// The cycles that are reachable from these owners: at least one for each group of owners that wait for each other. The search
-    /// is depth first, with its own stack, because a cycle can have any length.
+    /// The cycles that are reachable from these owners: at least one for each group of owners that
+    /// wait for each other. The search is depth first, with its own stack, because a cycle can have
+    /// any length.
     fn cycles<'a>(&'a self, from: impl Iterator<Item = &'a str>) -> Vec<Vec<WaitLink<'a>>> {
         let (mut cycles, mut visited) = (Vec::new(), BTreeSet::new());
         for start in from {
@@ -160,12 +165,14 @@ impl WaitGraph {
     }
 }
 
-/// Whom the waiters of a lock wait for. The first waiter decides, because no other can be granted the lock before it.
+/// Whom the waiters of a lock wait for. The first waiter decides, because no other can be granted
+/// the lock before it.
 pub fn blockers(lock: &GetLockResponse) -> impl Iterator<Item = Blocker<'_>> {
     let (mode, head) = (lock.holders.first().map(LockHolder::mode), lock.waiters.first());
     let fitting =
         head.filter(|head| mode.is_none_or(|mode| mode == head.mode() && mode != Mode::Exclusive));
-    // A response does not show how many permits the first waiter needs, so a semaphore's holders may block it too.
+    // A response does not show how many permits the first waiter needs, so a semaphore's holders
+    // may block it too.
     let holders =
         lock.holders.iter().filter(move |_| fitting.is_none() || mode == Some(Mode::Permits));
     holders.map(Blocker::Holder).chain(fitting.map(Blocker::Head))
@@ -215,8 +222,8 @@ impl std::fmt::Display for WaitLink<'_> {
     }
 }
 
-/// Returns a lock with all its holders and waiters. A list response has only the first few, or none if the server runs an older
-/// release.
+/// Returns a lock with all its holders and waiters. A list response has only the first few, or none
+/// if the server runs an older release.
 async fn in_full(lock: LockSummary, target: &Target) -> Result<GetLockResponse, Failure> {
     let LockSummary { resource_id, holders, waiters, holder_count, queue_length, .. } = lock;
     match holders.len() < holder_count as usize || waiters.len() < queue_length as usize {

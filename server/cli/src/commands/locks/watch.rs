@@ -20,9 +20,11 @@ Examples:
 
 /// Print a lock's state every time it changes.
 ///
-/// Prints the current state, then one line per change, until you press Ctrl-C. Use it to follow a leader election, for example.
+/// Prints the current state, then one line per change, until you press Ctrl-C. Use it to follow a
+/// leader election, for example.
 ///
-/// Short-lived states may be skipped. A new fencing token tells you that the lock was acquired again in between.
+/// Short-lived states may be skipped. A new fencing token tells you that the lock was acquired
+/// again in between.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {

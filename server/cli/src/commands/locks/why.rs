@@ -23,20 +23,23 @@ Examples:
 
 /// Explain why a lock is blocked, or find deadlocks.
 ///
-/// With NAME, shows the lock's holders, the locks that they are waiting for, who holds those, and so on. Without NAME, lists deadlocks:
-/// cycles of clients that are waiting for each other. For each deadlock, suggests a lock to revoke.
+/// With NAME, shows the lock's holders, the locks that they are waiting for, who holds those, and
+/// so on. Without NAME, lists deadlocks: cycles of clients that are waiting for each other. For
+/// each deadlock, suggests a lock to revoke.
 ///
-/// To avoid deadlocks, request multiple locks in one call (`lock_all` in Rust), or always nest them in sorted order. Never use both methods
-/// on the same locks.
+/// To avoid deadlocks, request multiple locks in one call (`lock_all` in Rust), or always nest them
+/// in sorted order. Never use both methods on the same locks.
 ///
-/// Processes with the same --id count as one owner. `raftlock run` passes its own --id to the command that it starts.
+/// Processes with the same --id count as one owner. `raftlock run` passes its own --id to the
+/// command that it starts.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Lock name. Omit it to search for deadlocks.
     #[arg(value_name = "NAME")]
     resource: Option<String>,
-    /// Consider only locks whose names start with PREFIX. Use this if you lack permission to read all locks.
+    /// Consider only locks whose names start with PREFIX. Use this if you lack permission to read
+    /// all locks.
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
 }
@@ -85,8 +88,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 }
 
-/// Prints the tree of clients that a lock's holders wait for, directly or indirectly, and returns its edges. Omits the edges of
-/// `deadlocks`, which are printed separately.
+/// Prints the tree of clients that a lock's holders wait for, directly or indirectly, and returns
+/// its edges. Omits the edges of `deadlocks`, which are printed separately.
 fn explain<'a>(
     lock: &'a GetLockResponse,
     graph: &'a WaitGraph,

@@ -1,4 +1,5 @@
-//! `raftlock backup FILE`: saves the done marks and limits of a running cluster or a stopped server.
+//! `raftlock backup FILE`: saves the done marks and limits of a running cluster or a
+//! stopped server.
 
 use std::fs;
 use std::io::{self, BufReader, BufWriter, Write};
@@ -27,8 +28,9 @@ Examples:
 
 /// Save done marks and limits to a file.
 ///
-/// `raftlock restore` copies them into a new cluster, so that finished jobs do not run again. A backup contains no held locks and no
-/// Raft state. Jobs that finish while the backup is running may be missing from it.
+/// `raftlock restore` copies them into a new cluster, so that finished jobs do not run again. A
+/// backup contains no held locks and no Raft state. Jobs that finish while the backup is running
+/// may be missing from it.
 ///
 /// Requires the `observe` permission, and `read` for all locks.
 #[derive(Debug, clap::Args)]

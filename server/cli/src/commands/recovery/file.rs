@@ -1,5 +1,6 @@
-//! The backup file: one JSON object per line. A header comes first, then the done marks in the order of their names, and then their
-//! count, which reveals a truncated file. Every later version must be able to read this format.
+//! The backup file: one JSON object per line. A header comes first, then the done marks in the
+//! order of their names, and then their count, which reveals a truncated file. Every later version
+//! must be able to read this format.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};

@@ -1,7 +1,9 @@
-//! Recreates done marks as any client would: one `Batch` acquires their locks, and another releases them with a retention period.
+//! Recreates done marks as any client would: one `Batch` acquires their locks, and another releases
+//! them with a retention period.
 //!
-//! Every acquire has a random request ID, so that it cannot take over a live hold of the same owner. After an unknown outcome, a mark
-//! starts again with its acquire, which finds the lock free, still ours, or done.
+//! Every acquire has a random request ID, so that it cannot take over a live hold of the same
+//! owner. After an unknown outcome, a mark starts again with its acquire, which finds the lock
+//! free, still ours, or done.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +31,8 @@ const TTL_MS: u64 = 10_000;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// How many times a restore retries held locks, in total. Together, the pauses outlast the leases of an interrupted restore.
+/// How many times a restore retries held locks, in total. Together, the pauses outlast the leases
+/// of an interrupted restore.
 const HELD_RETRIES_MAX: u32 = 60;
 
 /// The restore gives up if no mark is finished for this long. Several elections fit in this time.
@@ -157,7 +160,8 @@ impl<'a> MarkWriter<'a> {
         Ok(held)
     }
 
-    /// The servers prefix each owner with the caller's principal, unless the caller has a server certificate.
+    /// The servers prefix each owner with the caller's principal, unless the caller has a server
+    /// certificate.
     async fn check_owner(&mut self, held: &[PendingMark]) -> Result<(), Failure> {
         let Some(first) = held.first().filter(|_| !self.is_owner_checked) else { return Ok(()) };
         let holders = get::holders(&first.saved.name, self.target).await?;
@@ -186,7 +190,8 @@ impl<'a> MarkWriter<'a> {
                 other => self.retry(mark, other),
             }
         }
-        // At the limit on done marks, the locks stay held. If this release fails too, their leases expire.
+        // At the limit on done marks, the locks stay held. If this release fails too, their
+        // leases expire.
         self.send(&rejected, |mark| mark.unlock(0)).await.map(drop)
     }
 
@@ -205,7 +210,8 @@ impl<'a> MarkWriter<'a> {
         }
     }
 
-    /// Returns one outcome per mark. Each attempt builds its operations again, because they contain relative times.
+    /// Returns one outcome per mark. Each attempt builds its operations again, because they contain
+    /// relative times.
     async fn send(
         &self,
         marks: &[PendingMark],

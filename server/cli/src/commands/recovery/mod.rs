@@ -1,4 +1,5 @@
-//! `backup` and `restore`, which copy done marks and limits from one cluster to another. Neither copies held locks or Raft state.
+//! `backup` and `restore`, which copy done marks and limits from one cluster to another. Neither
+//! copies held locks or Raft state.
 
 pub mod backup;
 mod file;

@@ -1,4 +1,5 @@
-//! `raftlock restore FILE`: validates a backup, and then copies its limits and done marks into a running cluster.
+//! `raftlock restore FILE`: validates a backup, and then copies its limits and done marks into a
+//! running cluster.
 
 use std::fs::File;
 use std::io::{BufReader, Seek};
@@ -31,9 +32,10 @@ Examples:
 
 /// Restore done marks and limits from a backup.
 ///
-/// Keep clients out until the restore has finished, or they can repeat finished jobs: see docs/operations/disaster-recovery.md. Marks
-/// keep their owner, metadata, expiry and schedule. Expired marks are skipped, and existing marks are left unchanged, so you can
-/// run the command again after a failure.
+/// Keep clients out until the restore has finished, or they can repeat finished jobs: see
+/// docs/operations/disaster-recovery.md. Marks keep their owner, metadata, expiry and schedule.
+/// Expired marks are skipped, and existing marks are left unchanged, so you can run the command
+/// again after a failure.
 ///
 /// With TLS, use a server certificate. Exits with 1 if any mark could not be restored.
 #[derive(Debug, clap::Args)]

@@ -1,4 +1,5 @@
-//! Retries an acquire while the cluster has no capacity for it: a quota, the lock table, a queue or the leader's disk is full.
+//! Retries an acquire while the cluster has no capacity for it: a quota, the lock table, a queue or
+//! the leader's disk is full.
 
 use std::time::Duration;
 
@@ -8,13 +9,16 @@ use tokio::time::Instant;
 
 use crate::output::print;
 
-/// The average pause between attempts. Capacity returns when other clients release locks or an operator acts, so faster retries gain little.
+/// The average pause between attempts. Capacity returns when other clients release locks or an
+/// operator acts, so faster retries gain little.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How often the error is printed again, so that it shows in the recent log of a service that is still waiting.
+/// How often the error is printed again, so that it shows in the recent log of a service that is
+/// still waiting.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Sends the request that `request` builds. Retries for at most `limit` while it is rejected for lack of capacity.
+/// Sends the request that `request` builds. Retries for at most `limit` while it is rejected for
+/// lack of capacity.
 pub async fn retry(request: impl Fn() -> LockBuilder, limit: Duration) -> Result<LockGuard, Error> {
     let started = Instant::now();
     let mut reported: Option<Instant> = None;

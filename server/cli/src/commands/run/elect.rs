@@ -15,12 +15,14 @@ const EXAMPLES: &str = "Examples:
 
 /// Run a command on one host at a time (leader election).
 ///
-/// Run the same command line on every host. The elected leader runs CMD while the other hosts wait. If CMD exits or the leader
-/// crashes, the next host takes over. A leader that loses the lock terminates CMD before another host can start, then rejoins the
-/// queue. `raftlock watch NAME` shows the current leader and its --metadata. A candidate keeps retrying while a quota is full.
+/// Run the same command line on every host. The elected leader runs CMD while the other hosts wait.
+/// If CMD exits or the leader crashes, the next host takes over. A leader that loses the lock
+/// terminates CMD before another host can start, then rejoins the queue. `raftlock watch NAME`
+/// shows the current leader and its --metadata. A candidate keeps retrying while a quota is full.
 ///
-/// When CMD exits, `elect` exits with the same code, so run `elect` under a service manager that restarts it. Environment variables,
-/// signals and child processes are handled as in `raftlock run`.
+/// When CMD exits, `elect` exits with the same code, so run `elect` under a service manager that
+/// restarts it. Environment variables, signals and child processes are handled as in
+/// `raftlock run`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {

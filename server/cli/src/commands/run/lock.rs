@@ -1,5 +1,6 @@
-//! How `run`, `once` and `elect` acquire and release the lock for their child command. If the command succeeds, `once` marks the
-//! lock done instead of releasing it, so that other hosts skip the job.
+//! How `run`, `once` and `elect` acquire and release the lock for their child command. If the
+//! command succeeds, `once` marks the lock done instead of releasing it, so that other hosts skip
+//! the job.
 
 use std::io::IsTerminal as _;
 use std::pin::pin;
@@ -23,8 +24,8 @@ use crate::output::print;
 /// How long to wait for the lock before printing who holds it.
 const REPORT_HOLDER_AFTER: Duration = Duration::from_secs(1);
 
-/// How long `once` retries if no server responds at startup. Long enough for a restart of the whole cluster, so that a cron job
-/// that starts during the restart still runs.
+/// How long `once` retries if no server responds at startup. Long enough for a restart of the whole
+/// cluster, so that a cron job that starts during the restart still runs.
 const SERVERS_LIMIT: Duration = Duration::from_secs(60);
 
 /// The exit code of `timeout` after it has terminated its command.
@@ -98,7 +99,8 @@ impl CommandLock {
         })
     }
 
-    /// Waits for the lock. If the command must not run, returns the outcome of this process instead.
+    /// Waits for the lock. If the command must not run, returns the outcome of this
+    /// process instead.
     pub async fn acquire(&self) -> Result<LockGuard, Result<ExitCode, Failure>> {
         tokio::select! {
             acquired = self.acquire_and_renew() => match acquired {
@@ -129,9 +131,10 @@ impl CommandLock {
         }
     }
 
-    /// Waits for the lock, and renews it if at most half of its TTL is left. A lock that is granted after waiting starts with a
-    /// lease of only a few seconds. That could be too short to terminate the command gracefully if the next renewal failed. If
-    /// the short lease expires before it is renewed, as it can on a busy machine, this function waits for the lock again.
+    /// Waits for the lock, and renews it if at most half of its TTL is left. A lock that is granted
+    /// after waiting starts with a lease of only a few seconds. That could be too short to
+    /// terminate the command gracefully if the next renewal failed. If the short lease expires
+    /// before it is renewed, as it can on a busy machine, this function waits for the lock again.
     async fn acquire_and_renew(&self) -> Result<LockGuard, Error> {
         let started = Instant::now();
         loop {
@@ -161,7 +164,8 @@ impl CommandLock {
                 let _ = tokio::time::timeout(SERVERS_LIMIT, self.reach_a_server()).await;
                 self.request_with_capacity(started).await
             }
-            // After a failover, the client's wait can end before the cluster's. One more attempt tells a conflict from an outage.
+            // After a failover, the client's wait can end before the cluster's. One more attempt
+            // tells a conflict from an outage.
             Err(Error::WaitTimeout(timeout))
                 if self.conflict_exit_code.is_some() && !timeout.unreachable.is_empty() =>
             {
@@ -171,11 +175,13 @@ impl CommandLock {
         }
     }
 
-    /// Requests the lock for the rest of the wait that began at `started`. Retries while a quota or a cluster limit is exhausted.
+    /// Requests the lock for the rest of the wait that began at `started`. Retries while a quota or
+    /// a cluster limit is exhausted.
     async fn request_with_capacity(&self, started: Instant) -> Result<LockGuard, Error> {
         let wait_left = || self.wait.map(|wait| wait.saturating_sub(started.elapsed()));
         let limit = wait_left().unwrap_or(match self.at_end {
-            // Without --wait, `run` fails immediately if a quota is full. Existing scripts rely on that.
+            // Without --wait, `run` fails immediately if a quota is full. Existing scripts rely
+            // on that.
             AtEnd::Release => Duration::ZERO,
             AtEnd::Finish(_) => SERVERS_LIMIT,
             AtEnd::Rejoin => Duration::MAX,
@@ -204,9 +210,9 @@ impl CommandLock {
         }
     }
 
-    /// Returns an error if this process was started by a `raftlock run` that still holds the same lock, and otherwise never
-    /// completes. The parent's lock name and fencing token are in the environment. They may be stale, so the cluster is asked to
-    /// confirm them.
+    /// Returns an error if this process was started by a `raftlock run` that still holds the same
+    /// lock, and otherwise never completes. The parent's lock name and fencing token are in the
+    /// environment. They may be stale, so the cluster is asked to confirm them.
     async fn held_by_parent(&self) -> Failure {
         let var = |variable| std::env::var(variable).ok();
         let token = var(TOKEN).and_then(|token| token.parse::<u64>().ok());
@@ -225,7 +231,8 @@ impl CommandLock {
     /// Prints the current holder once, if the wait is long. Never returns.
     async fn report_holder(&self) {
         tokio::time::sleep(REPORT_HOLDER_AFTER).await;
-        // `once` reports only on a terminal. Waiting is routine for it, and cron would email the message on every run.
+        // `once` reports only on a terminal. Waiting is routine for it, and cron would email the
+        // message on every run.
         let is_wanted = !self.marks_done() || std::io::stderr().is_terminal();
         if is_wanted
             && self.conflict_exit_code != Some(0)
@@ -245,9 +252,10 @@ impl CommandLock {
     /// Whether the lock must be left to expire instead of being released. There are two cases:
     ///
     /// - The command's processes may still be running.
-    /// - The command was terminated, and `--lock-delay` is set. That flag keeps the lock unavailable for a while, so that the
-    ///   command's in-flight requests can drain. A release would skip the delay. A leader that was told to stop is exempt, so that
-    ///   a deployment hands over leadership immediately.
+    /// - The command was terminated, and `--lock-delay` is set. That flag keeps the lock
+    ///   unavailable for a while, so that the command's in-flight requests can drain. A release
+    ///   would skip the delay. A leader that was told to stop is exempt, so that a deployment hands
+    ///   over leadership immediately.
     pub fn stays_held(
         &self,
         outcome: &Result<ExitCode, Failure>,
@@ -272,8 +280,8 @@ impl CommandLock {
         }
     }
 
-    /// Releases the lock after the command has exited with `outcome`, or marks the lock done if `once` succeeded. `asked_to_end`
-    /// is the last termination signal that this process received.
+    /// Releases the lock after the command has exited with `outcome`, or marks the lock done if
+    /// `once` succeeded. `asked_to_end` is the last termination signal that this process received.
     pub async fn release_or_mark_done(
         &self,
         guard: LockGuard,
@@ -283,8 +291,8 @@ impl CommandLock {
         if let (AtEnd::Finish(keep), Ok(ExitCode::SUCCESS)) = (self.at_end, &outcome) {
             match asked_to_end {
                 None => return self.finish(guard, keep).await.map(|()| ExitCode::SUCCESS),
-                // Do not mark the lock done. A command that shuts down gracefully on SIGTERM exits with 0, although its work may
-                // be unfinished.
+                // Do not mark the lock done. A command that shuts down gracefully on SIGTERM exits
+                // with 0, although its work may be unfinished.
                 Some(signal) => {
                     release(guard).await;
                     return Ok(exit_code(128 + signal));
@@ -325,7 +333,8 @@ impl CommandLock {
         Ok(())
     }
 
-    /// The failure to report if the command succeeded, but the cluster did not confirm the done mark.
+    /// The failure to report if the command succeeded, but the cluster did not confirm the
+    /// done mark.
     fn not_finished(&self, error: Error) -> Failure {
         let text = format!(
             "the command succeeded, but {} may not have been marked done, so another host may run it again",
@@ -339,11 +348,12 @@ impl CommandLock {
         }
     }
 
-    /// After the lock was lost, waits until the cluster is available again. Returns the signal if a termination signal arrives
-    /// before or during the wait.
+    /// After the lock was lost, waits until the cluster is available again. Returns the signal if a
+    /// termination signal arrives before or during the wait.
     ///
-    /// Leases do not expire on the servers during an outage, so the cluster may still consider this process the holder. Waiting
-    /// keeps the client alive, so that it can give up the lock as soon as a server responds.
+    /// Leases do not expire on the servers during an outage, so the cluster may still consider this
+    /// process the holder. Waiting keeps the client alive, so that it can give up the lock as soon
+    /// as a server responds.
     pub async fn outlast_outage(&self, signals: &mut Signals) -> Option<i32> {
         if let Some(signal) = signals.asked_to_end().await {
             return Some(signal);

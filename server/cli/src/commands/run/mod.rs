@@ -1,10 +1,12 @@
-//! `raftlock run NAME -- CMD…`: holds a lock while a command runs, and releases it only when all of the command's processes have
-//! exited. `once` and `elect` share this code, and differ only in what happens afterwards: see [`AtEnd`].
+//! `raftlock run NAME -- CMD…`: holds a lock while a command runs, and releases it only when all of
+//! the command's processes have exited. `once` and `elect` share this code, and differ only in what
+//! happens afterwards: see [`AtEnd`].
 //!
-//! A second process, the watchdog, starts the command and terminates it with all its descendants (`watchdog.rs`, `tree.rs`). This
-//! process holds the lock and decides when to terminate: if the lease cannot be renewed, the command gets SIGTERM, and then
-//! SIGKILL before the lease expires (`plan.rs`). If this process is killed, stopped or stuck, the watchdog sends the SIGKILL by
-//! itself.
+//! A second process, the watchdog, starts the command and terminates it with all its descendants
+//! (`watchdog.rs`, `tree.rs`). This process holds the lock and decides when to terminate: if the
+//! lease cannot be renewed, the command gets SIGTERM, and then SIGKILL before the lease expires
+//! (`plan.rs`). If this process is killed, stopped or stuck, the watchdog sends the SIGKILL
+//! by itself.
 
 mod capacity;
 pub mod elect;
@@ -45,8 +47,8 @@ use crate::output::failure::Failure;
 use crate::output::logging::{self, LogFormat};
 use crate::output::print;
 
-/// How often the lease is checked. Sleeping until the deadline is not enough: timers stop while this machine is suspended, but
-/// the lease keeps running out on the servers.
+/// How often the lease is checked. Sleeping until the deadline is not enough: timers stop while
+/// this machine is suspended, but the lease keeps running out on the servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const EXAMPLES: &str = "Examples:
@@ -59,28 +61,33 @@ const EXAMPLES: &str = "Examples:
 
 /// Run a command while holding a lock.
 ///
-/// Acquires the lock, runs CMD, and releases the lock when CMD exits. The lease is renewed automatically. If renewal fails or the lock
-/// is revoked, `run` terminates CMD before the lease expires.
+/// Acquires the lock, runs CMD, and releases the lock when CMD exits. The lease is renewed
+/// automatically. If renewal fails or the lock is revoked, `run` terminates CMD before the
+/// lease expires.
 ///
-/// CMD receives the fencing token in RAFTLOCK_FENCING_TOKEN, the lock name in RAFTLOCK_NAME and the owner in RAFTLOCK_ID. Signals are
-/// forwarded to CMD's process group. While waiting for the lock, `run` ignores SIGUSR1, SIGUSR2 and, unless it has a terminal, SIGHUP.
+/// CMD receives the fencing token in RAFTLOCK_FENCING_TOKEN, the lock name in RAFTLOCK_NAME and the
+/// owner in RAFTLOCK_ID. Signals are forwarded to CMD's process group. While waiting for the lock,
+/// `run` ignores SIGUSR1, SIGUSR2 and, unless it has a terminal, SIGHUP.
 ///
-/// Processes that CMD leaves behind have one second to exit. `run` then terminates them, including daemons, and releases the lock, so
-/// start daemons outside `run`. On Linux, `run` tracks all descendants of CMD; on other systems, only CMD's process group. `run`
-/// cannot terminate another user's processes, and holds the lock until they exit: use `sudo raftlock run …` instead of `raftlock run …
-/// -- sudo …`. Work that CMD starts elsewhere, such as a database statement or a command under ssh, docker run or kubectl exec,
-/// can outlive the lock.
+/// Processes that CMD leaves behind have one second to exit. `run` then terminates them, including
+/// daemons, and releases the lock, so start daemons outside `run`. On Linux, `run` tracks all
+/// descendants of CMD; on other systems, only CMD's process group. `run` cannot terminate another
+/// user's processes, and holds the lock until they exit: use `sudo raftlock run …` instead of
+/// `raftlock run … -- sudo …`. Work that CMD starts elsewhere, such as a database statement or a
+/// command under ssh, docker run or kubectl exec, can outlive the lock.
 ///
-/// Exits with CMD's exit code, or with 75 if the lock was not acquired within --wait, 76 if the lock was lost, 126 if CMD could not be
-/// started, 127 if CMD was not found, and 128+N if signal N terminated CMD.
+/// Exits with CMD's exit code, or with 75 if the lock was not acquired within --wait, 76 if the
+/// lock was lost, 126 if CMD could not be started, 127 if CMD was not found, and 128+N if signal N
+/// terminated CMD.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// Maximum time to wait for the lock. Within this time, `run` also retries while a quota is full. Default: wait indefinitely.
+    /// Maximum time to wait for the lock. Within this time, `run` also retries while a quota is
+    /// full. Default: wait indefinitely.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     wait: Option<Duration>,
-    /// Exit with N instead of 75 if another client still holds the lock after --wait. With 0, print nothing, so that cron sends no mail.
-    /// An unavailable cluster is still an error.
+    /// Exit with N instead of 75 if another client still holds the lock after --wait. With 0, print
+    /// nothing, so that cron sends no mail. An unavailable cluster is still an error.
     #[arg(long, value_name = "N", requires = "wait")]
     conflict_exit_code: Option<u8>,
     #[command(flatten)]
@@ -105,7 +112,8 @@ pub enum AtEnd {
     Release,
     /// `elect`: the lock is released. If it was lost instead, this process waits for it again.
     Rejoin,
-    /// `once`: if the exit code is 0, the lock is marked done, so that other hosts skip the job. `Keep` says for how long.
+    /// `once`: if the exit code is 0, the lock is marked done, so that other hosts skip the job.
+    /// `Keep` says for how long.
     Finish(Keep),
 }
 
@@ -114,26 +122,31 @@ pub enum AtEnd {
 pub struct CommandArgs {
     #[command(flatten)]
     lease: LeaseArgs,
-    /// Metadata to attach to the lock, such as addr=10.0.0.7:8080. Visible to other clients. At most 4 KiB in total. Can be repeated.
+    /// Metadata to attach to the lock, such as addr=10.0.0.7:8080. Visible to other clients. At
+    /// most 4 KiB in total. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     metadata: Vec<(String, String)>,
-    /// If the lock is lost or revoked, or a signal terminates CMD (exit code 124, or 129 to 192), keep the lock unavailable for at least this long,
-    /// from 0s to 60s. This lets CMD's in-flight requests drain when the protected service does not check fencing tokens. Does not
-    /// apply when CMD exits on its own, or when `elect` is told to stop.
+    /// If the lock is lost or revoked, or a signal terminates CMD (exit code 124, or 129 to 192),
+    /// keep the lock unavailable for at least this long, from 0s to 60s. This lets CMD's in-flight
+    /// requests drain when the protected service does not check fencing tokens. Does not apply when
+    /// CMD exits on its own, or when `elect` is told to stop.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = values::duration)]
     lock_delay: Duration,
-    /// Terminate CMD when it has held the lock for this long, as if the lock were lost. `run` and `once` then exit with 76 and set no done
-    /// mark, and `elect` rejoins the queue. --lock-delay applies, and so does --kill-after, up to one TTL. Default: no limit.
+    /// Terminate CMD when it has held the lock for this long, as if the lock were lost. `run` and
+    /// `once` then exit with 76 and set no done mark, and `elect` rejoins the queue. --lock-delay
+    /// applies, and so does --kill-after, up to one TTL. Default: no limit.
     #[arg(long, value_name = "TIME", value_parser = max_hold)]
     max_hold: Option<Duration>,
-    /// Grace period between SIGTERM and SIGKILL when terminating CMD or processes that CMD left behind. Shortened if the lease is
-    /// about to expire. A SIGTERM sent to raftlock itself is forwarded to CMD, and is not followed by SIGKILL.
+    /// Grace period between SIGTERM and SIGKILL when terminating CMD or processes that CMD left
+    /// behind. Shortened if the lease is about to expire. A SIGTERM sent to raftlock itself is
+    /// forwarded to CMD, and is not followed by SIGKILL.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::duration)]
     kill_after: Duration,
-    /// Forward signals to CMD alone, instead of its whole process group. Use this for a service that manages its own workers. After
-    /// `revoke` or --max-hold, the workers get SIGTERM only when CMD has exited. SIGKILL still reaches every process, so slow work also
-    /// needs a longer --kill-after and --ttl. A wrapper script must exec the service or forward SIGTERM. If CMD is terminated because
-    /// the lease cannot be renewed, every process gets SIGTERM.
+    /// Forward signals to CMD alone, instead of its whole process group. Use this for a service
+    /// that manages its own workers. After `revoke` or --max-hold, the workers get SIGTERM only
+    /// when CMD has exited. SIGKILL still reaches every process, so slow work also needs a
+    /// longer --kill-after and --ttl. A wrapper script must exec the service or forward SIGTERM. If
+    /// CMD is terminated because the lease cannot be renewed, every process gets SIGTERM.
     #[arg(long)]
     signal_command_only: bool,
     /// Only `run` has this flag.
@@ -165,7 +178,8 @@ pub fn hold_while(
     let owner = target.owner();
     command.args(arguments).env(NAME, &args.lease.resource).env(OWNER, &owner);
     tree::check_proc()?;
-    // Forking is safe only with a single thread, so fork before the runtime and the SDK start theirs.
+    // Forking is safe only with a single thread, so fork before the runtime and the SDK
+    // start theirs.
     let watchdog = Watchdog::fork(command).map_err(watchdog_failed)?;
     let watchdog_id = watchdog.id;
     mode::warn_of_ignored_variables(mode);
@@ -185,7 +199,8 @@ pub fn hold_while(
         let mut signals = Signals::listen()?;
         ctrl_c::watch();
         let lock = CommandLock::new(&args, mode, ttl, wait, at_end, &target)?;
-        // If the lock must be left to expire, the client is not closed below, because closing it would release the lock.
+        // If the lock must be left to expire, the client is not closed below, because closing it
+        // would release the lock.
         let (outcome, stays_held) = run(&args, ttl, &lock, watchdog, &mut signals).await;
         let ended = match outcome {
             Err(loss @ (Failure::Lost(_) | Failure::NoLeader(_))) if at_end == AtEnd::Rejoin => {
@@ -232,8 +247,8 @@ async fn run(
     }
     let released = lock.release_or_mark_done(guard, outcome, asked_to_end);
     tokio::select! {
-        // Poll `released` first, so that it sends its request even if a signal is pending. Otherwise a job that succeeded might
-        // not be marked done.
+        // Poll `released` first, so that it sends its request even if a signal is pending.
+        // Otherwise a job that succeeded might not be marked done.
         biased;
         outcome = released => (outcome, false),
         signal = signals.next_to_stop_service() => (Ok(exit_code(128 + signal)), false),

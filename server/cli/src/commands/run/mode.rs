@@ -1,8 +1,8 @@
 //! The lock mode of `run` and `elect`, as set by `--shared` and `--permits`.
 //!
-//! Unlike `lock` and `hold`, these commands ignore RAFTLOCK_SHARED and RAFTLOCK_PERMITS. They always have, so a host may set one
-//! of these variables just for `raftlock lock`. If a new release honored it, an exclusive job could suddenly run on several hosts
-//! at the same time.
+//! Unlike `lock` and `hold`, these commands ignore RAFTLOCK_SHARED and RAFTLOCK_PERMITS. They
+//! always have, so a host may set one of these variables just for `raftlock lock`. If a new release
+//! honored it, an exclusive job could suddenly run on several hosts at the same time.
 
 use raftlock::Mode;
 
@@ -12,7 +12,8 @@ use crate::output::print;
 /// How many commands may hold the lock at the same time.
 #[derive(Debug, clap::Args)]
 pub struct PermitsArgs {
-    /// Use the lock as a semaphore: acquire N of its CAPACITY permits. With 1/3, at most three commands run at a time.
+    /// Use the lock as a semaphore: acquire N of its CAPACITY permits. With 1/3, at most three
+    /// commands run at a time.
     #[arg(long, value_name = "N/CAPACITY", value_parser = values::permits)]
     permits: Option<(u32, u32)>,
 }
@@ -24,7 +25,8 @@ impl PermitsArgs {
     }
 }
 
-/// Warns if RAFTLOCK_SHARED or RAFTLOCK_PERMITS is set although the lock will be acquired exclusively.
+/// Warns if RAFTLOCK_SHARED or RAFTLOCK_PERMITS is set although the lock will be acquired
+/// exclusively.
 pub fn warn_of_ignored_variables(mode: Mode) {
     let is_set = |name: &&str| {
         std::env::var(name).is_ok_and(|value| !["", "0", "false", "no"].contains(&&*value))

@@ -27,35 +27,43 @@ const EXAMPLES: &str = "Examples:
 
 /// Run a cron job or one-off task on only one host.
 ///
-/// Run the same command line on every host. One host runs CMD while the others wait. When CMD succeeds, the lock is marked done and
-/// the waiting hosts exit with 0, as does any host that starts during the retention period. If CMD fails, its host crashes, or `once`
-/// receives SIGTERM or Ctrl-C, the next host runs CMD.
+/// Run the same command line on every host. One host runs CMD while the others wait. When CMD
+/// succeeds, the lock is marked done and the waiting hosts exit with 0, as does any host that
+/// starts during the retention period. If CMD fails, its host crashes, or `once` receives SIGTERM
+/// or Ctrl-C, the next host runs CMD.
 ///
-/// A typical crontab entry is `0 2 * * * raftlock once report --every 1d -- ./report.sh`. Set PATH there if raftlock is in /usr/local/bin.
+/// A typical crontab entry is `0 2 * * * raftlock once report --every 1d -- ./report.sh`. Set PATH
+/// there if raftlock is in /usr/local/bin.
 ///
-/// Put a job that uses `|`, `>` or `&&` inside `bash -o pipefail -c '…'`. Otherwise hosts that skip the job still run the rest of the
-/// line, which can replace a backup with an empty file. Without pipefail, a pipeline is marked done even if its first command fails.
+/// Put a job that uses `|`, `>` or `&&` inside `bash -o pipefail -c '…'`. Otherwise hosts that skip
+/// the job still run the rest of the line, which can replace a backup with an empty file. Without
+/// pipefail, a pipeline is marked done even if its first command fails.
 ///
-/// Exits with CMD's exit code on the host that ran CMD, with 0 if the job is already done (with a warning if that looks like a
-/// mistake), and with 75 if another host is still
-/// running the job after --wait. Environment variables, signals and child processes are handled as in `raftlock run`.
+/// Exits with CMD's exit code on the host that ran CMD, with 0 if the job is already done (with a
+/// warning if that looks like a mistake), and with 75 if another host is still running the job
+/// after --wait. Environment variables, signals and child processes are handled as in
+/// `raftlock run`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// Interval at which the job is scheduled, from 12s to 366d, such as 1h, 1d or 7d. CMD runs unless the last successful run
-    /// started less than --min-gap ago. Either --every or --keep is required.
+    /// Interval at which the job is scheduled, from 12s to 366d, such as 1h, 1d or 7d. CMD runs
+    /// unless the last successful run started less than --min-gap ago. Either --every or --keep
+    /// is required.
     #[arg(long, value_name = "TIME", value_parser = values::duration, required_unless_present = "keep")]
     every: Option<Duration>,
-    /// Minimum time between the starts of two runs, from 1s to less than --every. Lower it for timers that have a random delay or that
-    /// catch up after a reboot. Default: five sixths of --every.
+    /// Minimum time between the starts of two runs, from 1s to less than --every. Lower it for
+    /// timers that have a random delay or that catch up after a reboot. Default: five
+    /// sixths of --every.
     #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "keep")]
     min_gap: Option<Duration>,
-    /// Count this run as having started at an earlier time, such as 02:00 or 2026-01-31T02:00:00+01:00 (UTC unless it has an offset).
-    /// A duration, such as 2h or 90 (seconds), means that long ago. Use this flag to make up for a failed run without delaying the
-    /// next one. A time in the future counts as now.
+    /// Count this run as having started at an earlier time, such as 02:00 or
+    /// 2026-01-31T02:00:00+01:00 (UTC unless it has an offset). A duration, such as 2h or 90
+    /// (seconds), means that long ago. Use this flag to make up for a failed run without delaying
+    /// the next one. A time in the future counts as now.
     #[arg(long, value_name = "TIME", value_parser = timestamp::parse, conflicts_with = "keep")]
     started_at: Option<i64>,
-    /// For one-off tasks, such as invoice-1234: how long to retain the done mark after CMD succeeds, from 1s to 366d.
+    /// For one-off tasks, such as invoice-1234: how long to retain the done mark after CMD
+    /// succeeds, from 1s to 366d.
     #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "every")]
     keep: Option<Duration>,
     /// Maximum time to wait while another host runs CMD. Default: wait indefinitely.

@@ -1,4 +1,5 @@
-//! Tells the user why the cluster does not respond. An ordinary failover stays silent, because cron mails all output.
+//! Tells the user why the cluster does not respond. An ordinary failover stays silent, because cron
+//! mails all output.
 
 use std::time::Duration;
 
@@ -32,7 +33,8 @@ impl Outages {
         self.0.borrow().clone().filter(|(at, _)| at.elapsed() < within).map(|(_, failure)| failure)
     }
 
-    /// Prints the start and the end of each outage while this process waits for the lock `name`. Never returns.
+    /// Prints the start and the end of each outage while this process waits for the lock `name`.
+    /// Never returns.
     pub async fn report(&self, client: &Client, name: &str) {
         let mut failures = self.0.clone();
         // There is no failover event if the cluster is unavailable from the start.

@@ -15,9 +15,9 @@ pub enum Next {
 
 /// The remaining lease times at which to send SIGTERM and SIGKILL.
 ///
-/// Both are in the last quarter of the lease. A healthy lease never gets there, because it is renewed after a third of the TTL.
-/// The remaining time comes from the SDK, whose deadline is always earlier than the cluster's. So the lock is still held when the
-/// signals are sent.
+/// Both are in the last quarter of the lease. A healthy lease never gets there, because it is
+/// renewed after a third of the TTL. The remaining time comes from the SDK, whose deadline is
+/// always earlier than the cluster's. So the lock is still held when the signals are sent.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     terminate_at: Duration,
@@ -33,7 +33,8 @@ impl Plan {
         Plan { terminate_at: kill_at + grace, kill_at }
     }
 
-    /// The remaining lease time at which the watchdog process sends SIGKILL on its own, in case `run` is stuck or stopped.
+    /// The remaining lease time at which the watchdog process sends SIGKILL on its own, in case
+    /// `run` is stuck or stopped.
     pub fn watchdog_at(&self) -> Duration {
         self.kill_at / 2
     }
@@ -73,7 +74,8 @@ mod tests {
             let plan = Plan::new(ms(ttl), ms(5_000));
             let (terminate_at, kill_at) = (plan.terminate_at, plan.kill_at);
             assert!(ms(100) <= kill_at && kill_at < terminate_at, "{plan:?}");
-            // A successful renewal leaves more than half of the TTL, so a healthy lease never triggers SIGTERM.
+            // A successful renewal leaves more than half of the TTL, so a healthy lease never
+            // triggers SIGTERM.
             assert!(terminate_at <= ms(ttl / 4), "{plan:?}");
         }
     }

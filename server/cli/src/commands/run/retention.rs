@@ -1,5 +1,5 @@
-//! After a successful run, `raftlock once` marks its lock done, so that other hosts skip the job. This module computes the
-//! retention period: how long that done mark lasts.
+//! After a successful run, `raftlock once` marks its lock done, so that other hosts skip the job.
+//! This module computes the retention period: how long that done mark lasts.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use raftlock_proto::limits::KEEP_MIN;
 pub enum Keep {
     /// A fixed period that starts when the command succeeds.
     For(Duration),
-    /// Until the next run is due. `backdated` comes from `--started-at`, and moves the run's start time back by that much.
+    /// Until the next run is due. `backdated` comes from `--started-at`, and moves the run's start
+    /// time back by that much.
     Every { schedule: Schedule, backdated: Duration },
 }
 
@@ -21,16 +22,17 @@ impl Keep {
         Keep::Every { schedule: schedule.into(), backdated: Duration::ZERO }
     }
 
-    /// The retention period, counted from now. `since_start` is the time since this process started, including its wait for the
-    /// lock.
+    /// The retention period, counted from now. `since_start` is the time since this process
+    /// started, including its wait for the lock.
     ///
-    /// The next run is timed from that start, not from the grant. This host may have waited hours for another host that then
-    /// failed, and that wait must not postpone the next run.
+    /// The next run is timed from that start, not from the grant. This host may have waited hours
+    /// for another host that then failed, and that wait must not postpone the next run.
     pub fn left(self, since_start: Duration) -> Duration {
         match self {
             Keep::For(time) => time,
-            // The run is backdated so far that the next one is already due. Current clients can replace a mark when their run is
-            // due, but clients of older releases skip the job for as long as any mark exists. So keep the mark short.
+            // The run is backdated so far that the next one is already due. Current clients can
+            // replace a mark when their run is due, but clients of older releases skip the job for
+            // as long as any mark exists. So keep the mark short.
             Keep::Every { schedule, backdated } if backdated >= schedule.gap() => KEEP_MIN,
             Keep::Every { schedule, backdated } => {
                 schedule.keep(backdated.saturating_add(since_start))
@@ -38,20 +40,22 @@ impl Keep {
         }
     }
 
-    /// Whether a run took so long that its done mark, which lasts at least a twelfth of the period, extends into the next period.
+    /// Whether a run took so long that its done mark, which lasts at least a twelfth of the period,
+    /// extends into the next period.
     pub fn overruns(self, since_start: Duration) -> bool {
         matches!(self, Keep::Every { schedule, .. } if since_start > schedule.period() / 12 * 11)
     }
 
-    /// Whether skipping this run deserves a warning. `last_run` is how much earlier the last successful run started. If that is
-    /// at most half a period, it was the same scheduled run on another host, so the skip is normal. Otherwise a scheduled run is
-    /// being missed.
+    /// Whether skipping this run deserves a warning. `last_run` is how much earlier the last
+    /// successful run started. If that is at most half a period, it was the same scheduled run on
+    /// another host, so the skip is normal. Otherwise a scheduled run is being missed.
     pub fn is_unexpected_skip(self, last_run: Duration) -> bool {
         matches!(self, Keep::Every { schedule, .. } if last_run > schedule.period() / 2)
     }
 
-    /// Whether a done mark is too short to come from this job, whose marks last for the minimum gap from the start of their run.
-    /// `lasts` is the time from the start of the marked run until the mark expires, minus this run's `--started-at` offset.
+    /// Whether a done mark is too short to come from this job, whose marks last for the minimum gap
+    /// from the start of their run. `lasts` is the time from the start of the marked run until the
+    /// mark expires, minus this run's `--started-at` offset.
     pub fn is_mark_of_another_job(self, lasts: Duration) -> bool {
         matches!(self, Keep::Every { schedule, backdated } if lasts.saturating_add(backdated) < schedule.gap() / 2)
     }
@@ -68,7 +72,8 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(60 * 60);
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// A time zone: its UTC offset in hours, and the days of the year on which daylight saving time starts and ends.
+    /// A time zone: its UTC offset in hours, and the days of the year on which daylight saving time
+    /// starts and ends.
     type Zone = (i32, (u32, u32));
 
     const ZONES: [Zone; 6] = [
@@ -89,7 +94,8 @@ mod tests {
         dies_after: Option<Duration>,
     }
 
-    /// The start times of the invocations whose work succeeded. Invocations get the lock in the order in which they started.
+    /// The start times of the invocations whose work succeeded. Invocations get the lock in the
+    /// order in which they started.
     fn successes(mut invocations: Vec<OnceInvocation>, work: Duration) -> Vec<Duration> {
         invocations.sort_by_key(|invocation| invocation.start);
         let (mut free_at, mut mark_expires_at, mut successes) =
@@ -115,8 +121,8 @@ mod tests {
             - HOUR * u32::try_from(12 + ahead).expect("no zone is further behind")
     }
 
-    /// A year of nightly invocations on two hosts per zone, with clocks that differ by up to a minute. One night in ten, one of
-    /// the hosts crashes within five hours.
+    /// A year of nightly invocations on two hosts per zone, with clocks that differ by up to a
+    /// minute. One night in ten, one of the hosts crashes within five hours.
     fn a_year(zones: &[Zone], random: &mut StdRng) -> Vec<OnceInvocation> {
         let keep = Keep::every(DAY);
         let mut invocations = Vec::new();

@@ -1,4 +1,5 @@
-//! Warns when a job is probably skipped by mistake. A routine skip is silent except on a terminal, because cron mails all output.
+//! Warns when a job is probably skipped by mistake. A routine skip is silent except on a terminal,
+//! because cron mails all output.
 
 use std::io::IsTerminal as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -19,7 +20,8 @@ const RULES_OF_SCHEDULES: u32 = 3;
 /// Reports that `once` skipped its job, `waited` after this process started.
 pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) {
     let (name, owner, next) = (&done.name, &done.owner, print::in_utc(done.remaining));
-    // `last_run` is also missing if this run started first, as it can when cron starts two jobs in the same minute.
+    // `last_run` is also missing if this run started first, as it can when cron starts two jobs in
+    // the same minute.
     let last_run = done.last_run.unwrap_or_default();
     if keep.is_unexpected_skip(last_run) {
         print::aside(format_args!(
@@ -54,7 +56,8 @@ pub fn warn_of_forgotten_name(args: &CommandArgs) {
     let name = &args.lease.resource;
     let follows_dashes =
         std::env::args_os().skip_while(|word| word != "--").skip(1).count() > args.command.len();
-    // Scripts put a name after `--` in case it starts with a dash, and restore scripts use `-- NAME true`.
+    // Scripts put a name after `--` in case it starts with a dash, and restore scripts use
+    // `-- NAME true`.
     if follows_dashes && args.command != ["true"] && is_executable(name) {
         print::aside(format_args!(
             "raftlock: using {name:?} as the lock name; if that is your command, put a lock name before `--`"

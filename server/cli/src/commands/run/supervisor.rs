@@ -1,9 +1,13 @@
-//! Starts the command under a held lock, and terminates it before the lock is lost. Four processes take part:
+//! Starts the command under a held lock, and terminates it before the lock is lost. Four processes
+//! take part:
 //!
-//! - `run`, this process, renews the lease, forwards signals and decides when the command must stop.
-//! - The watchdog (`watchdog.rs`) is its child. It starts the command, and kills it in time even if `run` dies or stalls.
+//! - `run`, this process, renews the lease, forwards signals and decides when the command
+//!   must stop.
+//! - The watchdog (`watchdog.rs`) is its child. It starts the command, and kills it in time even if
+//!   `run` dies or stalls.
 //! - The command has its own process group, which its descendants normally share.
-//! - The listener (`terminal/listener.rs`) exists only with a terminal, on Linux. It joins that group, and reports Ctrl-C.
+//! - The listener (`terminal/listener.rs`) exists only with a terminal, on Linux. It joins that
+//!   group, and reports Ctrl-C.
 
 use std::io;
 use std::process::ExitCode;
@@ -22,8 +26,8 @@ use crate::os::signals::{SignalRequest, Signals};
 use crate::output::failure::Failure;
 use crate::output::print;
 
-/// Killed processes exit within milliseconds. A process that survives this long belongs to another user, or is stuck in the
-/// kernel.
+/// Killed processes exit within milliseconds. A process that survives this long belongs to another
+/// user, or is stuck in the kernel.
 const KILLED_LIMIT: Duration = Duration::from_secs(2);
 
 /// The exit code of a command that SIGKILL terminated.
@@ -32,8 +36,8 @@ const KILLED: i32 = 128 + libc::SIGKILL;
 /// How often the command's processes are checked while they are being terminated.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// After the command exits, its leftover processes have this long to exit before they get SIGTERM. For example, in `cmd | tee
-/// log`, `tee` still has to write its last line.
+/// After the command exits, its leftover processes have this long to exit before they get SIGTERM.
+/// For example, in `cmd | tee log`, `tee` still has to write its last line.
 const FINISH_LIMIT: Duration = Duration::from_secs(1);
 
 pub async fn hold(
@@ -58,13 +62,15 @@ pub async fn hold(
         args.max_hold.map_or(Duration::MAX, |limit| watchdog.now().saturating_add(limit));
     let plan = Plan::new(ttl, args.kill_after);
     watchdog.kill_at(guard.remaining(), plan.watchdog_at());
-    // This process may have been suspended (by SIGSTOP, for example) since the grant, so check the lease again.
+    // This process may have been suspended (by SIGSTOP, for example) since the grant, so check the
+    // lease again.
     let may_run = || matches!(plan.next(guard.remaining()), Next::Run { .. });
     if !may_run() {
         return Err(lost_before());
     }
     let reports = watchdog.reports().map_err(watchdog_failed)?;
-    // The watchdog may have been killed during a long wait. No command is running then, so the lock can be released.
+    // The watchdog may have been killed during a long wait. No command is running then, so the lock
+    // can be released.
     if !matches!(watchdog.processes(), Remaining::StillRunning) {
         return Err(watchdog_failed(io::Error::other("exited before it could start the command")));
     }
@@ -147,7 +153,8 @@ struct Supervisor<'a> {
     has_exited: bool,
     /// When the maximum hold time is reached, on the lease clock. `Duration::MAX` without a limit.
     hold_limit: Duration,
-    /// What has happened to a lock that was revoked or has reached that limit, as the rest of a sentence.
+    /// What has happened to a lock that was revoked or has reached that limit, as the rest of
+    /// a sentence.
     cause: Option<String>,
     ttl: Duration,
     outages: &'a Outages,
@@ -181,9 +188,9 @@ impl Supervisor<'_> {
         match (ended, processes) {
             (Some(code), Remaining::AllExited) if is_in_time => Ok(exit_code(code)),
             (_, Remaining::Unknown) => {
-                // The watchdog was killed, so the command's descendants can no longer be tracked. Kill at least its process
-                // group. Only Linux kills the command along with the watchdog, so elsewhere the command itself may still be
-                // running.
+                // The watchdog was killed, so the command's descendants can no longer be tracked.
+                // Kill at least its process group. Only Linux kills the command along with the
+                // watchdog, so elsewhere the command itself may still be running.
                 let _ = self.tree.signal_group(libc::SIGKILL);
                 Err(watchdog_killed(name))
             }
@@ -194,11 +201,13 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Waits until the command exits, and returns its exit code. Returns `None` if the command must be terminated now.
+    /// Waits until the command exits, and returns its exit code. Returns `None` if the command must
+    /// be terminated now.
     async fn wait_for_exit(&mut self) -> Option<i32> {
         loop {
             let Next::Run { at_most } = self.plan.next(self.guard.remaining()) else { return None };
-            // A renewal can succeed just after a pause in which the watchdog has killed the command. The pause is still the cause.
+            // A renewal can succeed just after a pause in which the watchdog has killed the
+            // command. The pause is still the cause.
             if !self.watchdog.has_killed() {
                 self.checked = self.watchdog.now();
             }
@@ -206,14 +215,15 @@ impl Supervisor<'_> {
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
             tokio::select! {
                 report = self.reports.next() => match report.inspect(|&report| self.note(report)) {
-                    // This process was suspended and could not renew, so the watchdog killed the command before the lease
-                    // expired.
+                    // This process was suspended and could not renew, so the watchdog killed the
+                    // command before the lease expired.
                     Some(Message::Ended(KILLED)) | None if self.watchdog.has_killed() => return None,
                     Some(Message::Ended(code)) => return Some(code),
                     // The watchdog was killed, and the kernel killed the command.
                     None => return Some(KILLED),
                     Some(Message::Stopped(signal)) => {
-                        // After `timeout` or `kill %1`, the report is stale, and must not suspend the job again.
+                        // After `timeout` or `kill %1`, the report is stale, and must not suspend
+                        // the job again.
                         for request in self.signals.pending().await {
                             self.handle(request);
                         }
@@ -233,15 +243,17 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Terminates all of the command's processes: sends SIGTERM after `patience`, and SIGKILL after `kill_after` or when the
-    /// lease or the overtime is about to end. Keeps forwarding signals until no process is left.
+    /// Terminates all of the command's processes: sends SIGTERM after `patience`, and SIGKILL after
+    /// `kill_after` or when the lease or the overtime is about to end. Keeps forwarding signals
+    /// until no process is left.
     ///
-    /// A process that survives SIGKILL may continue its work. So the lock stays held and renewed, and this function returns
-    /// `StillRunning` only when the lock is lost.
+    /// A process that survives SIGKILL may continue its work. So the lock stays held and renewed,
+    /// and this function returns `StillRunning` only when the lock is lost.
     async fn terminate_all(&mut self, patience: Duration) -> Remaining {
         let (began, mut terminated, mut killed, mut has_warned) =
             (Instant::now(), None, None, false);
-        // After a revocation or at the maximum hold time, a service drains its own workers. They get SIGTERM when it has exited.
+        // After a revocation or at the maximum hold time, a service drains its own workers. They
+        // get SIGTERM when it has exited.
         let mut spares_workers =
             self.args.signal_command_only && self.cause.is_some() && !self.has_exited;
         loop {
@@ -253,8 +265,9 @@ impl Supervisor<'_> {
             self.watchdog.kill_at(remaining, self.plan.watchdog_at());
             self.hold_time_left();
             let is_time = self.plan.next(remaining) == Next::Kill;
-            // Skip SIGTERM if SIGKILL is already due. SIGCONT is sent along with SIGTERM, so that a suspended command
-            // can handle the signal. A command that was resumed now could run past the end of its lease.
+            // Skip SIGTERM if SIGKILL is already due. SIGCONT is sent along with SIGTERM, so that a
+            // suspended command can handle the signal. A command that was resumed now could run
+            // past the end of its lease.
             if terminated.is_none() && !is_time && began.elapsed() >= patience {
                 if !patience.is_zero() {
                     self.report_leftovers();
@@ -298,8 +311,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// The time until one TTL after the maximum hold time, which limits `kill_after`. Renewals do not stop, because a process may
-    /// survive SIGKILL.
+    /// The time until one TTL after the maximum hold time, which limits `kill_after`. Renewals do
+    /// not stop, because a process may survive SIGKILL.
     fn overtime_left(&self) -> Duration {
         self.hold_limit.saturating_add(self.ttl).saturating_sub(self.watchdog.now())
     }
@@ -352,7 +365,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// The SDK explains a loss only when the lease has expired, and the command is terminated before that.
+    /// The SDK explains a loss only when the lease has expired, and the command is terminated
+    /// before that.
     fn why_not_renewed(&self) -> String {
         let paused = self.watchdog.now().saturating_sub(self.checked);
         match self.guard.state() {

@@ -1,8 +1,10 @@
-//! Finds and signals the process tree of `raftlock run`: the user's command and all its descendants.
+//! Finds and signals the process tree of `raftlock run`: the user's command and all its
+//! descendants.
 //!
-//! The command's parent is the watchdog process (`watchdog.rs`). On Linux the watchdog is a subreaper, so orphans become its
-//! children, and all descendants are found, even after a double fork or in another process group or session. On other systems
-//! orphans become children of init, and only the command's process group is known.
+//! The command's parent is the watchdog process (`watchdog.rs`). On Linux the watchdog is a
+//! subreaper, so orphans become its children, and all descendants are found, even after a double
+//! fork or in another process group or session. On other systems orphans become children of init,
+//! and only the command's process group is known.
 
 use std::ffi::CStr;
 use std::fmt;
@@ -34,16 +36,19 @@ impl Tree {
     ///
     /// # Errors
     ///
-    /// Fails if no process in the group got the signal, because all have exited or belong to another user.
+    /// Fails if no process in the group got the signal, because all have exited or belong to
+    /// another user.
     pub fn signal_group(&self, signal: i32) -> io::Result<()> {
         kill(-self.group, signal)
     }
 
-    /// Sends a signal to all processes that exist now. Some may remain even after SIGKILL: a process may be forking, belong to
-    /// another user, or be stuck in the kernel. All have exited only when the watchdog has no children left.
+    /// Sends a signal to all processes that exist now. Some may remain even after SIGKILL: a
+    /// process may be forking, belong to another user, or be stuck in the kernel. All have exited
+    /// only when the watchdog has no children left.
     pub fn signal_all(&self, signal: i32) {
         for process in self.living() {
-            // The kernel assigns process IDs sequentially, so the ID of a process that has just exited is not reused yet.
+            // The kernel assigns process IDs sequentially, so the ID of a process that has just
+            // exited is not reused yet.
             let _ = kill(process.id, signal);
         }
     }
@@ -62,7 +67,8 @@ impl Tree {
         group == self.group || below(self.watchdog).iter().any(|process| process.id == group)
     }
 
-    /// Whether the command is stopped now. Always true on systems other than Linux, where the state cannot be read.
+    /// Whether the command is stopped now. Always true on systems other than Linux, where the state
+    /// cannot be read.
     pub fn is_command_stopped(&self) -> bool {
         let stat = std::fs::read(format!("/proc/{}/stat", self.group)).unwrap_or_default();
         let stat = String::from_utf8_lossy(&stat);
@@ -109,8 +115,8 @@ pub fn kill(id: i32, signal: i32) -> io::Result<()> {
     }
 }
 
-/// Checks that `/proc` was mounted for this process's PID namespace. Otherwise it lists the process IDs of another namespace, and
-/// signals sent to those IDs would hit the wrong processes.
+/// Checks that `/proc` was mounted for this process's PID namespace. Otherwise it lists the process
+/// IDs of another namespace, and signals sent to those IDs would hit the wrong processes.
 #[cfg(target_os = "linux")]
 pub fn check_proc() -> Result<(), Failure> {
     match std::fs::read_link("/proc/self") {
@@ -157,9 +163,9 @@ fn below(ancestor: i32) -> Vec<Process> {
     below
 }
 
-/// Parses `/proc/PID/stat` (`4711 (name) S 4710 …`) into the parent's ID and the process. Names may contain parentheses and
-/// spaces. Returns `None` for a zombie. A process whose main thread has exited also has the state `Z`, but is alive if it has
-/// other threads.
+/// Parses `/proc/PID/stat` (`4711 (name) S 4710 …`) into the parent's ID and the process. Names may
+/// contain parentheses and spaces. Returns `None` for a zombie. A process whose main thread has
+/// exited also has the state `Z`, but is alive if it has other threads.
 #[cfg(target_os = "linux")]
 fn with_parent(stat: &str) -> Option<(i32, Process)> {
     let (start, rest) = stat.rsplit_once(") ")?;

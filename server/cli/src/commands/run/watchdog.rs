@@ -1,13 +1,14 @@
-//! `raftlock run` runs a user's command while it holds a lock. The watchdog is a process between the two. It starts the command,
-//! and terminates all of the command's processes when `run` tells it to, when the lease is about to expire, or when `run` has
-//! died.
+//! `raftlock run` runs a user's command while it holds a lock. The watchdog is a process between
+//! the two. It starts the command, and terminates all of the command's processes when `run` tells
+//! it to, when the lease is about to expire, or when `run` has died.
 //!
-//! `run` forks the watchdog before it starts any thread, and a socket connects the two. After each renewal, `run` sends the
-//! command's new deadline. So the command is killed in time even if `run` is killed, is stopped, or hangs.
+//! `run` forks the watchdog before it starts any thread, and a socket connects the two. After each
+//! renewal, `run` sends the command's new deadline. So the command is killed in time even if `run`
+//! is killed, is stopped, or hangs.
 //!
-//! The watchdog is the parent of the command and of its orphans (`tree.rs`). It exits when it has no children left, which tells
-//! `run` that all processes have exited. If the watchdog itself is killed, the kernel kills the command, but the command's
-//! descendants may keep running.
+//! The watchdog is the parent of the command and of its orphans (`tree.rs`). It exits when it has
+//! no children left, which tells `run` that all processes have exited. If the watchdog itself is
+//! killed, the kernel kills the command, but the command's descendants may keep running.
 
 use std::ffi::CStr;
 use std::io::{self, Read, Write};
@@ -24,15 +25,16 @@ use super::terminal::{Terminal, listener};
 use super::tree::{self, Tree};
 use crate::output::{print, stderr};
 
-/// How often the watchdog reads the clock. One long timer would fire too late after a system suspend, which pauses timers but not
-/// the lease.
+/// How often the watchdog reads the clock. One long timer would fire too late after a system
+/// suspend, which pauses timers but not the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Pause between two rounds of SIGKILL. A killed process exits within milliseconds, but may have forked just before.
+/// Pause between two rounds of SIGKILL. A killed process exits within milliseconds, but may have
+/// forked just before.
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// After this many rounds, any survivors belong to another user or are stuck in the kernel, so the pause grows to
-/// [`POLL_INTERVAL`].
+/// After this many rounds, any survivors belong to another user or are stuck in the kernel, so the
+/// pause grows to [`POLL_INTERVAL`].
 const KILLS_QUICK: u32 = 200;
 
 /// The size of a message, which consists of two `u64`s. The socket never splits a write this small.
@@ -43,8 +45,8 @@ const MESSAGE_BYTES: usize = 16;
 pub enum Message {
     /// To the watchdog: start the command, with this fencing token.
     Start(u64),
-    /// To the watchdog: kill all processes of the command at this time, in nanoseconds of [`LeaseClock`], which both processes
-    /// share.
+    /// To the watchdog: kill all processes of the command at this time, in nanoseconds of
+    /// [`LeaseClock`], which both processes share.
     KillAt(u64),
     /// To the watchdog: send SIGTERM to all processes of the command.
     Terminate,
@@ -118,15 +120,17 @@ pub enum Remaining {
 }
 
 impl Watchdog {
-    /// Forks the watchdog, which does not start the command yet. Call this only while this process has one thread.
+    /// Forks the watchdog, which does not start the command yet. Call this only while this process
+    /// has one thread.
     pub fn fork(command: Command) -> io::Result<Watchdog> {
         let clock = ClientEnvironment::production().clock;
         let (socket, its_socket) = UnixStream::pair()?;
-        // If the watchdog is stopped and the socket is full, messages are dropped, so that `run` never blocks.
+        // If the watchdog is stopped and the socket is full, messages are dropped, so that `run`
+        // never blocks.
         socket.set_nonblocking(true)?;
         let run = std::process::id();
-        // SAFETY: this process has one thread, so no other thread can hold a lock that the child needs, and the child may do
-        // whatever its parent may. It never returns from here.
+        // SAFETY: this process has one thread, so no other thread can hold a lock that the child
+        // needs, and the child may do whatever its parent may. It never returns from here.
         match unsafe { libc::fork() } {
             -1 => Err(io::Error::last_os_error()),
             0 => {
@@ -148,7 +152,8 @@ impl Watchdog {
         self.tell(Message::Terminate);
     }
 
-    /// Tells the watchdog to kill all processes when only `reserve` of the lease is left. `remaining` is what is left now.
+    /// Tells the watchdog to kill all processes when only `reserve` of the lease is left.
+    /// `remaining` is what is left now.
     pub fn kill_at(&mut self, remaining: Duration, reserve: Duration) {
         if !self.has_killed() {
             let at = (self.clock)() + remaining.saturating_sub(reserve);
@@ -172,8 +177,8 @@ impl Watchdog {
         self.deadline.is_some_and(|at| at <= (self.clock)())
     }
 
-    /// Whether any of the command's processes are alive. Unless the result is `StillRunning`, the watchdog has been reaped, and
-    /// this method must not be called again.
+    /// Whether any of the command's processes are alive. Unless the result is `StillRunning`, the
+    /// watchdog has been reaped, and this method must not be called again.
     pub fn processes(&self) -> Remaining {
         let mut status = 0;
         // SAFETY: `status` outlives the call.
@@ -189,7 +194,8 @@ impl Watchdog {
         Ok(Reports(tokio::net::UnixStream::from_std(self.socket.try_clone()?)?))
     }
 
-    /// Sends a message. Ignores errors, because `run` detects a dead watchdog when the socket closes.
+    /// Sends a message. Ignores errors, because `run` detects a dead watchdog when the
+    /// socket closes.
     fn tell(&self, message: Message) {
         let _ = (&self.socket).write_all(&message.encode());
         // Continue the watchdog, which may have been stopped.
@@ -216,8 +222,8 @@ impl Reports {
     }
 }
 
-/// The main loop of the watchdog. Returns if the command was not started, or when `run` has died. Otherwise [`reap`] exits the
-/// process.
+/// The main loop of the watchdog. Returns if the command was not started, or when `run` has died.
+/// Otherwise [`reap`] exits the process.
 fn watch(socket: &UnixStream, run: u32, clock: &LeaseClock, command: Command) {
     let mut command = Some(command);
     let signals = block_signals();
@@ -281,7 +287,8 @@ impl PendingMessages {
     /// Waits until there is something to do.
     fn next(&mut self, mut socket: &UnixStream, clock: &LeaseClock) -> NextStep {
         loop {
-            // Read all messages before the clock: a watchdog that was stopped or slow must not act on an old deadline.
+            // Read all messages before the clock: a watchdog that was stopped or slow must not act
+            // on an old deadline.
             while has_message(socket, Duration::ZERO) {
                 let mut bytes = [0; MESSAGE_BYTES];
                 match socket.read_exact(&mut bytes).ok().and_then(|()| Message::decode(bytes)) {
@@ -329,17 +336,19 @@ fn start(socket: &UnixStream, mut command: Command, signals: libc::sigset_t) -> 
     Ok(tree)
 }
 
-/// Starts the command as the leader of a process group, and in the foreground if `run` is in the foreground.
+/// Starts the command as the leader of a process group, and in the foreground if `run` is in
+/// the foreground.
 fn spawn(
     command: &mut Command,
     signals: libc::sigset_t,
     invitation: Option<UnixStream>,
 ) -> io::Result<i32> {
-    // If `run` is in the background, the command stays there too, and is stopped when it reads from the terminal.
+    // If `run` is in the background, the command stays there too, and is stopped when it reads from
+    // the terminal.
     let terminal = Terminal::of_stdin().filter(|terminal| terminal.is_ours());
     let parent = std::process::id();
-    // SAFETY: the closure runs in the child between fork and exec, where only async-signal-safe functions may be called. It only
-    // makes system calls, and neither allocates nor takes a lock.
+    // SAFETY: the closure runs in the child between fork and exec, where only async-signal-safe
+    // functions may be called. It only makes system calls, and neither allocates nor takes a lock.
     unsafe {
         command.pre_exec(move || {
             kill_with_parent(parent)?;
@@ -356,8 +365,8 @@ fn spawn(
     }
     let started = command.spawn();
     if let (Err(_), Some(terminal)) = (&started, terminal) {
-        // The child made itself the terminal's foreground group before its `exec` failed. Return the terminal to our group, which
-        // may include a shell script that started `run`.
+        // The child made itself the terminal's foreground group before its `exec` failed. Return
+        // the terminal to our group, which may include a shell script that started `run`.
         terminal.take_back();
     }
     // Leave the group of `run`, so that a signal to the whole job does not kill the watchdog.
@@ -367,7 +376,8 @@ fn spawn(
     Ok(started?.id().cast_signed())
 }
 
-/// Reaps all children, reports the command's state changes to `run`, and exits this process when no child is left.
+/// Reaps all children, reports the command's state changes to `run`, and exits this process when no
+/// child is left.
 fn reap(socket: &UnixStream, tree: Tree, mut listener: Option<i32>) {
     loop {
         let mut status = 0;
@@ -399,8 +409,9 @@ fn reap(socket: &UnixStream, tree: Tree, mut listener: Option<i32>) {
     exit()
 }
 
-/// Sends SIGKILL in a loop, because a process may have forked just before it died. [`reap`] exits the watchdog when no child is
-/// left. If some processes cannot be killed, this function returns only after `run` has exited.
+/// Sends SIGKILL in a loop, because a process may have forked just before it died. [`reap`] exits
+/// the watchdog when no child is left. If some processes cannot be killed, this function returns
+/// only after `run` has exited.
 fn kill_all(tree: Tree, run: u32) {
     for kills in 1.. {
         tree.signal_all(libc::SIGKILL);
@@ -425,13 +436,14 @@ fn exit() -> ! {
     unsafe { libc::_exit(0) }
 }
 
-/// Blocks all signals except SIGKILL and SIGSTOP, because signals to `run` and from its terminal are not meant for the watchdog.
-/// Returns the old signal mask, for the command.
+/// Blocks all signals except SIGKILL and SIGSTOP, because signals to `run` and from its terminal
+/// are not meant for the watchdog. Returns the old signal mask, for the command.
 fn block_signals() -> libc::sigset_t {
-    // SAFETY: `signal` only restores the default action. `sigfillset` initializes the set that `pthread_sigmask` reads, and both
-    // sets outlive the calls.
+    // SAFETY: `signal` only restores the default action. `sigfillset` initializes the set that
+    // `pthread_sigmask` reads, and both sets outlive the calls.
     unsafe {
-        // `run` may have been started with SIGCHLD ignored. Then the kernel would not report how the command ended.
+        // `run` may have been started with SIGCHLD ignored. Then the kernel would not report how
+        // the command ended.
         libc::signal(libc::SIGCHLD, libc::SIG_DFL);
         let (mut all, mut before): (libc::sigset_t, libc::sigset_t) = std::mem::zeroed();
         libc::sigfillset(&raw mut all);
@@ -460,7 +472,8 @@ fn has_message(run: &UnixStream, limit: Duration) -> bool {
     ready > 0
 }
 
-/// Makes the kernel kill this process when the thread that forked it exits. Call this in a child, between fork and exec.
+/// Makes the kernel kill this process when the thread that forked it exits. Call this in a child,
+/// between fork and exec.
 #[cfg(target_os = "linux")]
 pub fn kill_with_parent(parent: u32) -> io::Result<()> {
     // SAFETY: these calls take no pointers, and are safe to make after a fork.
@@ -489,7 +502,8 @@ mod tests {
 
     use super::*;
 
-    /// The steps that a watchdog takes if it receives `messages` with its clock at zero, and `run` dies after the first step.
+    /// The steps that a watchdog takes if it receives `messages` with its clock at zero, and `run`
+    /// dies after the first step.
     fn done(messages: &[Message]) -> Vec<NextStep> {
         let (run, watchdog) = UnixStream::pair().expect("a socket");
         messages.iter().for_each(|message| tell(&run, *message));

@@ -1,9 +1,9 @@
-//! Simulates a year of `raftlock once` cron jobs on three hosts. A successful run leaves a *done mark* on the lock, which makes
-//! the other hosts skip that run. The simulation uses the real lock table, and the real code that decides how long a mark is
-//! kept.
+//! Simulates a year of `raftlock once` cron jobs on three hosts. A successful run leaves a *done
+//! mark* on the lock, which makes the other hosts skip that run. The simulation uses the real lock
+//! table, and the real code that decides how long a mark is kept.
 //!
-//! The lock table's clock stops during an outage, while the wall clock keeps running. A host retries until the cluster is back,
-//! as with a long `--wait`.
+//! The lock table's clock stops during an outage, while the wall clock keeps running. A host
+//! retries until the cluster is back, as with a long `--wait`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -44,7 +44,8 @@ struct JobStart {
 enum YearStep {
     Finish(SessionId),
     Arrive(usize),
-    /// Replaces a lost cluster with a new one, and restores the done mark as the script from `list --stopped --commands` does.
+    /// Replaces a lost cluster with a new one, and restores the done mark as the script from
+    /// `list --stopped --commands` does.
     Restore,
 }
 
@@ -62,7 +63,8 @@ struct Year {
 }
 
 impl Year {
-    /// Simulates the year. Each of the `disasters` is an outage after which the cluster is restored from scratch.
+    /// Simulates the year. Each of the `disasters` is an outage after which the cluster is restored
+    /// from scratch.
     fn run(
         version: u32,
         starts: Vec<JobStart>,
@@ -294,7 +296,8 @@ fn retention(keep: Keep, elapsed_ms: u64) -> Ttl {
     Ttl::new(keep.left(Duration::from_millis(elapsed_ms)).as_millis() as u64)
 }
 
-/// Starts a run on three hosts at each of the `times`, up to `delay` late. On one host, one command in ten fails.
+/// Starts a run on three hosts at each of the `times`, up to `delay` late. On one host, one command
+/// in ten fails.
 fn on_three_hosts(times: &[u64], keep: Keep, delay: u64, random: &mut StdRng) -> Vec<JobStart> {
     let mut starts = Vec::new();
     for (run, time) in (0..).zip(times) {
@@ -317,7 +320,8 @@ fn cron_times(period: u64) -> Vec<u64> {
         .collect()
 }
 
-/// One outage in every tenth period, lasting up to two thirds of a period. It can begin before a job starts, or while it runs.
+/// One outage in every tenth period, lasting up to two thirds of a period. It can begin before a
+/// job starts, or while it runs.
 fn outages(times: &[u64], period: u64, random: &mut StdRng) -> Vec<Range<u64>> {
     let outage = |time: &u64| {
         let start = time + random.random_range(0..period);
@@ -351,8 +355,9 @@ fn every_run_of_a_year_happens_once_despite_outages_disasters_and_daylight_savin
     }
 }
 
-/// A control for the test above. State machine version 2 does not store the job's schedule, so a done mark expires only by the
-/// lock table's clock. An outage stops that clock, and the mark can then last long enough to block the next run.
+/// A control for the test above. State machine version 2 does not store the job's schedule, so a
+/// done mark expires only by the lock table's clock. An outage stops that clock, and the mark can
+/// then last long enough to block the next run.
 #[test]
 fn outages_cause_skipped_runs_under_state_machine_version_2() {
     let (mut random, times) = (StdRng::seed_from_u64(0), cron_times(DAY));

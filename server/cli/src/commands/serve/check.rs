@@ -22,18 +22,20 @@ const EXAMPLES: &str = "Examples:
 
 /// Validate an ACL, JWKS or configuration file.
 ///
-/// Detects whether FILE is an ACL file (`serve --auth`), a JWKS file (`serve --jwks`) or a configuration file (`serve --config`). Needs
-/// no running server, and does not read the files that a configuration file refers to.
+/// Detects whether FILE is an ACL file (`serve --auth`), a JWKS file (`serve --jwks`) or a
+/// configuration file (`serve --config`). Needs no running server, and does not read the files that
+/// a configuration file refers to.
 ///
-/// Exits with 0 if the file is valid, 2 if it is invalid, and 77 if the permission given with --may is denied.
+/// Exits with 0 if the file is valid, 2 if it is invalid, and 77 if the permission given with --may
+/// is denied.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// ACL file, JWKS file or configuration file to validate.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Test whether the ACL file grants PERMISSION to PRINCIPAL. The permissions lock, share, read and force take a lock name; observe
-    /// and operate do not.
+    /// Test whether the ACL file grants PERMISSION to PRINCIPAL. The permissions lock, share, read
+    /// and force take a lock name; observe and operate do not.
     #[arg(long, value_names = ["PRINCIPAL", "PERMISSION", "NAME"], num_args = 2..=3)]
     may: Vec<String>,
 }
@@ -92,8 +94,8 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     print::line(format_args!("{path} is a valid ACL file (principals: {principals})"))
 }
 
-/// Tells a configuration file from an ACL file, which has only tables at its top level. A syntax error is not quoted, because the
-/// line may contain a secret.
+/// Tells a configuration file from an ACL file, which has only tables at its top level. A syntax
+/// error is not quoted, because the line may contain a secret.
 fn is_configuration(text: &str) -> Result<bool, String> {
     if text.len() > serve::settings::FILE_BYTES_MAX {
         return Ok(false);

@@ -1,14 +1,15 @@
-//! The two environment variables with which a Docker Compose file configures a server: `NODE_ID=1`, and
-//! `CLUSTER_NODES=node1:50051,node2:50051,node3:50051`, which is the same on all servers.
+//! The two environment variables with which a Docker Compose file configures a server: `NODE_ID=1`,
+//! and `CLUSTER_NODES=node1:50051,node2:50051,node3:50051`, which is the same on all servers.
 //!
-//! They override `--config`, and are overridden by flags and RAFTLOCK_ variables. An overridden variable is not parsed, so an
-//! invalid value in it is not an error.
+//! They override `--config`, and are overridden by flags and RAFTLOCK_ variables. An overridden
+//! variable is not parsed, so an invalid value in it is not an error.
 
 use raftlock_server::config::PEER_PORT;
 
 use crate::output::failure::Failure;
 
-/// The values of both variables. An empty value counts as unset, because Compose files often pass unset variables as empty.
+/// The values of both variables. An empty value counts as unset, because Compose files often pass
+/// unset variables as empty.
 #[derive(Debug, Default)]
 pub struct ComposeEnv {
     pub node_id: Option<String>,
@@ -37,8 +38,8 @@ impl ComposeEnv {
         }
     }
 
-    /// The hosts in `CLUSTER_NODES`, in order. Duplicates are an error. The ports in the variable are client ports, and are
-    /// ignored.
+    /// The hosts in `CLUSTER_NODES`, in order. Duplicates are an error. The ports in the variable
+    /// are client ports, and are ignored.
     pub fn hosts(&self) -> Result<Option<Vec<String>>, Failure> {
         let Some(given) = &self.cluster_nodes else { return Ok(None) };
         let wrong = |why: String| Failure::Usage(format!("CLUSTER_NODES={given:?}: {why}"));

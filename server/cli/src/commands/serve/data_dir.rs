@@ -1,9 +1,11 @@
-//! Detects data directory paths with unexpanded shell syntax, such as `--data-dir=~/locks`, or quotes or a comment from a settings file.
-//! Without this check, a server would create a directory with that literal name, and bootstrap a new cluster in it.
+//! Detects data directory paths with unexpanded shell syntax, such as `--data-dir=~/locks`, or
+//! quotes or a comment from a settings file. Without this check, a server would create a directory
+//! with that literal name, and bootstrap a new cluster in it.
 
 use std::path::Path;
 
-/// Describes what is wrong with the path, and suggests the path that was probably meant. Returns `None` for an ordinary path.
+/// Describes what is wrong with the path, and suggests the path that was probably meant. Returns
+/// `None` for an ordinary path.
 pub fn oddity(dir: &Path, home: Option<&str>) -> Option<String> {
     let name = dir.to_str()?;
     let comment = name.find(" #").or(name.find("\t#")).unwrap_or(name.len());

@@ -27,10 +27,12 @@ use crate::output::failure::{Failure, chain};
 use crate::output::logging::{self, LogFormat};
 use crate::output::print::brief;
 
-/// How long a failed server may take to stop. Short, because the other servers take over once it is gone.
+/// How long a failed server may take to stop. Short, because the other servers take over once it
+/// is gone.
 const FAILED_LIMIT: Duration = Duration::from_secs(1);
 
-/// How long a graceful shutdown may take. After that, the process exits anyway, and the next start recovers as after a crash.
+/// How long a graceful shutdown may take. After that, the process exits anyway, and the next start
+/// recovers as after a crash.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "Examples:
@@ -43,20 +45,23 @@ const EXAMPLES: &str = "Examples:
 
 /// Run a server.
 ///
-/// Without flags, starts a single-server cluster on 127.0.0.1:50051 and stores its data in ./raftlock-data.
+/// Without flags, starts a single-server cluster on 127.0.0.1:50051 and stores its data in
+/// ./raftlock-data.
 ///
-/// Flags override RAFTLOCK_* environment variables, which override the --config file. A TIME is a duration such as 300ms, 30s or 1h,
-/// or a number of seconds. BYTES is a number with an optional unit: KiB, MiB or GiB.
+/// Flags override RAFTLOCK_* environment variables, which override the --config file. A TIME is a
+/// duration such as 300ms, 30s or 1h, or a number of seconds. BYTES is a number with an optional
+/// unit: KiB, MiB or GiB.
 ///
 /// Two more environment variables simplify Docker Compose files. NODE_ID=1 names the server node1.
-/// CLUSTER_NODES=node1:50051,node2:50051,node3:50051 bootstraps a cluster from these hosts, using peer port 50052. A server that
-/// listens on 0.0.0.0 and is named after one of these hosts advertises that host. Both variables override the --config file; flags and
-/// RAFTLOCK_* variables override both.
+/// CLUSTER_NODES=node1:50051,node2:50051,node3:50051 bootstraps a cluster from these hosts, using
+/// peer port 50052. A server that listens on 0.0.0.0 and is named after one of these hosts
+/// advertises that host. Both variables override the --config file; flags and RAFTLOCK_* variables
+/// override both.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// Read settings from this TOML file. Keys are flag names without the leading dashes, such as `data-dir`. Environment variables
-    /// and flags override the file.
+    /// Read settings from this TOML file. Keys are flag names without the leading dashes, such as
+    /// `data-dir`. Environment variables and flags override the file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -85,7 +90,8 @@ pub fn execute(args: Args, unknown: &[String]) -> Result<(), Failure> {
     })
 }
 
-/// Merges the settings and runs the server. `empty` is the path of the configuration file if that file is empty.
+/// Merges the settings and runs the server. `empty` is the path of the configuration file if that
+/// file is empty.
 fn start(
     file: ServeSettings,
     flags: ServeSettings,
@@ -104,9 +110,10 @@ fn start(
     let odd_dir =
         data_dir::oddity(&config.data_dir, home.as_deref()).map(|why| format!("--data-dir: {why}"));
     let warnings: Vec<String> = [empty, odd_dir].into_iter().flatten().collect();
-    // An empty configuration file or a mangled data directory path is fatal for a server without data, which might otherwise
-    // bootstrap a separate cluster by accident. A server that has data only warns, because settings that an earlier release
-    // accepted must keep working after an upgrade.
+    // An empty configuration file or a mangled data directory path is fatal for a server without
+    // data, which might otherwise bootstrap a separate cluster by accident. A server that has data
+    // only warns, because settings that an earlier release accepted must keep working after
+    // an upgrade.
     let is_new = !has_data(&config.data_dir);
     if is_new && let Some(warning) = warnings.first() {
         return Err(Failure::Usage(warning.clone()));
@@ -138,7 +145,8 @@ fn start(
 /// Signals within this time after the first signal count as duplicates of it.
 const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_secs(1);
 
-/// Runs the server. If `stay_when_failed` is true, the process keeps serving its HTTP port after a disk failure, until it is signaled.
+/// Runs the server. If `stay_when_failed` is true, the process keeps serving its HTTP port after a
+/// disk failure, until it is signaled.
 async fn serve(config: Config, extra: ExtraConfig, stay_when_failed: bool) -> Result<(), Failure> {
     // Install the handlers first, so that a signal during a slow startup is not lost.
     let mut stops = Stops::listen()?;
@@ -153,7 +161,8 @@ async fn serve(config: Config, extra: ExtraConfig, stay_when_failed: bool) -> Re
         biased;
         error = node.failed() => {
             if matches!(error, NodeError::Removed) {
-                // An operator removed this server, so exit successfully. Any later attempt to start it fails.
+                // An operator removed this server, so exit successfully. Any later attempt to start
+                // it fails.
                 return within_limit(node.shutdown(), STOP_LIMIT, &mut stops).await;
             }
             let failure = exit_on_failure(&error);
@@ -191,7 +200,8 @@ async fn within_limit(
     }
 }
 
-/// Waits for a signal after [`DUPLICATE_SIGNAL_WINDOW`]. A tool that stops a process group often signals each process twice.
+/// Waits for a signal after [`DUPLICATE_SIGNAL_WINDOW`]. A tool that stops a process group often
+/// signals each process twice.
 async fn second_signal(stops: &mut Stops) {
     let duplicates = async {
         loop {
@@ -202,13 +212,14 @@ async fn second_signal(stops: &mut Stops) {
     stops.next().await;
 }
 
-/// Maps a server error to an exit code. 74 means that a plain restart is unsafe, because the disk failed or the data may be
-/// corrupt.
+/// Maps a server error to an exit code. 74 means that a plain restart is unsafe, because the disk
+/// failed or the data may be corrupt.
 fn exit_on_failure(error: &NodeError) -> Failure {
     let text = chain(error);
     match error {
         NodeError::Store(cause) if is_disk(cause) => Failure::Disk(text),
-        // The data may be corrupt or stale, and after a restart the server could become leader with it.
+        // The data may be corrupt or stale, and after a restart the server could become leader
+        // with it.
         NodeError::Identity { .. } | NodeError::Diverged { .. } | NodeError::StaleStorage(_) => {
             Failure::Disk(text)
         }
@@ -223,8 +234,9 @@ fn exit_on_failure(error: &NodeError) -> Failure {
     }
 }
 
-/// Whether the disk failed or its data is corrupt. Setup errors do not count, such as a wrong path, missing permissions or
-/// another server's directory. Neither does a full disk, because a restart is safe once there is space.
+/// Whether the disk failed or its data is corrupt. Setup errors do not count, such as a wrong path,
+/// missing permissions or another server's directory. Neither does a full disk, because a restart
+/// is safe once there is space.
 fn is_disk(error: &StoreError) -> bool {
     match error {
         StoreError::Corrupt { .. } | StoreError::Io { .. } => true,

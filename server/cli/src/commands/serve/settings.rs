@@ -1,8 +1,8 @@
 //! The settings of `raftlock serve`, and how they become a server's configuration.
 //!
-//! The sources, from lowest to highest precedence: defaults, the `--config` file, `NODE_ID` and `CLUSTER_NODES`
-//! (`compose_env.rs`), `RAFTLOCK_*` variables, flags. The server library validates the merged result, and its errors name the
-//! flag.
+//! The sources, from lowest to highest precedence: defaults, the `--config` file, `NODE_ID` and
+//! `CLUSTER_NODES` (`compose_env.rs`), `RAFTLOCK_*` variables, flags. The server library validates
+//! the merged result, and its errors name the flag.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,93 +24,108 @@ pub struct ServeSettings {
     /// Name of this server in logs and in `raftlock members`. Default: the host name.
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// Data directory. Must be on a local disk, and must not be shared with another server. Default: ./raftlock-data.
+    /// Data directory. Must be on a local disk, and must not be shared with another server.
+    /// Default: ./raftlock-data.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Address to listen on for client traffic. Default: 127.0.0.1:50051.
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Address at which clients reach this server. Default: the --listen address, with 0.0.0.0 replaced by the host name.
+    /// Address at which clients reach this server. Default: the --listen address, with 0.0.0.0
+    /// replaced by the host name.
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
     /// Address to listen on for traffic from other servers. Default: 127.0.0.1:50052.
     #[arg(long, value_name = "HOST:PORT")]
     peer_listen: Option<String>,
-    /// Address at which other servers reach this server. Default: the --peer-listen address, with 0.0.0.0 replaced by the host name.
+    /// Address at which other servers reach this server. Default: the --peer-listen address, with
+    /// 0.0.0.0 replaced by the host name.
     #[arg(long, value_name = "HOST:PORT")]
     peer_advertise: Option<String>,
-    /// Address to listen on for health checks (/livez, /readyz) and Prometheus metrics (/metrics). Default: 127.0.0.1:50053, if that
-    /// port is free.
+    /// Address to listen on for health checks (/livez, /readyz) and Prometheus metrics (/metrics).
+    /// Default: 127.0.0.1:50053, if that port is free.
     #[arg(long, value_name = "HOST:PORT")]
     http_listen: Option<String>,
-    /// Enable TLS on all ports, using this certificate directory: ca.crt, tls.crt and tls.key, as created by `raftlock cert`, and
-    /// optionally crl.pem. Clients need a certificate too (mTLS), except for health checks and metrics. Changed files are reloaded
-    /// within seconds, without a restart.
+    /// Enable TLS on all ports, using this certificate directory: ca.crt, tls.crt and tls.key, as
+    /// created by `raftlock cert`, and optionally crl.pem. Clients need a certificate too (mTLS),
+    /// except for health checks and metrics. Changed files are reloaded within seconds, without
+    /// a restart.
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
     /// Also accept plaintext connections, to migrate a running cluster to TLS. Requires --tls.
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
     tls_optional: Option<bool>,
-    /// ACL file that defines each principal's permissions. Changes are reloaded within seconds, without a restart. Without an ACL
-    /// file, every client can use every lock; with TLS, only server certificates can administer the cluster.
+    /// ACL file that defines each principal's permissions. Changes are reloaded within seconds,
+    /// without a restart. Without an ACL file, every client can use every lock; with TLS, only
+    /// server certificates can administer the cluster.
     #[arg(long, value_name = "FILE")]
     auth: Option<PathBuf>,
-    /// Accept JWTs, such as Kubernetes service account tokens, from this issuer (the exact `iss` claim), and verify them with the keys in
-    /// this JWKS file. Changes are reloaded within seconds, without a restart. Requires --auth. Can be repeated.
+    /// Accept JWTs, such as Kubernetes service account tokens, from this issuer (the exact `iss`
+    /// claim), and verify them with the keys in this JWKS file. Changes are reloaded within
+    /// seconds, without a restart. Requires --auth. Can be repeated.
     #[arg(long, value_name = "ISSUER=FILE", value_delimiter = ',')]
     #[serde(deserialize_with = "text_or_list")]
     jwks: Option<Vec<String>>,
-    /// Allow listening on non-loopback addresses without TLS. Anyone who can connect to the peer port can take control of the cluster.
+    /// Allow listening on non-loopback addresses without TLS. Anyone who can connect to the peer
+    /// port can take control of the cluster.
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
     insecure: Option<bool>,
     /// Name of the cluster. Servers with a different cluster name are rejected. Default: raftlock.
     #[arg(long, value_name = "NAME")]
     cluster_name: Option<String>,
-    /// Peer addresses of the servers to join, or to bootstrap a new cluster with, each as HOST or HOST:PORT. The port defaults to
-    /// 50052. The list may include this server, and a DNS name may resolve to several servers. Can be repeated.
+    /// Peer addresses of the servers to join, or to bootstrap a new cluster with, each as HOST or
+    /// HOST:PORT. The port defaults to 50052. The list may include this server, and a DNS name may
+    /// resolve to several servers. Can be repeated.
     #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
     #[serde(deserialize_with = "text_or_list")]
     seeds: Option<Vec<String>>,
-    /// Bootstrap a new cluster once this many new servers have discovered each other through --seeds. Must be more than half the
-    /// number of seeds, and at most 64. Default: 1 if the seeds name no other server; otherwise the server waits to join an existing
-    /// cluster.
+    /// Bootstrap a new cluster once this many new servers have discovered each other
+    /// through --seeds. Must be more than half the number of seeds, and at most 64. Default: 1 if
+    /// the seeds name no other server; otherwise the server waits to join an existing cluster.
     #[arg(long, value_name = "N")]
     #[serde(deserialize_with = "values::number")]
     bootstrap_expect: Option<usize>,
-    /// Number of voters in a new cluster: an odd number up to 9. Three voters tolerate one failure, and five tolerate two. Default: 3.
+    /// Number of voters in a new cluster: an odd number up to 9. Three voters tolerate one failure,
+    /// and five tolerate two. Default: 3.
     #[arg(long, value_name = "N")]
     #[serde(deserialize_with = "values::number")]
     pub voters: Option<u32>,
-    /// Lead only when no other server can, and transfer leadership as soon as one can. Use this for a tiebreaker in a distant region.
+    /// Lead only when no other server can, and transfer leadership as soon as one can. Use this for
+    /// a tiebreaker in a distant region.
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
     last_resort_leader: Option<bool>,
     /// TTL for lock requests that do not specify one, from 1s to 24h. Default: 30s.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     #[serde(deserialize_with = "values::time")]
     default_ttl: Option<Duration>,
-    /// Grant only fencing tokens above this number, in a new or an existing cluster. Set it on every server. An existing multi-server
-    /// cluster needs state machine version 3 (`rules` in `raftlock status`); a single server upgrades to version 3 if its fencing
-    /// tokens are below the floor.
+    /// Grant only fencing tokens above this number, in a new or an existing cluster. Set it on
+    /// every server. An existing multi-server cluster needs state machine version 3 (`rules` in
+    /// `raftlock status`); a single server upgrades to version 3 if its fencing tokens are below
+    /// the floor.
     #[arg(long, value_name = "TOKEN")]
     #[serde(deserialize_with = "values::number")]
     token_floor: Option<u64>,
-    /// For disaster recovery: wait this long before bootstrapping a new cluster, or before taking over after a split brain, so that
-    /// leases granted by the old cluster expire first. Set it to the longest TTL plus lock delay in use, at most 24h. With 0s, the
-    /// server never takes over. Ignored on ordinary restarts. Default: 0s.
+    /// For disaster recovery: wait this long before bootstrapping a new cluster, or before taking
+    /// over after a split brain, so that leases granted by the old cluster expire first. Set it to
+    /// the longest TTL plus lock delay in use, at most 24h. With 0s, the server never takes over.
+    /// Ignored on ordinary restarts. Default: 0s.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     #[serde(deserialize_with = "values::time")]
     grant_after: Option<Duration>,
-    /// Number of threads for Raft and client connections. One thread runs Raft, and the others serve clients; with 1, a single thread does
-    /// both. Default: one less than the number of cores or the container's CPU limit, from 1 to 16.
+    /// Number of threads for Raft and client connections. One thread runs Raft, and the others
+    /// serve clients; with 1, a single thread does both. Default: one less than the number of cores
+    /// or the container's CPU limit, from 1 to 16.
     #[arg(long, value_name = "N")]
     #[serde(deserialize_with = "values::number")]
     threads: Option<usize>,
-    /// Take a snapshot each time the Raft log grows by this many bytes. Each entry counts as at least 1KiB. Larger values slow down
-    /// restarts; smaller values cause more disk writes. Default: 64MiB.
+    /// Take a snapshot each time the Raft log grows by this many bytes. Each entry counts as at
+    /// least 1KiB. Larger values slow down restarts; smaller values cause more disk writes.
+    /// Default: 64MiB.
     #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
     #[serde(deserialize_with = "values::size")]
     snapshot_log_bytes: Option<u64>,
-    /// Raft heartbeat interval, at least 5ms. May be shorter than the round-trip time between servers. Default: 60ms.
+    /// Raft heartbeat interval, at least 5ms. May be shorter than the round-trip time between
+    /// servers. Default: 60ms.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     #[serde(deserialize_with = "values::time")]
     heartbeat: Option<Duration>,
@@ -118,38 +133,43 @@ pub struct ServeSettings {
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     #[serde(deserialize_with = "values::time")]
     election_min: Option<Duration>,
-    /// Maximum election timeout. Must be greater than --election-min, and than half the fsync time. It must also exceed two round
-    /// trips between servers plus one heartbeat interval; `raftlock health` suggests a value if it does not. Default: 600ms.
+    /// Maximum election timeout. Must be greater than --election-min, and than half the fsync time.
+    /// It must also exceed two round trips between servers plus one heartbeat interval;
+    /// `raftlock health` suggests a value if it does not. Default: 600ms.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     #[serde(deserialize_with = "values::time")]
     election_max: Option<Duration>,
-    /// Size of the ballast file, which the server deletes when the disk is nearly full to make room for a graceful shutdown. 0
-    /// disables the file. Default: 64MiB.
+    /// Size of the ballast file, which the server deletes when the disk is nearly full to make room
+    /// for a graceful shutdown. 0 disables the file. Default: 64MiB.
     #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
     #[serde(deserialize_with = "values::size")]
     ballast: Option<u64>,
-    /// Record past lock holders for `raftlock history`, in a file of about this size (at least 1MiB) in the data directory. Default:
-    /// 0, which keeps only the last 1,000 lost or revoked locks, in memory until the server restarts.
+    /// Record past lock holders for `raftlock history`, in a file of about this size (at least
+    /// 1MiB) in the data directory. Default: 0, which keeps only the last 1,000 lost or revoked
+    /// locks, in memory until the server restarts.
     #[arg(long, value_name = "BYTES", value_parser = values::bytes)]
     #[serde(deserialize_with = "values::size")]
     history: Option<u64>,
-    /// Automatically remove a member that has been dead for this long, at least 10s. A learner is promoted to replace a removed voter.
-    /// Choose a value longer than any maintenance window. Default: never.
+    /// Automatically remove a member that has been dead for this long, at least 10s. A learner is
+    /// promoted to replace a removed voter. Choose a value longer than any maintenance window.
+    /// Default: never.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     #[serde(deserialize_with = "values::time")]
     remove_dead_after: Option<Duration>,
-    /// Allow a data directory that does not survive a reboot, such as one on tmpfs. For tests and demos only.
+    /// Allow a data directory that does not survive a reboot, such as one on tmpfs. For tests and
+    /// demos only.
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
     allow_volatile_data: Option<bool>,
     /// Enable gRPC server reflection, for tools such as grpcurl.
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
     reflection: Option<bool>,
-    /// After a disk failure, close the client and peer ports but keep running until SIGTERM, and report the failure on /readyz. Use
-    /// this on Kubernetes, which restarts every container that exits: restarting after a disk failure can lose data.
+    /// After a disk failure, close the client and peer ports but keep running until SIGTERM, and
+    /// report the failure on /readyz. Use this on Kubernetes, which restarts every container that
+    /// exits: restarting after a disk failure can lose data.
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
     pub stay_when_failed: Option<bool>,
-    /// Log format. Set the log level with the RAFTLOCK_LOG environment variable, such as RAFTLOCK_LOG=debug, or at run time
-    /// with `raftlock log-level`. Default: text.
+    /// Log format. Set the log level with the RAFTLOCK_LOG environment variable, such as
+    /// RAFTLOCK_LOG=debug, or at run time with `raftlock log-level`. Default: text.
     #[arg(long, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
 }
@@ -233,16 +253,19 @@ pub fn extra_config(
     Ok(extra)
 }
 
-/// Leaves one core for the log writer and the kernel. With 16 threads, the single Raft thread is already the bottleneck.
+/// Leaves one core for the log writer and the kernel. With 16 threads, the single Raft thread is
+/// already the bottleneck.
 fn default_threads(cores: usize) -> usize {
     cores.saturating_sub(1).clamp(1, 16)
 }
 
-/// Far more than any configuration needs. Parsing takes about 30 times as much memory, even if the first line is invalid.
+/// Far more than any configuration needs. Parsing takes about 30 times as much memory, even if the
+/// first line is invalid.
 pub const FILE_BYTES_MAX: usize = FILE_MIB_MAX << 20;
 const FILE_MIB_MAX: usize = 1;
 
-/// Parses a configuration file. The error quotes no long text, because a wrong file may be huge or contain a secret.
+/// Parses a configuration file. The error quotes no long text, because a wrong file may be huge or
+/// contain a secret.
 pub fn parse(text: &str) -> Result<ServeSettings, String> {
     const WORD_BYTES_MAX: usize = 40;
     const WORDS_MAX: usize = 100;
@@ -299,8 +322,9 @@ pub fn layered(
     let hosts = hosts.unwrap_or_default();
     from_compose(name, &hosts).lay_over(&mut config);
     flags.lay_over(&mut config);
-    // Advertise this server's host from CLUSTER_NODES, if it is listed there. A container's own host name may be a random ID,
-    // which other hosts cannot resolve and which changes when the container is recreated.
+    // Advertise this server's host from CLUSTER_NODES, if it is listed there. A container's own
+    // host name may be a random ID, which other hosts cannot resolve and which changes when the
+    // container is recreated.
     let host = hosts.iter().find(|known| **known == config.node_name).map_or(host, String::as_str);
     config.advertise = config.advertise.or_else(|| behind_wildcard(&config.listen, host));
     config.peer_advertise =
@@ -319,8 +343,9 @@ fn from_compose(node_name: Option<String>, hosts: &[String]) -> ServeSettings {
     }
 }
 
-/// The address to advertise if `listen` is a wildcard address: the host name with the same port. Returns `None` for port 0,
-/// because the real port is not known yet. The server library then derives the address once it is listening.
+/// The address to advertise if `listen` is a wildcard address: the host name with the same port.
+/// Returns `None` for port 0, because the real port is not known yet. The server library then
+/// derives the address once it is listening.
 fn behind_wildcard(listen: &str, host: &str) -> Option<String> {
     let (address, port) = listen.rsplit_once(':')?;
     let wildcard = matches!(address, "0.0.0.0" | "[::]");

@@ -1,4 +1,5 @@
-//! Tells systemd when the server has started, and when it begins to stop. A unit with `Type=notify` waits for the first message.
+//! Tells systemd when the server has started, and when it begins to stop. A unit with `Type=notify`
+//! waits for the first message.
 
 use std::ffi::OsStr;
 use std::io;

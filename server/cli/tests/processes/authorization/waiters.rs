@@ -1,5 +1,5 @@
-//! A waiter that loses its permission leaves the queue and never gets the lock, whichever API and server it uses. The locks that
-//! it holds and its other waits are not affected.
+//! A waiter that loses its permission leaves the queue and never gets the lock, whichever API and
+//! server it uses. The locks that it holds and its other waits are not affected.
 
 use raftlock_harness::batch;
 use raftlock_harness::cluster::soon;
@@ -42,7 +42,8 @@ impl RawClient {
         };
     }
 
-    /// Asserts that the next events are exactly a `PERMISSION_DENIED` error and then `Finished`, both for this ticket.
+    /// Asserts that the next events are exactly a `PERMISSION_DENIED` error and then `Finished`,
+    /// both for this ticket.
     async fn is_denied(&mut self, ticket: u64) {
         let mut outcomes = Vec::new();
         while outcomes.len() < 2 {
@@ -142,8 +143,8 @@ async fn a_waiting_unary_call_is_canceled_when_its_permission_is_removed() {
             let mut locks = locks.clone();
             calls.push(async move { denied(locks.lock(request).await) });
         }
-        // One `Batch` call with two waits. The shared wait stays permitted, so the other must be canceled while the call is still
-        // open.
+        // One `Batch` call with two waits. The shared wait stays permitted, so the other must be
+        // canceled while the call is still open.
         let (mut locks, id) = (locks.clone(), format!("batch{at}"));
         let shared = v1::LockRequest { mode: v1::Mode::Shared.into(), ..waiting("shared", &id) };
         let operations = [waiting("lost", &id), shared].map(Operation::Lock);

@@ -1,4 +1,5 @@
-//! Restores that are interrupted, lose their leader, or are rejected, and backups with a broken source or destination.
+//! Restores that are interrupted, lose their leader, or are rejected, and backups with a broken
+//! source or destination.
 
 use std::fs;
 use std::os::unix::fs::symlink;

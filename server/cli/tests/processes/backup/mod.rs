@@ -65,8 +65,8 @@ fn restore(cluster: &Processes, file: impl AsRef<[u8]>) -> Done {
     run(cluster, "restore marks")
 }
 
-/// How far cluster time is behind the wall clock. Elections and stalls add to it, and lengthen every mark by as much. Needs a held
-/// lock, because the time of an empty cluster does not advance.
+/// How far cluster time is behind the wall clock. Elections and stalls add to it, and lengthen
+/// every mark by as much. Needs a held lock, because the time of an empty cluster does not advance.
 async fn lost_ms(cluster: &Processes) -> i64 {
     let lost = async || {
         let status = cluster.status(cluster.leader().await).await?;
@@ -75,7 +75,8 @@ async fn lost_ms(cluster: &Processes) -> i64 {
     raftlock_harness::cluster::eventually("the leader responds", lost).await
 }
 
-/// Asserts that the marks are equal, and that their times differ by at most 2 s. `paused_ms` is the growth of [`lost_ms`].
+/// Asserts that the marks are equal, and that their times differ by at most 2 s. `paused_ms` is the
+/// growth of [`lost_ms`].
 #[track_caller]
 fn assert_same(expected: &[Value], actual: Vec<Value>, paused_ms: i64) {
     assert_eq!(expected.len(), actual.len());

@@ -1,4 +1,5 @@
-//! Follows the "Quorum loss" runbook in `docs/operations/disaster-recovery.md`, with TLS and an ACL file.
+//! Follows the "Quorum loss" runbook in `docs/operations/disaster-recovery.md`, with TLS and an
+//! ACL file.
 
 use std::fs;
 

@@ -19,8 +19,8 @@ use super::{IssuerFiles, connect, get, lasting_token, verifications};
 /// Long enough to open a few calls on a slow machine.
 const LIFETIME_SECONDS: u64 = 6;
 
-/// How long a client waits before it retries with a new JWT. An ordinary canceled call would lose its queue position sooner,
-/// after two seconds.
+/// How long a client waits before it retries with a new JWT. An ordinary canceled call would lose
+/// its queue position sooner, after two seconds.
 const AWAY: Duration = Duration::from_secs(3);
 
 fn assert_expired(status: &Status) {
@@ -55,19 +55,21 @@ async fn streams_end_with_unavailable_and_their_connection_closes() {
     assert_expired(&end_of(watch.expect("accepted").into_inner()).await);
     assert!(unix_now() >= exp, "the watch ended early");
     assert_expired(&end_of(session.expect("accepted").into_inner()).await);
-    // A status has a `source` only if the connection has failed, not if the server has rejected the call.
+    // A status has a `source` only if the connection has failed, not if the server has rejected
+    // the call.
     let is_closed = async || get(&mut client, "job").await.expect_err("expired").source().map(drop);
     eventually("the connection closes", is_closed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdk_sends_no_expired_token_on_its_standby_connection() {
-    // The standby connection is the SDK's spare connection to a second server, which it switches to when its JWT expires. The
-    // servers should then verify one signature, that of the new JWT. If the SDK sent the expired JWT first, they would always
-    // verify two.
+    // The standby connection is the SDK's spare connection to a second server, which it switches to
+    // when its JWT expires. The servers should then verify one signature, that of the new JWT. If
+    // the SDK sent the expired JWT first, they would always verify two.
     //
-    // A correct SDK occasionally causes two verifications as well: if the second server is slow, the SDK also sends the new JWT
-    // to the leader. So the test repeats the scenario until it counts only one.
+    // A correct SDK occasionally causes two verifications as well: if the second server is slow,
+    // the SDK also sends the new JWT to the leader. So the test repeats the scenario until it
+    // counts only one.
     let is_one = async || (verifications_of_a_reconnect().await == 1).then_some(());
     eventually("only the new token is verified", is_one).await;
 }

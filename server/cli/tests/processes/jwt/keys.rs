@@ -115,7 +115,8 @@ async fn elect_waits_for_a_key_that_is_not_in_the_file_yet() {
         raftlock(["elect", "job", "--endpoints", &cluster.endpoints(), "--", "echo", "elected"]);
     elect.env("RAFTLOCK_AUTH_TOKEN", lasting_token(&new));
     let elect = Running::printing(elect);
-    // Wait longer than any timeout for a client's first connection, to prove that `elect` keeps retrying.
+    // Wait longer than any timeout for a client's first connection, to prove that `elect`
+    // keeps retrying.
     tokio::time::sleep(Duration::from_secs(12)).await;
     cluster.until_logged("is not in the JWKS file").await;
     publish(&files.jwks(), &[&old, &new]);

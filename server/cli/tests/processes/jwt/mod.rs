@@ -27,8 +27,9 @@ use tonic::Status;
 
 use crate::support::{CALM, Processes};
 
-/// An issuer's JWKS file, and an ACL file that maps the issuer's JWTs to the principal `payments`. `[anonymous]` may use every
-/// lock, so the tests notice if a server treats an invalid JWT as anonymous instead of rejecting it.
+/// An issuer's JWKS file, and an ACL file that maps the issuer's JWTs to the principal `payments`.
+/// `[anonymous]` may use every lock, so the tests notice if a server treats an invalid JWT as
+/// anonymous instead of rejecting it.
 pub struct IssuerFiles {
     pub issuer: String,
     directory: TempDir,
@@ -96,8 +97,8 @@ async fn get(
     Ok(client.get_lock(request).await?.into_inner())
 }
 
-/// Makes a call that causes the server to reload the JWKS file. The server waits only 1 s for the reload, which a busy machine
-/// can exceed. The call is retried in that case only.
+/// Makes a call that causes the server to reload the JWKS file. The server waits only 1 s for the
+/// reload, which a busy machine can exceed. The call is retried in that case only.
 async fn reloading<T: Debug>(mut call: impl AsyncFnMut() -> T) -> T {
     eventually("the server reads the JWKS file", async || {
         let (began, response) = (Instant::now(), call().await);

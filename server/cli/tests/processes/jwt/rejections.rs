@@ -17,8 +17,8 @@ use crate::cli_support::{finish, raftlock};
 
 const OTHER_ISSUER: &str = "https://other.example.com";
 
-/// Invalid JWTs, each with a substring of the expected error. The server trusts `key` for [`ISSUER`], and `foreign` for
-/// [`OTHER_ISSUER`].
+/// Invalid JWTs, each with a substring of the expected error. The server trusts `key` for
+/// [`ISSUER`], and `foreign` for [`OTHER_ISSUER`].
 fn invalid_tokens(
     key: &SigningKey,
     foreign: &SigningKey,
@@ -118,7 +118,8 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
         let rejection = reloading(async || get(&mut connect(&address, token).await, "job").await)
             .await
             .expect_err(cause);
-        // An unknown key ID may belong to a key that has not reached the JWKS file yet, so that error is retryable.
+        // An unknown key ID may belong to a key that has not reached the JWKS file yet, so that
+        // error is retryable.
         let may_be_new = *cause == "is not in the JWKS file";
         let (code, status) =
             if may_be_new { (Code::Unavailable, 503) } else { (Code::Unauthenticated, 401) };
@@ -144,7 +145,8 @@ async fn invalid_tokens_are_rejected_with_their_cause_and_no_token_is_logged() {
         .expect("as large as Entra ID's tokens");
     assert!(get_as_json(&address, &with_200_groups).await.starts_with("HTTP/1.1 200"));
     assert!(get_as_json(&address, &oversized).await.contains("the limit is 15360"));
-    // Go and Node.js clients do not mark the `authorization` header as sensitive. It must not appear in the log even then.
+    // Go and Node.js clients do not mark the `authorization` header as sensitive. It must not
+    // appear in the log even then.
     let mut plain = tonic::Request::new(ListLocksRequest::default());
     plain.metadata_mut().insert("authorization", format!("Bearer {valid}").parse().expect("ASCII"));
     let channel = cluster.channel(0).await.expect("it serves");

@@ -1,7 +1,8 @@
-//! Simulates the kubelet and the Kubernetes API server: keeps writing short-lived JWTs to a token file, and rotates the signing
-//! key.
+//! Simulates the kubelet and the Kubernetes API server: keeps writing short-lived JWTs to a token
+//! file, and rotates the signing key.
 //!
-//! `JWT_SIGNING_KEY` names a PEM file with the RSA key to start with, and `JWT_ISSUER` sets the issuer. Both are optional.
+//! `JWT_SIGNING_KEY` names a PEM file with the RSA key to start with, and `JWT_ISSUER` sets the
+//! issuer. Both are optional.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -67,16 +68,19 @@ impl TokenRotation {
         }
     }
 
-    /// Lets JWTs expire, and then replaces the signing key. This interrupts every open call and stream several times.
+    /// Lets JWTs expire, and then replaces the signing key. This interrupts every open call and
+    /// stream several times.
     pub async fn expire_and_rotate(&mut self) {
-        // The file is replaced only after its token has expired, so clients retry with the expired one.
+        // The file is replaced only after its token has expired, so clients retry with the
+        // expired one.
         for _ in 0..2 {
             self.issue();
             sleep_until_unix(self.exp.get()).await;
             sleep(Duration::from_millis(300)).await;
         }
 
-        // All clients switch to a long-lived JWT, which becomes invalid only when its signing key is removed.
+        // All clients switch to a long-lived JWT, which becomes invalid only when its signing key
+        // is removed.
         self.write(unix_now() + 3_600);
         sleep_until_unix(self.exp.get() + 2).await;
         let next = SigningKey::p256();

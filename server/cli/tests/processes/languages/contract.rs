@@ -1,5 +1,5 @@
-//! The contract in `docs/guides/clients.md`: what happens to a lock, its done mark and its caller when work is canceled, the lock is
-//! lost, the client is closed, or the process exits.
+//! The contract in `docs/guides/clients.md`: what happens to a lock, its done mark and its caller
+//! when work is canceled, the lock is lost, the client is closed, or the process exits.
 
 use std::time::Duration;
 
@@ -66,7 +66,8 @@ const CONTRACT: &[(Event, &str, &str, After)] = &[
     (Exit, "lead stubborn=1", "", Held),
 ];
 
-/// Holds a lock in each of the ways that the contract lists for `events`, in one driver. A row is its own lock name and command ID.
+/// Holds a lock in each of the ways that the contract lists for `events`, in one driver. A row is
+/// its own lock name and command ID.
 async fn check(events: &[Event], ttl_ms: u32) {
     let (_cluster, mut driver, sdk) = start(1).await;
     let rows = CONTRACT.iter().filter(|(event, ..)| events.contains(event));
@@ -178,7 +179,8 @@ async fn exiting_frees_no_lock_under_running_work() {
 async fn the_lock_of_canceled_work_is_free_after_the_lock_delay() {
     let (cluster, mut driver, sdk) = start(1).await;
     driver.ask("job", "block charge,receipt ttl=600000 delay=2000", "working").await;
-    // Outdates a unary client's lease version, as a renewal in flight does. A session's lock rejects this call.
+    // Outdates a unary client's lease version, as a renewal in flight does. A session's lock
+    // rejects this call.
     let owner = holder(&sdk, "receipt").await.expect("held").owner;
     finish(raftlock([
         "renew",

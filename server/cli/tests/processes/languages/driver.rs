@@ -1,5 +1,6 @@
-//! Controls a driver: a small process that wraps the client under test. It reads commands from stdin and prints results on
-//! stdout, each prefixed with a command ID. `README.md` in this directory specifies the protocol.
+//! Controls a driver: a small process that wraps the client under test. It reads commands from
+//! stdin and prints results on stdout, each prefixed with a command ID. `README.md` in this
+//! directory specifies the protocol.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{BufRead, BufReader, Write};
@@ -15,8 +16,8 @@ use crate::support::Processes;
 /// A running driver. Dropping it kills the process.
 pub struct Driver {
     child: Child,
-    /// Output lines and their arrival times. The channel is unbounded so that the reader never blocks, which would distort the
-    /// times. Each command produces only a few lines.
+    /// Output lines and their arrival times. The channel is unbounded so that the reader never
+    /// blocks, which would distort the times. Each command produces only a few lines.
     lines: mpsc::UnboundedReceiver<(String, Instant)>,
     unread: HashMap<String, VecDeque<(String, Instant)>>,
 }
@@ -80,7 +81,8 @@ impl Driver {
         stdin.write_all(format!("{id} {command}\n").as_bytes()).expect("it reads");
     }
 
-    /// Asserts that the next line for `id` begins with `words`. Returns the rest of the line, and its arrival time.
+    /// Asserts that the next line for `id` begins with `words`. Returns the rest of the line, and
+    /// its arrival time.
     pub async fn says(&mut self, id: &str, words: &str) -> (String, Instant) {
         loop {
             if let Some((line, at)) = self.unread.get_mut(id).and_then(VecDeque::pop_front) {
@@ -101,7 +103,8 @@ impl Driver {
         self.unread.get(id).into_iter().flatten().map(|(line, _)| line.as_str()).collect()
     }
 
-    /// Sends a command, asserts that the response begins with `words`, and returns the rest of the response.
+    /// Sends a command, asserts that the response begins with `words`, and returns the rest of
+    /// the response.
     pub async fn ask(&mut self, id: &str, command: &str, words: &str) -> String {
         self.tell(id, command);
         self.says(id, words).await.0
@@ -124,12 +127,14 @@ impl Driver {
         self.ask(id, command, words).await.parse().expect("a number")
     }
 
-    /// Reads the next line for `id`, which must be `word` followed by a fencing token, and returns the token.
+    /// Reads the next line for `id`, which must be `word` followed by a fencing token, and returns
+    /// the token.
     pub async fn token(&mut self, id: &str, word: &str) -> u64 {
         self.says(id, word).await.0.parse().expect("a token")
     }
 
-    /// Acquires `count` locks, using each lock name as the command ID. Returns the names and fencing tokens.
+    /// Acquires `count` locks, using each lock name as the command ID. Returns the names and
+    /// fencing tokens.
     pub async fn hold(&mut self, count: usize, options: &str) -> Vec<(String, u64)> {
         let names: Vec<String> = (0..count).map(|number| format!("lock-{number}")).collect();
         let mut held = Vec::new();

@@ -1,5 +1,5 @@
-//! A client's event hook and log report what happens to each lock, and why. A hook that fails or blocks must not affect any lock.
-//! The driver is the process that wraps the client under test.
+//! A client's event hook and log report what happens to each lock, and why. A hook that fails or
+//! blocks must not affect any lock. The driver is the process that wraps the client under test.
 
 use raftlock_testing::wait::eventually;
 
@@ -12,7 +12,8 @@ async fn observed(endpoints: &str) -> Driver {
     Driver::configured(endpoints, &[("DRIVER_EVENTS", "print")]).await
 }
 
-/// Expects that the next event begins with these words, and returns the duration in milliseconds that follows them.
+/// Expects that the next event begins with these words, and returns the duration in milliseconds
+/// that follows them.
 async fn duration(driver: &mut Driver, words: &str) -> u128 {
     driver.says("event", words).await.0.parse().expect("milliseconds")
 }
@@ -25,7 +26,8 @@ async fn the_hook_gets_wait_times_hold_times_and_skipped_jobs() {
     let (began, busy) = (tokio::time::Instant::now(), sdk.lock("job").await.expect("free"));
     driver.tell("1", "lock job");
     waiters(&cluster, 1).await;
-    // This second acquire serves as a timer: the first one waits at least 300 ms meanwhile. Its timeout must produce no event.
+    // This second acquire serves as a timer: the first one waits at least 300 ms meanwhile. Its
+    // timeout must produce no event.
     driver.ask("2", "lock job wait=300", "busy").await;
     busy.release().await.expect("released");
     let token = driver.token("1", "held").await;
@@ -85,8 +87,9 @@ async fn a_loss_names_the_rejected_auth_token_without_revealing_it() {
         .expect("written");
     };
     let (token, hash) = raftlock_server::auth::new_token();
-    // The client reports the error of its last renewal as the cause of the loss. That renewal has a short deadline, so it can
-    // time out before the server rejects the auth token. The test then starts over.
+    // The client reports the error of its last renewal as the cause of the loss. That renewal has a
+    // short deadline, so it can time out before the server rejects the auth token. The test then
+    // starts over.
     eventually("a loss names the auth token", async || {
         admit(&hash);
         let cluster = Processes::start(1, &[&format!("--auth={}", acl.display())]).await;

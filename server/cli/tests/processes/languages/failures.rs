@@ -1,5 +1,5 @@
-//! Clients keep their locks and their queue positions when servers fail. The driver is the process that wraps the client under
-//! test.
+//! Clients keep their locks and their queue positions when servers fail. The driver is the process
+//! that wraps the client under test.
 
 use std::time::Duration;
 
@@ -30,8 +30,9 @@ pub async fn are_renewed(sdk: &Client, held: &[(String, u64)]) {
     soon("all are renewed", futures_util::future::join_all(renewed)).await;
 }
 
-/// Injects `failure` into the leader, which is the driver's first endpoint. The driver holds 20 locks, and both watches and waits
-/// for another lock, ahead of a second waiter. Its locks, its watch and its queue position must survive.
+/// Injects `failure` into the leader, which is the driver's first endpoint. The driver holds 20
+/// locks, and both watches and waits for another lock, ahead of a second waiter. Its locks, its
+/// watch and its queue position must survive.
 async fn survives(mut cluster: Processes, failure: impl AsyncFnOnce(&mut Processes, usize)) {
     let (leader, sdk) = (cluster.leader().await, sdk(&cluster).await);
     let endpoints = [0, 1, 2].map(|after| cluster.servers[(leader + after) % 3].listen.clone());
@@ -87,7 +88,8 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
     let (cluster, mut driver, sdk) = start(1).await;
     let asked = Instant::now();
     let held = driver.hold(3, "ttl=30000").await;
-    // The outage begins at the worst moment: shortly before the first renewal, when the remaining lease is shortest.
+    // The outage begins at the worst moment: shortly before the first renewal, when the remaining
+    // lease is shortest.
     let outage = asked + Duration::from_secs(9);
     sleep_until(outage).await;
     cluster.signal(0, libc::SIGSTOP);
@@ -100,8 +102,8 @@ async fn a_ttl_of_30_seconds_survives_an_outage_of_16_seconds() {
     driver.end().await;
 }
 
-/// Runs against servers of an earlier release. The oldest releases support neither long polling (`answer_ms`) nor `Watch` over
-/// JSON, so the client must work without them.
+/// Runs against servers of an earlier release. The oldest releases support neither long polling
+/// (`answer_ms`) nor `Watch` over JSON, so the client must work without them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn locks_and_queue_positions_survive_a_failover_of_released_servers() {
@@ -149,8 +151,8 @@ async fn sixteen_workers_keep_mutual_exclusion_through_ten_leader_crashes() {
     }
 }
 
-/// A performance test, which is here because it needs a driver. Run it alone: an unoptimized server needs most of a core to renew
-/// this many locks.
+/// A performance test, which is here because it needs a driver. Run it alone: an unoptimized server
+/// needs most of a core to renew this many locks.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
@@ -173,7 +175,8 @@ async fn ten_thousand_locks_take_less_than_a_fifth_of_a_core() {
     );
     driver.still_holds(&held).await;
     assert_eq!(eventually("it responds", async || cluster.status(0).await).await.locks, 10_000);
-    // On a slow machine, a client needs more than a fifth of a core even without a regression. The server is slower there too, so
-    // the test also accepts up to two thirds of the server's CPU time.
+    // On a slow machine, a client needs more than a fifth of a core even without a regression. The
+    // server is slower there too, so the test also accepts up to two thirds of the server's
+    // CPU time.
     at_most("CPU time of the client", used, (took / 5).max(server * 2 / 3));
 }

@@ -1,5 +1,5 @@
-//! Queries, changes to a held lock, the maximum hold time, client settings and test support work the same way in every client.
-//! The driver is the process that wraps the client under test.
+//! Queries, changes to a held lock, the maximum hold time, client settings and test support work
+//! the same way in every client. The driver is the process that wraps the client under test.
 
 use std::time::Duration;
 
@@ -90,9 +90,9 @@ async fn a_lease_is_extended_and_its_remaining_time_is_known() {
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_lock_without_renewal_expires_and_is_never_reacquired() {
     let (_cluster, mut driver, sdk) = start(1).await;
-    // The driver must report the loss before the next grant. The Rust and Python clients expire this lease only 50 ms before the
-    // cluster does, which is too tight for a test. So `delay` sets a lock delay: the cluster waits another 2 s before it grants
-    // the expired lock again.
+    // The driver must report the loss before the next grant. The Rust and Python clients expire
+    // this lease only 50 ms before the cluster does, which is too tight for a test. So `delay` sets
+    // a lock delay: the cluster waits another 2 s before it grants the expired lock again.
     driver.ask("1", "lock job ttl=5000 renew=0 delay=2000", "held").await;
     let began = acquired_at(&sdk, "job").await;
     assert!(driver.says("1", "lost expired").await.1 < began);
@@ -203,8 +203,8 @@ async fn work_that_ignores_its_maximum_hold_time_keeps_others_out_until_the_leas
     let told = driver.says("1", "lost max_hold").await.1;
     assert!(told - asked >= Duration::from_millis(6_900));
     driver.ask("1", "check", "invalid").await;
-    // The client renews about every 2 s until the maximum hold time of 7 s. So its last renewal came later than 4 s, and the 6 s
-    // lease lasts until at least 10 s.
+    // The client renews about every 2 s until the maximum hold time of 7 s. So its last renewal
+    // came later than 4 s, and the 6 s lease lasts until at least 10 s.
     assert!(acquired_at(&sdk, "job").await - asked > Duration::from_millis(9_900));
     are_renewed(&sdk, &other).await;
     driver.still_holds(&other).await;

@@ -1,4 +1,5 @@
-//! Periodic jobs run once in each period, and election candidates keep campaigning while their quota is full.
+//! Periodic jobs run once in each period, and election candidates keep campaigning while their
+//! quota is full.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use super::driver::{Driver, start, waiters};
 use crate::cli_support::{finish, raftlock};
 use crate::support::Processes;
 
-/// The standard example of the Java library ShedLock, with a minute scaled down to 300 ms: a 3-minute job is scheduled every 15
-/// minutes, and its runs must start at least 14 minutes apart.
+/// The standard example of the Java library ShedLock, with a minute scaled down to 300 ms: a
+/// 3-minute job is scheduled every 15 minutes, and its runs must start at least 14 minutes apart.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn a_periodic_job_runs_once_in_each_period() {
@@ -58,9 +59,9 @@ async fn a_periodic_job_runs_as_soon_as_its_period_is_shortened() {
     driver.ask("3", "finish", "ran").await;
 }
 
-/// Runs against a server of an earlier release. Before state machine version 3, a server rejects the `schedule` field. The client
-/// must recognize that error message, and retry without the field. Such a server does not report when the last run started, so
-/// `since_ms` is 0.
+/// Runs against a server of an earlier release. Before state machine version 3, a server rejects
+/// the `schedule` field. The client must recognize that error message, and retry without the field.
+/// Such a server does not report when the last run started, so `since_ms` is 0.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client and a released binary: .ci/run upgrade"]
 async fn released_servers_run_jobs_with_or_without_their_schedule() {

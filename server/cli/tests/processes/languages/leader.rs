@@ -1,5 +1,6 @@
-//! The optional rule that a busy client sends its new calls to the leader. The driver is the process that wraps the client under
-//! test. A server's `raftlock_calls_total` counts only the calls that clients have sent to that server.
+//! The optional rule that a busy client sends its new calls to the leader. The driver is the
+//! process that wraps the client under test. A server's `raftlock_calls_total` counts only the
+//! calls that clients have sent to that server.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -200,7 +201,8 @@ async fn a_client_stays_while_it_is_quiet_or_cannot_reach_its_leader() {
     has_no_connections(&foreign, 0).await;
     has_no_connections(&cluster, second).await;
 
-    // A failed probe does not count as a failure, which would exclude the leader from the next searches.
+    // A failed probe does not count as a failure, which would exclude the leader from the
+    // next searches.
     unreachable.heal();
     moves(&mut driver, &cluster, leader, FIRST_MOVE * 2).await;
     has_reported_no_problem(&mut driver).await;
@@ -273,8 +275,8 @@ mod long {
         longest
     }
 
-    /// Compares a client that has moved to the leader with one that is still on a follower, during the same failure.
-    /// `BASELINE_DRIVER` can name a released client for the second role.
+    /// Compares a client that has moved to the leader with one that is still on a follower, during
+    /// the same failure. `BASELINE_DRIVER` can name a released client for the second role.
     async fn pauses_little_longer_than_through_a_follower(signal: i32) {
         let baseline =
             std::env::var("BASELINE_DRIVER").or_else(|_| std::env::var("DRIVER")).expect("set");

@@ -1,4 +1,5 @@
-//! An application's logger may block, for example on a full pipe. JavaScript has one thread, so it does not run these tests.
+//! An application's logger may block, for example on a full pipe. JavaScript has one thread, so it
+//! does not run these tests.
 
 use raftlock_harness::proxy::Proxy;
 
@@ -28,7 +29,8 @@ async fn a_holder_with_a_blocked_logger_is_notified_in_time_at_the_most_verbose_
     let cluster = Processes::start(1, &[]).await;
     let proxy = Proxy::to(&cluster.servers[0].listen);
     let mut driver = Driver::configured(&proxy.address, &[("DRIVER_LOG", "all")]).await;
-    // The lock delay leaves the driver's report a second to reach the test. The leader loses its lock first, and logs that.
+    // The lock delay leaves the driver's report a second to reach the test. The leader loses its
+    // lock first, and logs that.
     let held = driver.hold(5, "ttl=8000 delay=1000").await;
     driver.ask("leader", "lead leader ttl=4000", "working").await;
     let next = successors(&cluster, &sdk(&cluster).await, &held).await;

@@ -1,5 +1,5 @@
-//! A holder that loses its lock is notified before the next holder acquires it. The driver is the process that wraps the client
-//! under test.
+//! A holder that loses its lock is notified before the next holder acquires it. The driver is the
+//! process that wraps the client under test.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use super::driver::{Driver, sdk, start, waiters};
 use crate::cli_support::{finish, raftlock};
 use crate::support::{Processes, signal_process};
 
-/// Clients report a loss a tenth of the TTL before the lease expires. This TTL makes that margin 1 s, so that the driver's report
-/// reaches the test before the next grant, even on a busy machine.
+/// Clients report a loss a tenth of the TTL before the lease expires. This TTL makes that margin
+/// 1 s, so that the driver's report reaches the test before the next grant, even on a busy machine.
 const TTL: &str = "ttl=10000";
 
-/// Queues a Rust SDK waiter for each lock. Each task checks that it gets a higher fencing token, and returns the time of its
-/// grant.
+/// Queues a Rust SDK waiter for each lock. Each task checks that it gets a higher fencing token,
+/// and returns the time of its grant.
 pub async fn successors(
     cluster: &Processes,
     sdk: &Client,

@@ -1,7 +1,9 @@
-//! The conformance suite for the clients in all languages. `tests/conformance/run` runs it once per language.
+//! The conformance suite for the clients in all languages. `tests/conformance/run` runs it once
+//! per language.
 //!
-//! The environment variable `DRIVER` is the command line of a driver: a small process that wraps the client under test, as
-//! specified in `README.md` in this directory. When a test needs a competing client, it uses the Rust SDK.
+//! The environment variable `DRIVER` is the command line of a driver: a small process that wraps
+//! the client under test, as specified in `README.md` in this directory. When a test needs a
+//! competing client, it uses the Rust SDK.
 
 pub mod driver;
 

@@ -1,4 +1,5 @@
-//! What running applications see after the "Quorum loss" runbook in `docs/operations/disaster-recovery.md`.
+//! What running applications see after the "Quorum loss" runbook in
+//! `docs/operations/disaster-recovery.md`.
 
 use super::driver::Driver;
 use crate::cli_support::{finish, raftlock};

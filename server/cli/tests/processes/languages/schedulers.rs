@@ -1,5 +1,5 @@
-//! How a client behaves while its application starves the language's scheduler, and afterwards. These tests can saturate the CPU,
-//! so they run one at a time.
+//! How a client behaves while its application starves the language's scheduler, and afterwards.
+//! These tests can saturate the CPU, so they run one at a time.
 
 use std::time::Duration;
 
@@ -32,9 +32,10 @@ async fn a_starved_holder_keeps_its_lock_or_sees_the_loss_at_its_first_check() {
     driver.ask("again", "lock again", "held").await;
 }
 
-/// Java only. When an elected leader loses its lock, the client must interrupt its work before the next leader starts. That work
-/// runs on a platform thread, so a saturated virtual thread scheduler must not delay the interrupt. To cause the loss, the test
-/// revokes the lock: renewals then no longer extend the lease.
+/// Java only. When an elected leader loses its lock, the client must interrupt its work before the
+/// next leader starts. That work runs on a platform thread, so a saturated virtual thread scheduler
+/// must not delay the interrupt. To cause the loss, the test revokes the lock: renewals then no
+/// longer extend the lease.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn virtual_threads_do_not_delay_the_interrupt_of_a_leader() {

@@ -1,8 +1,8 @@
-//! How a client behaves while its application is out of threads or file descriptors, and afterwards. The application is the
-//! driver: the process that wraps the client under test.
+//! How a client behaves while its application is out of threads or file descriptors, and
+//! afterwards. The application is the driver: the process that wraps the client under test.
 //!
-//! The thread shortage is injected into libc with `LD_PRELOAD`. Go starts its threads without libc, so it is unaffected. At a
-//! real thread limit, the Go runtime exits the process.
+//! The thread shortage is injected into libc with `LD_PRELOAD`. Go starts its threads without libc,
+//! so it is unaffected. At a real thread limit, the Go runtime exits the process.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -16,9 +16,9 @@ use super::failures::are_renewed;
 use super::losses::successors;
 use crate::support::Processes;
 
-/// The driver must report a loss before the next grant. The Rust and Python clients expire this lease only 50 ms before the
-/// cluster does, which is too tight for a test. So `delay` makes the cluster wait another 2 s before it grants the expired lock
-/// again.
+/// The driver must report a loss before the next grant. The Rust and Python clients expire this
+/// lease only 50 ms before the cluster does, which is too tight for a test. So `delay` makes the
+/// cluster wait another 2 s before it grants the expired lock again.
 const LEASE: &str = "ttl=5000 delay=2000";
 
 #[derive(Clone, Copy, PartialEq)]
@@ -27,7 +27,8 @@ enum Resource {
     Descriptors,
 }
 
-/// Deprives a driver of one resource. This needs no support from the driver, so it works with the driver of any release.
+/// Deprives a driver of one resource. This needs no support from the driver, so it works with the
+/// driver of any release.
 struct Shortage {
     resource: Resource,
     pid: u32,
@@ -37,8 +38,9 @@ struct Shortage {
 impl Shortage {
     /// Starts a driver, without beginning the shortage.
     ///
-    /// For a thread shortage, the endpoints use `localhost`, so that the test covers DNS lookups, which need a thread. For a
-    /// descriptor shortage, they use an IP address: the resolver could not open `/etc/hosts`, and would query a real name server.
+    /// For a thread shortage, the endpoints use `localhost`, so that the test covers DNS lookups,
+    /// which need a thread. For a descriptor shortage, they use an IP address: the resolver could
+    /// not open `/etc/hosts`, and would query a real name server.
     async fn start_driver(resource: Resource, endpoints: &str) -> (Shortage, Driver) {
         let mut shortage =
             Shortage { resource, pid: 0, directory: TempDir::new().expect("a directory") };
@@ -58,7 +60,8 @@ impl Shortage {
     fn begin(&self) {
         match self.resource {
             Resource::Threads => std::fs::write(self.file("marker"), "").expect("written"),
-            // The limit allows only stdin, stdout and stderr, so the client cannot even reuse a descriptor that it closes.
+            // The limit allows only stdin, stdout and stderr, so the client cannot even reuse a
+            // descriptor that it closes.
             Resource::Descriptors => self.limit_descriptors(3),
         }
     }
@@ -82,7 +85,8 @@ impl Shortage {
     }
 }
 
-/// Retries until an acquire succeeds, because the client may still be backing off after its last failure.
+/// Retries until an acquire succeeds, because the client may still be backing off after its
+/// last failure.
 async fn works_again(driver: &mut Driver) {
     let acquired =
         async { while !driver.ask("again", "lock again", "").await.starts_with("held") {} };
@@ -109,7 +113,8 @@ async fn holders_are_notified_in_time(resource: Resource) {
         driver.tell(&format!("watch-{number}"), "watch busy");
         driver.tell(&format!("wait-{number}"), "lock busy");
     }
-    // Renewals must continue during a thread shortage. During a descriptor shortage, a client may be unable to open a connection.
+    // Renewals must continue during a thread shortage. During a descriptor shortage, a client may
+    // be unable to open a connection.
     if resource == Resource::Threads {
         are_renewed(&sdk, &held).await;
     }

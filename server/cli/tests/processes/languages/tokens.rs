@@ -1,5 +1,5 @@
-//! How clients handle expiring JWTs, signing key rotation, and rejected auth tokens. Unless noted, these tests also work with the
-//! clients of the release at commit 31d5096.
+//! How clients handle expiring JWTs, signing key rotation, and rejected auth tokens. Unless noted,
+//! these tests also work with the clients of the release at commit 31d5096.
 
 use std::fs::File;
 use std::io::Write;
@@ -52,7 +52,8 @@ async fn expiry_and_key_rotation_interrupt_no_lock_wait_or_watch() {
             blocker.release().await.expect("released");
             let token = driver.token("wait", "held").await;
             assert!(!second.is_finished(), "the waiter lost its queue position");
-            // This must be the very next line, which proves that the watch has reported no error and no shorter queue meanwhile.
+            // This must be the very next line, which proves that the watch has reported no error
+            // and no shorter queue meanwhile.
             driver.says("watch", &format!("state 1 {token}")).await;
             driver.end().await;
         }
@@ -67,7 +68,8 @@ async fn invalid_tokens_are_denied_with_their_cause() {
     let files = IssuerFiles::new(ISSUER, &[&key]);
     let (cluster, exp) = (files.start(1).await, unix_now() + 3_600);
     let header = serde_json::json!({ "alg": "ES256", "kid": key.id() });
-    // This JWT is as large as those of Microsoft Entra ID. It must be rejected for its unknown subject, not for its size.
+    // This JWT is as large as those of Microsoft Entra ID. It must be rejected for its unknown
+    // subject, not for its size.
     let mut large = claims(ISSUER, exp);
     (large["groups"], large["sub"]) = ("x".repeat(10_500).into(), "nobody".into());
     for (token, cause) in [
@@ -106,8 +108,9 @@ async fn a_new_client_waits_for_a_key_that_is_not_in_the_file_yet() {
     tokio::join!(driver.ask("1", "lock job", "held"), publish_late);
 }
 
-/// The client must check the size itself: the server's HTTP/2 library discards an oversized request, so the server cannot return
-/// a helpful error. Clients of earlier releases lack this check.
+/// The client must check the size itself: the server's HTTP/2 library discards an oversized
+/// request, so the server cannot return a helpful error. Clients of earlier releases lack
+/// this check.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn the_client_rejects_a_token_that_exceeds_the_header_limit() {
@@ -127,7 +130,8 @@ async fn an_auth_token_in_place_of_a_file_name_is_not_printed() {
     }
 }
 
-/// Requests a lock with this environment variable, waits for `cause`, and returns the driver's stdout and stderr.
+/// Requests a lock with this environment variable, waits for `cause`, and returns the driver's
+/// stdout and stderr.
 async fn output_with(variable: &str, value: &str, cause: &str) -> String {
     let files = IssuerFiles::new(ISSUER, &[&SigningKey::p256()]);
     let cluster = files.start(1).await;

@@ -1,5 +1,5 @@
-//! Multi-lock calls on busy locks, in the clients that send one request per lock. `.ci/run long-conformance` runs the tests in
-//! `long`.
+//! Multi-lock calls on busy locks, in the clients that send one request per lock.
+//! `.ci/run long-conformance` runs the tests in `long`.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ async fn queue_has(sdk: &Client, name: &str, length: u32) {
     eventually(&format!("{length} wait for {name}"), has_length).await;
 }
 
-/// Lets the driver, which waits for `a`, fail its first round on `b`. Returns both locks once the driver waits for `a` again.
+/// Lets the driver, which waits for `a`, fail its first round on `b`. Returns both locks once the
+/// driver waits for `a` again.
 async fn spoil_round(sdk: &Client, a: LockGuard) -> (LockGuard, LockGuard) {
     let b = sdk.lock("b").await.expect("it is free");
     let again = tokio::spawn(sdk.lock("a").acquire());

@@ -1,5 +1,6 @@
-//! A client keeps working during a rolling upgrade from an earlier release, and during the downgrade back to it. `.ci/run
-//! upgrade` runs this test with both the current clients and those of that release.
+//! A client keeps working during a rolling upgrade from an earlier release, and during the
+//! downgrade back to it. `.ci/run upgrade` runs this test with both the current clients and those
+//! of that release.
 
 use raftlock_harness::released;
 

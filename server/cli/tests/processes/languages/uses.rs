@@ -1,4 +1,5 @@
-//! The basic operations of every client (locks, jobs, elections and authentication) behave as they do in the Rust SDK.
+//! The basic operations of every client (locks, jobs, elections and authentication) behave as they
+//! do in the Rust SDK.
 
 use std::time::Duration;
 
@@ -56,7 +57,8 @@ async fn a_waiter_for_several_locks_holds_none_of_them() {
     let b = sdk.lock("b").await.expect("free");
     driver.tell("1", "lock a,b");
     waiters(&cluster, 1).await;
-    // Rust and Python queue for both locks in one request. The other clients queue for one, and leave the other free.
+    // Rust and Python queue for both locks in one request. The other clients queue for one, and
+    // leave the other free.
     let a = sdk.get("a").await.expect("it serves");
     let a = match a.queue_length {
         0 => Some(
@@ -140,14 +142,15 @@ async fn certificates_and_auth_tokens_get_their_permissions_and_rate_limits() {
         .ask("1", "lock lock-1", "error denied")
         .await;
 
-    // The client must not send its auth token to a server whose certificate is signed by an untrusted CA.
+    // The client must not send its auth token to a server whose certificate is signed by an
+    // untrusted CA.
     cluster.certify("other");
     std::fs::copy(cluster.tls("other/client/ca.crt"), ca.path().join("ca.crt")).expect("copied");
     Driver::with(&cluster.endpoints(), &by_token).await.ask("1", "lock lock-1", "error").await;
 }
 
-/// Once the limit is lowered, the server rejects the client's wait as too long. The client must read the new limit from the error
-/// message, and continue with shorter waits.
+/// Once the limit is lowered, the server rejects the client's wait as too long. The client must
+/// read the new limit from the error message, and continue with shorter waits.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a client: tests/conformance/run"]
 async fn lowering_the_limits_breaks_neither_held_locks_nor_unbounded_waits() {

@@ -1,4 +1,5 @@
-//! Watches do not stay on a server whose lock table is stale. The simulator's `watches::` scenarios check the time limit.
+//! Watches do not stay on a server whose lock table is stale. The simulator's `watches::` scenarios
+//! check the time limit.
 
 use tokio::time::Instant;
 

@@ -1,5 +1,5 @@
-//! Generates the load for the overload tests. Each connection sends its next request as soon as it has a response, or after the
-//! suggested retry delay if it was rejected.
+//! Generates the load for the overload tests. Each connection sends its next request as soon as it
+//! has a response, or after the suggested retry delay if it was rejected.
 
 use std::io;
 use std::sync::Arc;
@@ -52,12 +52,13 @@ pub enum FloodKind {
     RedisAcquires,
     /// JSON batches of 64 renewals of one lock.
     Renewals,
-    /// JSON batches of 256 acquires, from 32 connections. The lock is marked done (its job has finished), so each acquire fails,
-    /// and returns the lock's maximum-size metadata.
+    /// JSON batches of 256 acquires, from 32 connections. The lock is marked done (its job has
+    /// finished), so each acquire fails, and returns the lock's maximum-size metadata.
     LargeResponses,
 }
 
-/// A running flood. It has its own thread, so that it does not delay the renewals of the test's lock holders.
+/// A running flood. It has its own thread, so that it does not delay the renewals of the test's
+/// lock holders.
 pub struct Flood {
     stop: CancellationToken,
     thread: JoinHandle<u64>,
@@ -69,8 +70,8 @@ impl Flood {
         Flood::expecting(&["unavailable"], kind, address)
     }
 
-    /// Floods a released server. Releases can lose leadership under a flood, and then report unknown outcomes as
-    /// `deadline_exceeded`.
+    /// Floods a released server. Releases can lose leadership under a flood, and then report
+    /// unknown outcomes as `deadline_exceeded`.
     pub fn start_on_release(kind: FloodKind, address: &str) -> Flood {
         Flood::expecting(&["unavailable", "deadline_exceeded"], kind, address)
     }
@@ -91,7 +92,8 @@ impl Flood {
         Flood { stop, thread }
     }
 
-    /// Stops the flood, and returns how many responses contained a rejection. Panics if any error was not retryable.
+    /// Stops the flood, and returns how many responses contained a rejection. Panics if any error
+    /// was not retryable.
     pub fn stop(self) -> u64 {
         self.stop.cancel();
         self.thread.join().expect("the flood gets only retryable errors")
@@ -165,8 +167,8 @@ impl Load {
         sleep(RETRY_DELAY).await;
     }
 
-    /// Makes the same call in a loop. Speaks HTTP/1 by hand, because the test is a debug build, in which an HTTP library would
-    /// be too slow to saturate the optimized server.
+    /// Makes the same call in a loop. Speaks HTTP/1 by hand, because the test is a debug build, in
+    /// which an HTTP library would be too slow to saturate the optimized server.
     async fn calls(&self, address: &str, method: &str, body: &str) -> io::Result<()> {
         let request = format!(
             "POST /raftlock.v1.RaftLock/{method} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
@@ -199,8 +201,9 @@ impl Load {
         }
     }
 
-    /// Requests the same locks again and again on one session stream, so that the number of held locks stays small. This still
-    /// loads the leader, because even a failed acquire goes through the Raft log.
+    /// Requests the same locks again and again on one session stream, so that the number of held
+    /// locks stays small. This still loads the leader, because even a failed acquire goes through
+    /// the Raft log.
     async fn stream(&self, address: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         const ACQUIRES: u64 = 15;
         let (requests, receiver) = mpsc::channel(1);
@@ -270,7 +273,8 @@ impl Load {
     }
 }
 
-/// Reads a response, and returns whether the call was rejected, or one of the chunks of a `Batch` begins with an error.
+/// Reads a response, and returns whether the call was rejected, or one of the chunks of a `Batch`
+/// begins with an error.
 async fn is_rejected(stream: &mut BufReader<TcpStream>, error_codes: &[&str]) -> io::Result<bool> {
     let mut line = String::new();
     while !line.ends_with("\r\n\r\n") {

@@ -1,5 +1,5 @@
-//! Well-behaved holders that must keep their locks during a flood. They renew on time: with unary calls, batches and the SDK
-//! through each server, and through the Redis gateway.
+//! Well-behaved holders that must keep their locks during a flood. They renew on time: with unary
+//! calls, batches and the SDK through each server, and through the Redis gateway.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -18,7 +18,8 @@ use crate::redis_faults::redis::{EXTEND, RedisConnection, Reply};
 
 const TTL: Duration = Duration::from_secs(5);
 
-/// The Go, JavaScript and Java clients give up their lock this long after they sent the last confirmed renewal.
+/// The Go, JavaScript and Java clients give up their lock this long after they sent the last
+/// confirmed renewal.
 const TRUSTED: Duration = Duration::from_millis(4_500);
 
 pub struct Holders {
@@ -79,8 +80,8 @@ pub async fn acquire(deployment: &Deployment) -> Holders {
 }
 
 impl Holders {
-    /// Renews all locks until `end`, and returns the duration of the slowest renewal. Panics if a lock is lost or a renewal is
-    /// rejected.
+    /// Renews all locks until `end`, and returns the duration of the slowest renewal. Panics if a
+    /// lock is lost or a renewal is rejected.
     pub async fn keep_until(self, end: Instant) -> Duration {
         let (manual, automatic) = tokio::join!(
             join_all(self.manual.into_iter().map(|holder| holder.keep_until(end))),
@@ -90,7 +91,8 @@ impl Holders {
     }
 }
 
-/// Estimates the duration of the guard's slowest renewal by sampling its remaining lease. Panics if the lock is lost.
+/// Estimates the duration of the guard's slowest renewal by sampling its remaining lease. Panics if
+/// the lock is lost.
 async fn watch_until(guard: &LockGuard, end: Instant) -> Duration {
     let mut shortest = TTL;
     while Instant::now() < end {

@@ -1,7 +1,9 @@
-//! Floods that saturate the leader's CPU must not cause an election, or make any holder lose its lock.
+//! Floods that saturate the leader's CPU must not cause an election, or make any holder lose
+//! its lock.
 //!
-//! Three servers with default timeouts share one core, so that a flood saturates a fast machine too. The tests depend on real time, and
-//! need an optimized binary in `RAFTLOCK_PROGRAM` and an otherwise idle machine: `.ci/run overload` runs them one at a time.
+//! Three servers with default timeouts share one core, so that a flood saturates a fast machine
+//! too. The tests depend on real time, and need an optimized binary in `RAFTLOCK_PROGRAM` and an
+//! otherwise idle machine: `.ci/run overload` runs them one at a time.
 //!
 //! ```text
 //! floods    the load, from 1,200 connections
@@ -93,8 +95,8 @@ impl Deployment {
         })
     }
 
-    /// Runs a flood, and checks that no lock is lost, no election happens, no watch ends, and memory
-    /// stays bounded. Returns the number of rejections.
+    /// Runs a flood, and checks that no lock is lost, no election happens, no watch ends, and
+    /// memory stays bounded. Returns the number of rejections.
     async fn survives(&self, kind: FloodKind, address: &str) -> u64 {
         self.survives_for(DURATION, kind, address).await
     }
@@ -183,7 +185,8 @@ async fn acquires_through_the_gateway() {
     deployment.survives(FloodKind::RedisAcquires, &deployment.gateway).await;
 }
 
-/// Floods the leader, a follower, and all servers as a load balancer would, while a Go client holds 200 locks through that follower.
+/// Floods the leader, a follower, and all servers as a load balancer would, while a Go client holds
+/// 200 locks through that follower.
 async fn flood_each_way(kind: FloodKind) {
     for flooded in [&[0][..], &[1], &[0, 1, 2]] {
         let deployment = Deployment::start(chosen_binary()).await;
@@ -283,8 +286,8 @@ async fn benchmark_throughput_is_at_least_half_of_the_release() {
                 let began = Instant::now();
                 sleep(DURATION).await;
                 flood.stop();
-                // The measurement includes the requests that are still queued when the flood stops, which can take seconds to
-                // commit.
+                // The measurement includes the requests that are still queued when the flood stops,
+                // which can take seconds to commit.
                 let grants = deployment.status().await.last_token - before;
                 rates.push((grants as f64 / began.elapsed().as_secs_f64()) as u64);
                 rates.sort_unstable();

@@ -49,7 +49,8 @@ async fn cost(server: &Processes) -> Duration {
 async fn forty_thousand_principals_slow_down_neither_acquires_nor_an_idle_server() {
     let ((few, _few), (many, _many)) = (server_with(1_000).await, server_with(40_000).await);
     let (with_few, with_many) = (cost(&few).await, cost(&many).await);
-    // Subtract the other server's CPU time: on a slow machine, an idle server's timers alone approach the limit.
+    // Subtract the other server's CPU time: on a slow machine, an idle server's timers alone
+    // approach the limit.
     let extra_seconds = || cpu_seconds(many.pid(0)) - cpu_seconds(few.pid(0));
     let before = extra_seconds();
     // Long enough to reload the file twice.

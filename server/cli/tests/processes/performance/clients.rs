@@ -25,8 +25,8 @@ async fn after_an_outage_elect_does_not_wait_for_its_own_old_lease() {
     at_most("the next term", cli_elect::outlast_an_outage().await, Duration::from_secs(2));
 }
 
-/// A waiting command sends both health checks and HTTP/2 pings to its server. The pings would take about 4 s to detect the
-/// freeze, so meeting this limit proves that the health checks work.
+/// A waiting command sends both health checks and HTTP/2 pings to its server. The pings would take
+/// about 4 s to detect the freeze, so meeting this limit proves that the health checks work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
 async fn a_waiting_command_leaves_a_frozen_follower_within_three_seconds() {

@@ -27,9 +27,10 @@ async fn stopping_the_leader_delays_calls_by_at_most_half_a_second() {
     at_most("the longest gap", load.end().await, Duration::from_millis(500));
 }
 
-/// A follower can forward a request to a new leader that is not serving yet. The leader must hold that request until it serves.
-/// If it rejected the request, the follower would wait 50 ms before retrying, and no transfer could meet this limit. So one fast
-/// transfer out of six is proof enough, which lets the test pass on a slow machine.
+/// A follower can forward a request to a new leader that is not serving yet. The leader must hold
+/// that request until it serves. If it rejected the request, the follower would wait 50 ms before
+/// retrying, and no transfer could meet this limit. So one fast transfer out of six is proof
+/// enough, which lets the test pass on a slow machine.
 #[ignore = "performance suite"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leadership_transfer_can_take_less_than_50_ms() {
@@ -67,7 +68,8 @@ async fn a_dead_peer_costs_the_leader_almost_no_cpu_time() {
     assert!(beside < alone + 2.0, "{alone:.1} % of a core became {beside:.1} %");
 }
 
-/// An idle peer connection is pinged after the minimum election timeout, here 2 s, and the ping times out after another 2 s.
+/// An idle peer connection is pinged after the minimum election timeout, here 2 s, and the ping
+/// times out after another 2 s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "performance suite"]
 async fn a_peer_connection_with_a_one_way_partition_is_replaced_within_nine_seconds() {
@@ -130,7 +132,8 @@ async fn a_single_server_cluster_restarts_within_ten_seconds_despite_foreign_or_
     at_most("another server that ran alone", began.elapsed(), Duration::from_secs(10));
 }
 
-/// Acquires `locks` locks with a TTL of one hour, spread over four clients. The lock names are `held-CLIENT-NUMBER`.
+/// Acquires `locks` locks with a TTL of one hour, spread over four clients. The lock names are
+/// `held-CLIENT-NUMBER`.
 pub async fn hold_many(processes: &Processes, locks: usize) -> (Vec<LockGuard>, Vec<Client>) {
     use futures_util::StreamExt;
     const HOLDERS: usize = 4;

@@ -80,8 +80,8 @@ async fn handshakes_succeed_on_a_busy_host() {
     assert!(succeeded >= 198, "{succeeded} of 200");
 }
 
-/// Endless Lua scripts whose individual instructions are slow. A limit on the instruction count would stop them too late, so they
-/// test the gateway's time budget for scripts.
+/// Endless Lua scripts whose individual instructions are slow. A limit on the instruction count
+/// would stop them too late, so they test the gateway's time budget for scripts.
 const GREEDY: [&str; 2] = [
     "local s = '\\0' for i = 1, 17 do s = s .. s end local t = s .. 'x' while s < t do end",
     "local s = ' ' for i = 1, 18 do s = s .. s end while true do tonumber(s) end",

@@ -1,5 +1,5 @@
-//! Compares the CPU time that three servers spend on an acquire/release pair through the SDK, unary gRPC and JSON. 64 concurrent
-//! callers send their requests to the leader.
+//! Compares the CPU time that three servers spend on an acquire/release pair through the SDK, unary
+//! gRPC and JSON. 64 concurrent callers send their requests to the leader.
 
 use std::time::Duration;
 
@@ -102,7 +102,8 @@ async fn unary_calls_have_a_bounded_cpu_overhead_compared_to_the_sdk() {
         let (sdk, empty) = (cost(&cluster, &sdk).await, cost(&cluster, &empty).await);
         rounds.push([sdk, empty, cost(&cluster, &grpc).await, cost(&cluster, &json).await]);
     }
-    // The machine's speed can vary by 50% within seconds, so only costs from the same round are compared.
+    // The machine's speed can vary by 50% within seconds, so only costs from the same round
+    // are compared.
     let mut middle = |ratio: fn(&[f64; 4]) -> f64| {
         rounds.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
         rounds[rounds.len() / 2].map(|micros| Duration::from_secs_f64(micros / 1e6))
@@ -112,8 +113,9 @@ async fn unary_calls_have_a_bounded_cpu_overhead_compared_to_the_sdk() {
     println!(
         "SDK {sdk:?}, two empty calls {empty:?}, gRPC {grpc:?}; JSON {json:?}, beside {beside_json:?}"
     );
-    // An "empty" call is a health check, which measures the overhead of gRPC itself. A unary pair costs as much as an SDK pair,
-    // plus up to 2.6 times the cost of two empty calls, depending on the machine.
+    // An "empty" call is a health check, which measures the overhead of gRPC itself. A unary pair
+    // costs as much as an SDK pair, plus up to 2.6 times the cost of two empty calls, depending on
+    // the machine.
     at_most("gRPC", grpc, sdk + 3 * empty);
     at_most("JSON", json, beside_json * 3 / 2);
 }

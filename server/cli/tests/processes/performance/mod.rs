@@ -1,4 +1,5 @@
-//! All tests that assert a limit on real time. They need an optimized build and an otherwise idle machine:
+//! All tests that assert a limit on real time. They need an optimized build and an otherwise
+//! idle machine:
 //!
 //! ```sh
 //! cargo test --profile sim --workspace --test processes -- --ignored --test-threads 1 performance::

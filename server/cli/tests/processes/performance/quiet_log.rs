@@ -11,7 +11,8 @@ use rusqlite::Connection;
 use crate::cli_support::{finish, raftlock};
 use crate::support::{Processes, cpu_seconds, peak_memory};
 
-/// Two snapshot intervals of 64 MiB and 25% jitter, at 1 KiB per entry. A real restart applies only the second one.
+/// Two snapshot intervals of 64 MiB and 25% jitter, at 1 KiB per entry. A real restart applies only
+/// the second one.
 const ENTRIES: i64 = 2 * 80 * 1024;
 
 #[tokio::test]

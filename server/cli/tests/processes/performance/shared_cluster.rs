@@ -1,5 +1,5 @@
-//! The performance of a large shared cluster: stuck locks are found quickly among a million, and a principal that keeps exceeding
-//! its quotas does not slow down the others.
+//! The performance of a large shared cluster: stuck locks are found quickly among a million, and a
+//! principal that keeps exceeding its quotas does not slow down the others.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,8 @@ async fn stuck_locks_are_found_among_a_million_within_100_ms() {
         })
         .collect();
     let ask = |line: &[&str]| {
-        // Avoid the `raftlock` helper. Its `pre_exec` hook makes `Command` use `fork`, which is slow in a process this large.
+        // Avoid the `raftlock` helper. Its `pre_exec` hook makes `Command` use `fork`, which is
+        // slow in a process this large.
         let mut command = std::process::Command::new(tested_binary());
         command.args(["--endpoints", &endpoints]).args(line);
         tokio::task::spawn_blocking(move || {
@@ -73,8 +74,8 @@ struct PrincipalLoad {
 const EVERY: Duration = Duration::from_millis(2);
 
 impl PrincipalLoad {
-    /// A `greedy` principal takes as many locks, watches and connections as it can. Any other principal acquires and releases
-    /// locks.
+    /// A `greedy` principal takes as many locks, watches and connections as it can. Any other
+    /// principal acquires and releases locks.
     fn start(endpoints: &str, token: PathBuf, greedy: bool) -> PrincipalLoad {
         let (stop, calls) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let (endpoints, until, count) = (endpoints.to_owned(), stop.clone(), calls.clone());
@@ -84,7 +85,8 @@ impl PrincipalLoad {
                 client.connect().await.expect("a server responds")
             };
             let client = connect().await;
-            // The locks and watches that a `greedy` principal never gives up, and its most recent idle clients.
+            // The locks and watches that a `greedy` principal never gives up, and its most recent
+            // idle clients.
             let held = Arc::new(std::sync::Mutex::new(Vec::<LockGuard>::new()));
             let (mut watches, mut clients) = (Vec::new(), VecDeque::new());
             let mut tick = tokio::time::interval(EVERY);

@@ -1,12 +1,14 @@
-//! A fleet of SDK clients with mTLS and the default TTL keeps every lock through a leader crash and a rolling restart.
+//! A fleet of SDK clients with mTLS and the default TTL keeps every lock through a leader crash and
+//! a rolling restart.
 //!
-//! `STORM_CLIENTS` sets the size of the fleet, and `RAFTLOCK_PROGRAM` the server binary. The clients run in child processes,
-//! because each client has two connections, and a process may be limited to 20,000 descriptors. Each process connects from its
-//! own address.
+//! `STORM_CLIENTS` sets the size of the fleet, and `RAFTLOCK_PROGRAM` the server binary. The
+//! clients run in child processes, because each client has two connections, and a process may be
+//! limited to 20,000 descriptors. Each process connects from its own address.
 //!
-//! An SDK client keeps a *standby connection* to a second server, so that it can fail over without a TLS handshake. Before each
-//! fault, the test waits until 99% of the clients have opened theirs. Otherwise the fault would require 10,000 handshakes within
-//! one lease, which is too many for two cores that run the servers and all clients.
+//! An SDK client keeps a *standby connection* to a second server, so that it can fail over without
+//! a TLS handshake. Before each fault, the test waits until 99% of the clients have opened theirs.
+//! Otherwise the fault would require 10,000 handshakes within one lease, which is too many for two
+//! cores that run the servers and all clients.
 
 #![cfg(target_os = "linux")]
 
@@ -32,8 +34,8 @@ const FLEET_PROCESSES: usize = 4;
 /// The interval at which each process starts clients. A new client needs up to three handshakes.
 const START_INTERVAL: Duration = Duration::from_millis(16);
 
-/// How long the test waits for the standby connections. In a large fleet, a client delays each attempt by up to 75 s, and may
-/// need two attempts.
+/// How long the test waits for the standby connections. In a large fleet, a client delays each
+/// attempt by up to 75 s, and may need two attempts.
 const SETTLE_LIMIT: Duration = Duration::from_secs(180);
 
 /// The connections that this process has dialed since its last report.
@@ -76,7 +78,8 @@ impl Drop for FleetProcess {
     }
 }
 
-/// Runs in a child process. After each line on stdin, waits until every holder has either renewed its lease or lost its lock, and reports.
+/// Runs in a child process. After each line on stdin, waits until every holder has either renewed
+/// its lease or lost its lock, and reports.
 async fn run_fleet(settings: &str) {
     let [number, clients, endpoints, tls] = settings.splitn(4, ' ').collect::<Vec<_>>()[..] else {
         panic!("wrong settings: {settings}")
@@ -113,7 +116,8 @@ async fn run_fleet(settings: &str) {
         else {
             return;
         };
-        // A lease that expires more than one TTL after this moment must come from a renewal that was sent after this moment.
+        // A lease that expires more than one TTL after this moment must come from a renewal that
+        // was sent after this moment.
         let asked = Instant::now();
         let is_renewed =
             |guard: &LockGuard| guard.remaining() + asked.elapsed() > Duration::from_secs(30);

@@ -1,8 +1,9 @@
 //! Commands that the gateway is still executing after their Redis client has timed out.
 //!
-//! Redlock libraries send a release after each failed acquire, and then try again with the same value for the key. So a late
-//! release matches the value of the new hold, but must not free it. Likewise, a late command must not shorten a lease that has
-//! been renewed since. Ann and Bob are clients of two different gateways; see `calls.rs`.
+//! Redlock libraries send a release after each failed acquire, and then try again with the same
+//! value for the key. So a late release matches the value of the new hold, but must not free it.
+//! Likewise, a late command must not shorten a lease that has been renewed since. Ann and Bob are
+//! clients of two different gateways; see `calls.rs`.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use tokio::time::sleep;
 use super::calls::{DEL, RELEASES, Rig, SET_NX, call, connect, receive};
 use super::redis::{RELEASE, RedisConnection, Reply};
 
-/// How long a client waits for the reply to a release before it tries to acquire again. This is the default of the redsync
-/// library.
+/// How long a client waits for the reply to a release before it tries to acquire again. This is the
+/// default of the redsync library.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(400);
 
 const SLOW_READ: &[&str] = &["GET", "other"];
@@ -66,8 +67,8 @@ async fn a_release_with_a_slow_read_does_not_free_the_reacquired_lock() {
 async fn a_release_behind_a_slow_command_does_not_free_the_reacquired_lock() {
     let mut rig = Rig::start().await;
     let filler = "x".repeat(40_000);
-    // Two filler commands fill the gateway's read buffer. The release then waits in the socket, where the gateway cannot see when
-    // it arrived.
+    // Two filler commands fill the gateway's read buffer. The release then waits in the socket,
+    // where the gateway cannot see when it arrived.
     for fillers in [0, 2] {
         let mut impatient = connect(&rig.gateways[0]).await;
         let mut trap = rig.interceptor.trap("GetLock");
@@ -144,8 +145,8 @@ async fn an_abandoned_shorter_ttl_does_not_undo_a_later_renewal() {
         assert_eq!(rig.bob(&["PEXPIRE", "job", "3600000"]).await, Reply::Integer(1));
         let response = caught.execute().await;
         caught.respond(response);
-        // Either reply is acceptable. On a slow machine, the gateway may have retried the held call before the renewal, and then
-        // the shortening rightly succeeded.
+        // Either reply is acceptable. On a slow machine, the gateway may have retried the held call
+        // before the renewal, and then the shortening rightly succeeded.
         let reply = receive(&mut impatient).await;
         let remaining = rig.holder().await.expect("held").remaining;
         assert!(
@@ -185,7 +186,8 @@ async fn a_closed_connections_release_is_executed_and_its_acquires_are_not() {
     sleep(TIMEOUT).await;
     let mut impatient = connect(&rig.gateways[0]).await;
     let mut trap = rig.interceptor.trap("GetLock");
-    // This acquire has the same key as the slow read, so it is still queued behind that read when the client disconnects.
+    // This acquire has the same key as the slow read, so it is still queued behind that read when
+    // the client disconnects.
     let acquire: &[&str] = &["SET", "other", "1", "NX", "EX", "600"];
     send(&mut impatient, &[SLOW_READ, acquire, SLOW_READ, acquire, RELEASES[0]]).await;
     let mut read = trap.next().await;

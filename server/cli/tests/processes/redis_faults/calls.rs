@@ -1,6 +1,7 @@
-//! Each test loses, delays or duplicates one gRPC call between a Redis gateway and its server. There are two Redis clients: Ann
-//! uses the gateway whose calls are intercepted, and Bob uses another gateway. Both set the lock's key to the same value, so only
-//! fencing tokens can tell their holds apart.
+//! Each test loses, delays or duplicates one gRPC call between a Redis gateway and its server.
+//! There are two Redis clients: Ann uses the gateway whose calls are intercepted, and Bob uses
+//! another gateway. Both set the lock's key to the same value, so only fencing tokens can tell
+//! their holds apart.
 
 use std::time::Duration;
 
@@ -58,9 +59,9 @@ impl Rig {
         call(&mut self.bob, command).await
     }
 
-    /// Sends Ann's command, and catches the gateway's first call of `method`. Runs `meanwhile` with all retries held back, and
-    /// then fails the call unless `meanwhile` has responded to it. Returns Ann's reply and the caught call, which can be
-    /// delivered later.
+    /// Sends Ann's command, and catches the gateway's first call of `method`. Runs `meanwhile` with
+    /// all retries held back, and then fails the call unless `meanwhile` has responded to it.
+    /// Returns Ann's reply and the caught call, which can be delivered later.
     async fn intercept(
         &mut self,
         command: &[&str],
@@ -144,8 +145,8 @@ async fn set_nx_excludes_clients_that_all_use_the_same_value_and_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_lost_unlock_response_never_frees_the_next_holders_lock() {
     let mut rig = Rig::start().await;
-    // Cover both paths of a release. If the same connection acquired the lock, the gateway knows the fencing token. Otherwise it
-    // reads the lock first.
+    // Cover both paths of a release. If the same connection acquired the lock, the gateway knows
+    // the fencing token. Otherwise it reads the lock first.
     for (release, is_own) in
         RELEASES.into_iter().flat_map(|release| [(release, true), (release, false)])
     {
@@ -173,7 +174,8 @@ async fn a_release_that_outlasts_its_lease_on_a_slewed_clock_never_frees_the_nex
     retry_a_release_on_a_slewed_clock(&["SET", "job", "1", "NX", "PX", "3000"]).await;
 }
 
-/// Ann's release is executed, Bob acquires the lock, and her gateway's retry arrives three seconds later.
+/// Ann's release is executed, Bob acquires the lock, and her gateway's retry arrives three
+/// seconds later.
 async fn retry_a_release_on_a_slewed_clock(acquire: &[&str]) {
     let mut rig = Rig::start().await;
     assert_eq!(rig.bob(&["GET", "job"]).await, Reply::Nil);
@@ -315,8 +317,9 @@ async fn a_release_or_renewal_that_arrives_after_a_handover_leaves_the_next_hold
             caught.respond(response);
         };
         let (reply, _) = rig.intercept(command, method, deliver_late).await;
-        // The reply should be 0, because the hold is gone. But on a slow machine, the gateway may have retried the `Unlock`. It
-        // then assumes that its first attempt released the lock, and replies 1.
+        // The reply should be 0, because the hold is gone. But on a slow machine, the gateway may
+        // have retried the `Unlock`. It then assumes that its first attempt released the lock,
+        // and replies 1.
         assert!(
             reply == Reply::Integer(0) || method == "Unlock" && reply == Reply::Integer(1),
             "{reply:?}"
@@ -366,7 +369,8 @@ async fn a_response_that_arrives_after_the_lease_is_not_reported_as_success() {
     assert_eq!(rig.intercept(SET_NX_BRIEFLY, "Lock", respond_late).await.0, Reply::Nil);
     assert_eq!(rig.bob(DEL).await, Reply::Integer(1));
 
-    // Retry, because the gateway also reports Bob's acquire as failed if the response takes longer than his short lease.
+    // Retry, because the gateway also reports Bob's acquire as failed if the response takes longer
+    // than his short lease.
     eventually("Bob acquires the lock", async || {
         (rig.bob(SET_NX_BRIEFLY).await == Reply::Okay).then_some(())
     })
@@ -488,10 +492,12 @@ async fn concurrent_acquires_survive_a_lost_batch_response_and_a_server_without_
 async fn an_acquire_of_a_lock_that_keeps_changing_hands_gets_nil() {
     let mut rig = Rig::start().await;
     assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
-    // A gateway normally tries an acquire without reading the lock. This rejection makes Ann's gateway read it first.
+    // A gateway normally tries an acquire without reading the lock. This rejection makes Ann's
+    // gateway read it first.
     assert_eq!(rig.ann(SET_NX).await, Reply::Nil);
     for acquire in ACQUIRES {
-        // Replay a read of a free lock in response to every read, so that the lock always looks free but can never be acquired.
+        // Replay a read of a free lock in response to every read, so that the lock always looks
+        // free but can never be acquired.
         let (_, free) = rig.intercept(&["GET", "free"], "GetLock", async |_, _| {}).await;
         let mut trap = rig.interceptor.trap("GetLock");
         let mislead = async {

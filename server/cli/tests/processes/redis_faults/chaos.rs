@@ -1,8 +1,9 @@
-//! Redis clients on two gateways and native (Rust SDK) clients contend for the same locks while servers and gateways fail. The
-//! history checks of `tests/sim/README.md` verify what the clients observed.
+//! Redis clients on two gateways and native (Rust SDK) clients contend for the same locks while
+//! servers and gateways fail. The history checks of `tests/sim/README.md` verify what the
+//! clients observed.
 //!
-//! Each round injects every fault once, in an order that the seed determines. Runs with real processes are not exactly
-//! reproducible. For a longer run:
+//! Each round injects every fault once, in an order that the seed determines. Runs with real
+//! processes are not exactly reproducible. For a longer run:
 //!
 //! ```sh
 //! CHAOS_ROUNDS=20 CHAOS_SEED=7 cargo test --workspace --test processes redis_faults::chaos::no_lock -- --nocapture
@@ -27,10 +28,12 @@ use super::contenders::{
 use super::deployment::{Deployment, GATEWAYS, SERVERS, TIMEOUTS, clients_host, gateway_host};
 use crate::support::CALM;
 
-/// The grants that each gateway and the native clients must complete before the first fault, and after each fault.
+/// The grants that each gateway and the native clients must complete before the first fault, and
+/// after each fault.
 const PROGRESS: u64 = 3;
-/// Each gateway fault is paired with a fault of the leader, which begins this much later. Leases expire only while there is a
-/// leader, so the delay lets the gateway's clients lose their locks first.
+/// Each gateway fault is paired with a fault of the leader, which begins this much later. Leases
+/// expire only while there is a leader, so the delay lets the gateway's clients lose their
+/// locks first.
 const GATEWAY_ALONE_MS: Range<u64> = 600..1_400;
 /// How long both faults last together, which is usually enough for an election.
 const BOTH_MS: Range<u64> = 1_200..1_800;
@@ -179,8 +182,9 @@ impl Run {
         }
     }
 
-    /// Waits until `find` returns a value. TTLs grow meanwhile: a hold is recorded only if its client learns the fencing token
-    /// within the lease, and on a busy machine that can take longer than the usual TTL.
+    /// Waits until `find` returns a value. TTLs grow meanwhile: a hold is recorded only if its
+    /// client learns the fencing token within the lease, and on a busy machine that can take longer
+    /// than the usual TTL.
     async fn observe<T>(&self, what: &str, find: impl Fn(&Observations) -> Option<T>) -> T {
         let began = Instant::now();
         let poll = async || {
@@ -263,7 +267,8 @@ async fn no_lock_has_two_holders_while_servers_and_gateways_fail() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_checks_catch_redis_clients_that_overstay_their_leases() {
-    // Two clients on one lock overlap as soon as the first lease expires, and put little load on the cluster.
+    // Two clients on one lock overlap as soon as the first lease expires, and put little load on
+    // the cluster.
     let workload = Workload { locks: 1, redis_clients: 2, native_clients: 0, reliance: 2.0 };
     let run = Run::start(setting("CHAOS_SEED"), CALM, workload).await;
     let two_holders =

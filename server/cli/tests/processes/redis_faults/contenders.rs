@@ -1,7 +1,9 @@
-//! Redis clients and native (Rust SDK) clients that contend for the same locks, and record what they observe in one history.
+//! Redis clients and native (Rust SDK) clients that contend for the same locks, and record what
+//! they observe in one history.
 //!
-//! A Redis client behaves like a lock library: a unique value for each acquisition, conditional renewal and release, and a lease that
-//! it counts from before it sent the command. It gets no loss signal, so it believes that it holds the lock until that lease is over.
+//! A Redis client behaves like a lock library: a unique value for each acquisition, conditional
+//! renewal and release, and a lease that it counts from before it sent the command. It gets no loss
+//! signal, so it believes that it holds the lock until that lease is over.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,11 +23,13 @@ use super::redis::{ACQUIRE, EXTEND, RELEASE, RedisConnection, Reply};
 const TTL_MS: Range<u64> = 1_000..1_400;
 const WORK_MS: Range<u64> = 5..60;
 const PAUSE_MS: Range<u64> = 10..80;
-/// How long a Redis client waits for a reply before it hangs up. Some wait until the gateway gives up, and some hardly at all.
+/// How long a Redis client waits for a reply before it hangs up. Some wait until the gateway gives
+/// up, and some hardly at all.
 const REPLY_TIMEOUTS_MS: [u64; 8] = [100, 500, 1_000, 1_000, 3_000, 3_000, 7_000, 7_000];
 /// How long a native client waits for a lock or a read.
 const NATIVE_WAIT: Duration = Duration::from_secs(1);
-/// The fraction of its TTL on which a correct Redis client relies. Redlock libraries leave the same margin for clock drift.
+/// The fraction of its TTL on which a correct Redis client relies. Redlock libraries leave the same
+/// margin for clock drift.
 pub const HONEST: f64 = 0.99;
 
 pub const NATIVE_GRANTS: &str = "native grants";
@@ -63,7 +67,8 @@ impl Observations {
         }
     }
 
-    /// The history so far. It can be checked at any time, because a hold is recorded only once it has ended.
+    /// The history so far. It can be checked at any time, because a hold is recorded only once it
+    /// has ended.
     pub fn history(&self) -> &History {
         &self.history
     }
@@ -131,7 +136,8 @@ impl Contender {
         !self.stop.is_cancelled()
     }
 
-    /// Records the start of an acquire, whose outcome stays unknown unless the returned function is called.
+    /// Records the start of an acquire, whose outcome stays unknown unless the returned function
+    /// is called.
     fn asks(
         &self,
         lock: &str,
@@ -222,7 +228,8 @@ impl Contender {
 
 pub struct RedisContender {
     contender: Contender,
-    /// The fraction of its TTL on which the client relies: [`HONEST`], or more than 1 to keep using an expired lease.
+    /// The fraction of its TTL on which the client relies: [`HONEST`], or more than 1 to keep using
+    /// an expired lease.
     reliance: f64,
     /// Each gateway's address, and the connection to it.
     gateways: Vec<(String, Option<RedisConnection>)>,
@@ -234,7 +241,8 @@ impl RedisContender {
         RedisContender { contender, reliance, gateways }
     }
 
-    /// Runs until it is stopped. Acquires through the gateway `home`; the other commands of a hold may go to any gateway.
+    /// Runs until it is stopped. Acquires through the gateway `home`; the other commands of a hold
+    /// may go to any gateway.
     pub async fn run(mut self, home: usize) {
         let mut attempts = 0;
         while self.contender.pause().await {
@@ -288,7 +296,8 @@ impl RedisContender {
         self.contender.count(&grants_of_gateway(home));
     }
 
-    /// The hold's fencing token, which the history needs. `None` if no gateway returns it before the lease expires.
+    /// The hold's fencing token, which the history needs. `None` if no gateway returns it before
+    /// the lease expires.
     async fn token(
         &mut self,
         home: usize,
@@ -314,8 +323,9 @@ impl RedisContender {
 
     async fn work(&mut self, home: usize, tenure: &mut Tenure, value: &str) {
         sleep(self.contender.any_duration(WORK_MS)).await;
-        // An extension replaces the TTL, so it can also shorten the lease. One that got no reply may still be executed later, as
-        // in Redis. So the client never relies on more than the shortest TTL among those extensions.
+        // An extension replaces the TTL, so it can also shorten the lease. One that got no reply
+        // may still be executed later, as in Redis. So the client never relies on more than the
+        // shortest TTL among those extensions.
         let mut shortest_unconfirmed = Duration::MAX;
         while self.contender.rng.random_ratio(1, 3) {
             let longer = self.contender.rng.random_range(1..=2);
@@ -325,7 +335,8 @@ impl RedisContender {
             let command = ["EVAL", EXTEND, "1", &tenure.lock, value, &ttl.as_millis().to_string()];
             let gateway = self.any_gateway(home);
             match self.call(gateway, &command).await {
-                // A confirmed extension proves that the lock was held throughout, even if the confirmation came late.
+                // A confirmed extension proves that the lock was held throughout, even if the
+                // confirmation came late.
                 Some(Reply::Integer(1)) => {
                     tenure.deadline = sent + reliable;
                     self.contender.count("extensions");
@@ -338,7 +349,8 @@ impl RedisContender {
             }
             sleep(self.contender.any_duration(WORK_MS)).await;
         }
-        // Some holders use their whole lease, and release only when another client may already hold the lock.
+        // Some holders use their whole lease, and release only when another client may already hold
+        // the lock.
         if self.reliance > 1.0 || self.contender.rng.random_ratio(1, 12) {
             sleep_until(tenure.deadline + self.contender.any_duration(0..400)).await;
         }
@@ -360,7 +372,8 @@ impl RedisContender {
     /// Returns `None` if the outcome is unknown.
     async fn call(&mut self, gateway: usize, command: &[&str]) -> Option<Reply> {
         let limit = REPLY_TIMEOUTS_MS[self.contender.rng.random_range(0..REPLY_TIMEOUTS_MS.len())];
-        // Sometimes pipeline a `GET` ahead of the command, as on a connection that several callers share.
+        // Sometimes pipeline a `GET` ahead of the command, as on a connection that several
+        // callers share.
         let ahead = self.contender.rng.random_ratio(1, 3).then(|| self.contender.any_lock());
         let (address, idle) = &mut self.gateways[gateway];
         let exchange = async {

@@ -1,4 +1,5 @@
-//! A retry finds the lock taken, the holder releases it, and then the first attempt arrives. Ann and Bob are as in `calls.rs`.
+//! A retry finds the lock taken, the holder releases it, and then the first attempt arrives. Ann
+//! and Bob are as in `calls.rs`.
 
 use raftlock_harness::cluster::soon;
 use tokio::task::spawn_blocking;
@@ -8,7 +9,8 @@ use super::interceptor::{CaughtCall, Trap};
 use super::redis::Reply;
 use crate::cli_support::{finish, raftlock};
 
-/// Loses the first attempt of Ann's acquire while Bob holds the lock. Returns that attempt, and a trap for the gateway's `Unlock`.
+/// Loses the first attempt of Ann's acquire while Bob holds the lock. Returns that attempt, and a
+/// trap for the gateway's `Unlock`.
 async fn lose_attempt(rig: &mut Rig) -> (CaughtCall, Trap) {
     assert_eq!(rig.bob(SET_NX).await, Reply::Okay);
     let mut locks = rig.interceptor.trap("Lock");

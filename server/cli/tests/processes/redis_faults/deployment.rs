@@ -1,9 +1,11 @@
-//! Three servers and two gateways on loopback, connected through the fault-injecting proxies of `raftlock_faults`.
+//! Three servers and two gateways on loopback, connected through the fault-injecting proxies of
+//! `raftlock_faults`.
 //!
-//! Faults apply to a pair of hosts, so a proxy must know which host has connected. The source address does not tell, because all
-//! hosts share the loopback address. So each gateway gets its own proxy to each server. That is impossible between servers,
-//! because a server advertises one address to all its peers. The proxy of a peer port therefore looks up which process owns each
-//! connection.
+//! Faults apply to a pair of hosts, so a proxy must know which host has connected. The source
+//! address does not tell, because all hosts share the loopback address. So each gateway gets its
+//! own proxy to each server. That is impossible between servers, because a server advertises one
+//! address to all its peers. The proxy of a peer port therefore looks up which process owns
+//! each connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,7 +22,8 @@ use crate::support::Processes;
 pub const SERVERS: usize = 3;
 pub const GATEWAYS: usize = 2;
 
-/// Raft timeouts that are longer than the defaults, to tolerate a busy machine, but short enough for an election during a fault.
+/// Raft timeouts that are longer than the defaults, to tolerate a busy machine, but short enough
+/// for an election during a fault.
 pub const TIMEOUTS: &[&str] = &["--heartbeat=100ms", "--election-min=500ms", "--election-max=1s"];
 
 pub fn gateway_host(at: usize) -> Host {
@@ -130,7 +133,8 @@ impl Pids {
     fn owner(&self, source: u16, destination: u16) -> Option<Host> {
         let (source, destination) = (format!(":{source:04X}"), format!(":{destination:04X}"));
         let sockets = std::fs::read_to_string("/proc/net/tcp").expect("procfs is mounted");
-        // The second and third columns are the local and the remote address, and the tenth is the inode.
+        // The second and third columns are the local and the remote address, and the tenth is
+        // the inode.
         let inode = sockets.lines().find_map(|line| {
             let mut columns = line.split_whitespace().skip(1);
             let is_match =

@@ -35,7 +35,8 @@ impl GatewayProcess {
         &self.port.addresses[0]
     }
 
-    /// Starts the process. It accepts connections once [`wait_until_listening`](Self::wait_until_listening) has returned.
+    /// Starts the process. It accepts connections once
+    /// [`wait_until_listening`](Self::wait_until_listening) has returned.
     pub fn spawn(&mut self) {
         let mut command = clean_command(
             &self.binary,

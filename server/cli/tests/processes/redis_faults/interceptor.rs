@@ -1,5 +1,6 @@
-//! A gRPC proxy in front of one server. It hands selected calls to the test, which decides whether, when and how often the server
-//! executes them, and whether the caller gets the response. Unlike a TCP proxy, it can deliver a call after its caller has given up.
+//! A gRPC proxy in front of one server. It hands selected calls to the test, which decides whether,
+//! when and how often the server executes them, and whether the caller gets the response. Unlike a
+//! TCP proxy, it can deliver a call after its caller has given up.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,8 +19,9 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// The capacity of a [`Trap`]. A gateway makes far fewer attempts than this for one command.
 const CAUGHT_MAX: usize = 1024;
 
-/// h2 charges up to 256 bytes for each small unread DATA frame, and closes the connection if the total exceeds half of the window.
-/// The default window allows only about 130 unread calls, which is fewer than a gateway sends in one burst.
+/// h2 charges up to 256 bytes for each small unread DATA frame, and closes the connection if the
+/// total exceeds half of the window. The default window allows only about 130 unread calls, which
+/// is fewer than a gateway sends in one burst.
 const CONNECTION_WINDOW_BYTES: u32 = 2 * 256 * CAUGHT_MAX as u32;
 
 /// The method to catch, and where its calls go.
@@ -32,7 +34,8 @@ pub struct Interceptor {
     connections: Arc<AtomicUsize>,
 }
 
-/// Receives all calls of one method. Dropping it fails the calls that were not taken, and lets later calls through.
+/// Receives all calls of one method. Dropping it fails the calls that were not taken, and lets
+/// later calls through.
 pub struct Trap(mpsc::Receiver<CaughtCall>);
 
 /// A call that the server has not seen yet.
@@ -106,7 +109,8 @@ impl CaughtCall {
         self.body.windows(text.len()).any(|bytes| bytes == text.as_bytes())
     }
 
-    /// Resets the caller's stream, which leaves the outcome unknown to the caller. Has no effect after a response.
+    /// Resets the caller's stream, which leaves the outcome unknown to the caller. Has no effect
+    /// after a response.
     pub fn fail(&mut self) {
         if let Some(mut caller) = self.caller.take() {
             caller.send_reset(h2::Reason::INTERNAL_ERROR);

@@ -1,4 +1,5 @@
-//! A client gives up on a command, and continues on another connection to the same gateway. See `calls.rs` for Ann and Bob.
+//! A client gives up on a command, and continues on another connection to the same gateway. See
+//! `calls.rs` for Ann and Bob.
 
 use std::time::Duration;
 

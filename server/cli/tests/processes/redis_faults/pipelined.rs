@@ -1,4 +1,5 @@
-//! Pipelined Redis commands whose replies must wait for an earlier, slow command on the same connection.
+//! Pipelined Redis commands whose replies must wait for an earlier, slow command on the
+//! same connection.
 
 use raftlock_harness::cluster::{eventually, soon};
 
@@ -60,9 +61,10 @@ async fn a_release_does_not_wait_for_a_slow_command_on_another_lock() {
     );
 }
 
-/// The gateway may report an acquire as successful only while the lease is running, so it renews the lease if the reply is
-/// delayed. It must do so while the reply waits, not just before sending it. Otherwise each renewal would delay the later replies
-/// until they needed renewals too, and the connection would never catch up.
+/// The gateway may report an acquire as successful only while the lease is running, so it renews
+/// the lease if the reply is delayed. It must do so while the reply waits, not just before sending
+/// it. Otherwise each renewal would delay the later replies until they needed renewals too, and the
+/// connection would never catch up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_lease_is_renewed_while_its_reply_waits() {
     let mut rig = start().await;

@@ -16,7 +16,8 @@ pub const EXTEND: &str = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0
 pub const ACQUIRE: &str = "if redis.call('EXISTS', KEYS[1]) == 1 then return false end \
                            return redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])";
 
-/// Replies 1 if it acquires the lock, and 2 if it renews a hold that already has the client's value.
+/// Replies 1 if it acquires the lock, and 2 if it renews a hold that already has the
+/// client's value.
 pub const REENTER: &str = "local value = redis.call('GET', KEYS[1]) if value and value ~= ARGV[1] then return 0 end \
                        redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) return value and 2 or 1";
 

@@ -25,7 +25,8 @@ async fn gateways_of_two_versions_exclude_each_other_and_change_each_others_lock
             assert_eq!(call(&mut clients[acquirer], SET_NX).await, Reply::Okay);
             assert_eq!(call(&mut clients[other], SET_NX).await, Reply::Nil);
             assert_eq!(call(&mut clients[other], EXTEND_TO_ONE_HOUR).await, Reply::Integer(1));
-            // On a slow machine, these commands can be too late for an older server's proof of age. The client then resends them.
+            // On a slow machine, these commands can be too late for an older server's proof of age.
+            // The client then resends them.
             let mut succeeds = async |at: usize, command: &[&str]| {
                 let mut send = async || call(&mut clients[at], command).await == Reply::Integer(1);
                 eventually("the command succeeds", async || send().await.then_some(())).await;

@@ -1,8 +1,9 @@
-//! Checks two things that must stay the same across releases. Redis clients depend on the gateway's replies. Gateways of other
-//! versions in the same cluster depend on how it stores a Redis key as a lock.
+//! Checks two things that must stay the same across releases. Redis clients depend on the gateway's
+//! replies. Gateways of other versions in the same cluster depend on how it stores a Redis key as
+//! a lock.
 //!
-//! The results are compared with those recorded for each release in `tests/compat`, so never edit an existing case. Add a new
-//! one.
+//! The results are compared with those recorded for each release in `tests/compat`, so never edit
+//! an existing case. Add a new one.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -15,7 +16,8 @@ use crate::cli_redis::{connect, gateway, send};
 use crate::cli_support::{Running, clean_command};
 use crate::support::Processes;
 
-/// Each case has its own connection and keys. `~` marks a command whose reply varies, so that only its type is recorded.
+/// Each case has its own connection and keys. `~` marks a command whose reply varies, so that only
+/// its type is recorded.
 const COMMANDS: &[&str] = &[
     "SET a v NX PX 600000; SET a w NX PX 600000; GET a; DEL a; GET a; DEL a",
     "SET b v NX EX 600; SET b w NX EX 600 GET; SET b v XX EX 700; SET b v XX KEEPTTL; UNLINK b; SET b v XX EX 600",
@@ -49,7 +51,8 @@ const STORED: &[(&str, &str)] = &[
     ("SELECT 3; SET text v NX EX 600", "text@db3"),
 ];
 
-/// Metadata that another gateway may have stored, and that this gateway must understand. Each lock has a TTL of one hour.
+/// Metadata that another gateway may have stored, and that this gateway must understand. Each lock
+/// has a TTL of one hour.
 const READ: &[&str] = &[
     "redis-value=v",
     "redis-value-base64=dg==",
@@ -58,8 +61,8 @@ const READ: &[&str] = &[
     "redis-value=v redis-token=1",
 ];
 
-/// Starts a server and a gateway from the current binary. While `tests/compat/make` records the expected results of a release,
-/// uses that release's binary instead.
+/// Starts a server and a gateway from the current binary. While `tests/compat/make` records the
+/// expected results of a release, uses that release's binary instead.
 async fn start() -> (Processes, Running, String) {
     let cluster = match being_recorded() {
         Some(_) => Processes::start_released(1, &[]).await,
@@ -91,8 +94,8 @@ fn replies(address: &str, case: &str) -> String {
     case.split("; ").map(ask).collect::<Vec<_>>().join("; ")
 }
 
-/// Reads a reply, and formats it as one line. Keeps only the first word of an error, because the rest may change between
-/// versions.
+/// Reads a reply, and formats it as one line. Keeps only the first word of an error, because the
+/// rest may change between versions.
 fn reply(redis: &mut BufReader<TcpStream>) -> String {
     let mut line = String::new();
     redis.read_line(&mut line).expect("the gateway replies");

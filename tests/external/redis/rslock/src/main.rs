@@ -1,6 +1,7 @@
 //! Drives one rslock client for `test_libraries.py`: `rslock-driver URL NAME`.
 //!
-//! Reads `acquire SECONDS`, `extend SECONDS` or `release` from each line of stdin, and prints `true` or `false`.
+//! Reads `acquire SECONDS`, `extend SECONDS` or `release` from each line of stdin, and prints
+//! `true` or `false`.
 
 use std::error::Error;
 use std::time::Duration;

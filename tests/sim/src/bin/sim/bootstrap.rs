@@ -1,4 +1,5 @@
-//! The `bootstrap` suite: new servers bootstrap a cluster under faults, with one random fault schedule per seed.
+//! The `bootstrap` suite: new servers bootstrap a cluster under faults, with one random fault
+//! schedule per seed.
 
 use raftlock_sim::bootstrap;
 

@@ -1,4 +1,5 @@
-//! The `crash` suite: runs the store's crash-point tests, with one random script of store operations per seed.
+//! The `crash` suite: runs the store's crash-point tests, with one random script of store
+//! operations per seed.
 
 use std::panic::catch_unwind;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,8 +9,8 @@ use anyhow::anyhow;
 use super::Tally;
 use super::jobs::run_parallel;
 
-/// The maximum number of crash images (disk contents after a power cut) to check per seed. Scripts with SQLite checkpoints and
-/// large snapshots would otherwise produce more.
+/// The maximum number of crash images (disk contents after a power cut) to check per seed. Scripts
+/// with SQLite checkpoints and large snapshots would otherwise produce more.
 const IMAGES_PER_SCRIPT_MAX: u64 = 4_000;
 
 #[derive(clap::Args)]

@@ -1,4 +1,5 @@
-//! Runs seeds on several threads and sums their tallies (event counts). Also limits how long a seed may run.
+//! Runs seeds on several threads and sums their tallies (event counts). Also limits how long a seed
+//! may run.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, mpsc};
@@ -14,9 +15,10 @@ const CPU_LIMIT: Duration = Duration::from_secs(300);
 /// The real-time limit for one seed, in case it blocks.
 const TIME_LIMIT_S: u32 = 1_800;
 
-/// Runs one seed, and exits the process if the seed exceeds a time limit. A simulated timeout cannot do this: simulated time
-/// advances only when all tasks are idle, so a task that keeps waking itself would run forever. The tighter of the two limits is
-/// on CPU time, so that a busy machine does not fail the seed.
+/// Runs one seed, and exits the process if the seed exceeds a time limit. A simulated timeout
+/// cannot do this: simulated time advances only when all tasks are idle, so a task that keeps
+/// waking itself would run forever. The tighter of the two limits is on CPU time, so that a busy
+/// machine does not fail the seed.
 pub fn bounded<T>(seed: u64, run: impl FnOnce() -> T) -> T {
     let cpu_time =
         || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
@@ -38,8 +40,8 @@ pub fn bounded<T>(seed: u64, run: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Distributes the seeds over `jobs` threads, and sums their tallies. Returns the first failure, after the other threads have
-/// finished their current seeds.
+/// Distributes the seeds over `jobs` threads, and sums their tallies. Returns the first failure,
+/// after the other threads have finished their current seeds.
 pub fn run_parallel(
     jobs: u64,
     seeds: impl Iterator<Item = u64> + Send,

@@ -1,7 +1,8 @@
 //! Runs a suite of the simulator: `sim SUITE --help`.
 //!
-//! On success, a suite prints its event counts and exits with 0. On failure, it prints the failed check and a command that
-//! reproduces the failure, and exits with 1. `tests/sim/run` builds and runs this binary.
+//! On success, a suite prints its event counts and exits with 0. On failure, it prints the failed
+//! check and a command that reproduces the failure, and exits with 1. `tests/sim/run` builds and
+//! runs this binary.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

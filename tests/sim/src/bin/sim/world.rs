@@ -1,5 +1,5 @@
-//! Runs the suites that simulate a whole cluster. Each seed gets its own process, because a failed run may abort, and no run may
-//! affect the next one.
+//! Runs the suites that simulate a whole cluster. Each seed gets its own process, because a failed
+//! run may abort, and no run may affect the next one.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,8 @@ const FIXTURES: &str = include_str!("../../../seeds");
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The first seed. If omitted, starts at 1, and `safety` first runs the seeds in tests/sim/seeds
+    /// The first seed. If omitted, starts at 1, and `safety` first runs the seeds in
+    /// tests/sim/seeds
     #[arg(long)]
     from: Option<u64>,
     /// The number of seeds to run
@@ -80,9 +81,10 @@ fn check_deterministic(suite: &str, seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The minimum count of each event per 100 seeds of the `safety` suite. A run proves nothing if its faults never happened (check
-/// H11 in `tests/sim/README.md`). Minimums below [`FREQUENT_MIN`] apply only to runs of at least [`RARE_SEEDS`] seeds, because in 100
-/// seeds a rare event may by chance occur half as often as usual.
+/// The minimum count of each event per 100 seeds of the `safety` suite. A run proves nothing if its
+/// faults never happened (check H11 in `tests/sim/README.md`). Minimums below [`FREQUENT_MIN`]
+/// apply only to runs of at least [`RARE_SEEDS`] seeds, because in 100 seeds a rare event may by
+/// chance occur half as often as usual.
 const COVERED: [(&str, u64); 61] = [
     ("acknowledgements delivered to a deposed leader during a read", 3),
     ("acknowledgements held back", 30),

@@ -1,9 +1,12 @@
-//! A fault that holds back the followers' acknowledgements to a leader until that leader has been replaced. If the old leader
-//! took them as proof that it still leads, it would serve a stale read. No message is lost. The fault has three phases:
+//! A fault that holds back the followers' acknowledgements to a leader until that leader has been
+//! replaced. If the old leader took them as proof that it still leads, it would serve a stale read.
+//! No message is lost. The fault has three phases:
 //!
 //! 1. The responses to the leader's requests are held back. All other messages are delivered.
-//! 2. All messages between the leader and the other servers are held back, so the other servers elect a new leader.
-//! 3. Some time after the election, the old leader receives the held responses, one server at a time, and no other messages.
+//! 2. All messages between the leader and the other servers are held back, so the other servers
+//!    elect a new leader.
+//! 3. Some time after the election, the old leader receives the held responses, one server at a
+//!    time, and no other messages.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -18,8 +21,8 @@ use crate::world::run::World;
 /// The counter of these faults.
 pub(super) const HELD_BACK: &str = "acknowledgements held back";
 
-/// The counter of deliveries that risk a stale read: the deposed leader is still serving, it has been sent a read, and the late
-/// responses acknowledge its whole log.
+/// The counter of deliveries that risk a stale read: the deposed leader is still serving, it has
+/// been sent a read, and the late responses acknowledge its whole log.
 pub(crate) const DELIVERED_DURING_A_READ: &str =
     "acknowledgements delivered to a deposed leader during a read";
 
@@ -29,7 +32,8 @@ const EVERY_MS: Range<u64> = 5_000..10_000;
 /// How long the fault lasts: longer than an election and the delivery.
 pub(crate) const LASTS: Duration = Duration::from_secs(3);
 
-/// The length of the first phase, in milliseconds. For comparison, an idle leader appends an entry every 200 ms.
+/// The length of the first phase, in milliseconds. For comparison, an idle leader appends an entry
+/// every 200 ms.
 const ONE_WAY_MS: Range<u64> = 100..500;
 
 /// How long after the election a server's responses arrive, in milliseconds.
@@ -42,12 +46,14 @@ pub(super) struct LateResponses {
     one_way_until: Duration,
     ends: Duration,
     elected_at: Option<Duration>,
-    /// The servers whose responses are still held back, each with the time from the election to the delivery.
+    /// The servers whose responses are still held back, each with the time from the election to
+    /// the delivery.
     deliveries: Vec<(&'static str, Duration)>,
     /// The last log index that any other server had received from the leader.
     replicated: u64,
-    /// The value of the [`READS_AFTER_ELECTIONS`] counter before the fault. A higher value later shows that the old leader has
-    /// been sent a read. `None` after the first delivery, because only that one is counted in [`DELIVERED_DURING_A_READ`].
+    /// The value of the [`READS_AFTER_ELECTIONS`] counter before the fault. A higher value later
+    /// shows that the old leader has been sent a read. `None` after the first delivery, because
+    /// only that one is counted in [`DELIVERED_DURING_A_READ`].
     reads_before: Option<u64>,
 }
 
@@ -65,7 +71,8 @@ impl Faults {
         self.hold_responses(world, one_way, delays);
     }
 
-    /// Injects the fault, if there is a leader. `delays` has the time from the election to the delivery, for each other server.
+    /// Injects the fault, if there is a leader. `delays` has the time from the election to the
+    /// delivery, for each other server.
     pub(crate) fn hold_responses(
         &mut self,
         world: &World,
@@ -94,7 +101,8 @@ impl Faults {
         world.say(&format!("the responses to {leader} are held back"));
     }
 
-    /// Delivers the held messages that the fault's current phase allows. Called before each simulation step.
+    /// Delivers the held messages that the fault's current phase allows. Called before each
+    /// simulation step.
     pub(super) fn pass_held_messages(&mut self, world: &World) {
         let now = world.now();
         self.late_responses.take_if(|fault| now >= fault.ends);
@@ -128,8 +136,8 @@ impl Faults {
     }
 }
 
-/// Delivers the held messages between two servers for which `passes` returns `true`. `passes` is told whether the message is a
-/// response to `leader`.
+/// Delivers the held messages between two servers for which `passes` returns `true`. `passes` is
+/// told whether the message is a response to `leader`.
 fn deliver(world: &World, leader: &str, other: &str, passes: impl Fn(bool) -> bool) {
     let (leader, other): (IpAddr, IpAddr) = (world.sim.lookup(leader), world.sim.lookup(other));
     world.sim.links(|links| {

@@ -1,8 +1,10 @@
-//! Injects random faults into the simulated cluster, and heals them. This is one file so that each fault is next to its repair.
+//! Injects random faults into the simulated cluster, and heals them. This is one file so that each
+//! fault is next to its repair.
 //!
-//! Losing a disk (through a wipe, an I/O error or corruption) is worse than a power cut, because the server loses log entries
-//! that it has acknowledged. The cluster is guaranteed to survive only one such loss at a time. So no further disk is lost until
-//! the affected server has rejoined under a new member ID, and its old ID has been removed.
+//! Losing a disk (through a wipe, an I/O error or corruption) is worse than a power cut, because
+//! the server loses log entries that it has acknowledged. The cluster is guaranteed to survive only
+//! one such loss at a time. So no further disk is lost until the affected server has rejoined under
+//! a new member ID, and its old ID has been removed.
 
 pub(super) mod late_responses;
 mod permanent;
@@ -30,7 +32,8 @@ const FAILED_FOR: Duration = Duration::from_secs(2);
 /// How long an operator takes to replace a failed disk, in milliseconds.
 const REPLACED_AFTER_MS: std::ops::Range<u64> = 1_000..2_000;
 
-/// How long the history still treats a resumed client as frozen. The client needs a few simulation steps to notice a lost lock.
+/// How long the history still treats a resumed client as frozen. The client needs a few simulation
+/// steps to notice a lost lock.
 const THAW: Duration = Duration::from_millis(20);
 
 /// An action that heals a fault.
@@ -59,7 +62,8 @@ struct ScheduledDiskFault {
 pub(crate) struct Faults {
     pub(crate) tally: Tally,
     rng: fastrand::Rng,
-    /// Chooses the new ports of restarted servers. `None` if servers keep their addresses in this run.
+    /// Chooses the new ports of restarted servers. `None` if servers keep their addresses in
+    /// this run.
     ports: Option<fastrand::Rng>,
     next: Duration,
     undo: Vec<(Duration, Undo)>,
@@ -68,12 +72,14 @@ pub(crate) struct Faults {
     /// The server that lost its disk last, and the ID that it had before.
     lost: Option<(&'static str, u64)>,
     disk_fault: Option<ScheduledDiskFault>,
-    /// The slow disks. A disk with the value `n` completes its pending writes once every `n` simulation steps, on average.
+    /// The slow disks. A disk with the value `n` completes its pending writes once every `n`
+    /// simulation steps, on average.
     slow: BTreeMap<&'static str, u32>,
     incarnations: BTreeMap<&'static str, u64>,
     /// Servers that were asked to stop, and are not down yet.
     stopping: Vec<&'static str>,
-    /// The servers whose faults are permanent. Only the `liveness` suite has any, because it heals just a majority.
+    /// The servers whose faults are permanent. Only the `liveness` suite has any, because it heals
+    /// just a majority.
     abandoned: Vec<&'static str>,
     late_responses: Option<LateResponses>,
     next_late_responses: Duration,
@@ -136,9 +142,11 @@ const KINDS: [(Kind, &str); 23] = [
 /// How a server goes down.
 #[derive(Clone, Copy)]
 enum Down {
-    /// The process is killed. Its written data survives, its connections close, and new dials fail with "connection refused".
+    /// The process is killed. Its written data survives, its connections close, and new dials fail
+    /// with "connection refused".
     Process,
-    /// The machine loses power. Only `keep` percent of the unsynced data survives, and the peers are not notified.
+    /// The machine loses power. Only `keep` percent of the unsynced data survives, and the peers
+    /// are not notified.
     Machine { keep: u32 },
 }
 
@@ -164,13 +172,15 @@ impl Faults {
         }
     }
 
-    /// Whether any fault was injected. A run without faults proves nothing (check H11 in `tests/sim/README.md`).
+    /// Whether any fault was injected. A run without faults proves nothing (check H11 in
+    /// `tests/sim/README.md`).
     pub(crate) fn any_injected(&self) -> bool {
         let mut names = KINDS.iter().map(|(_, name)| *name).chain([HELD_BACK]);
         !self.abandoned.is_empty() || names.any(|name| self.tally.get(name) > 0)
     }
 
-    /// Injects and heals the faults that are due. Called before each simulation step, until the run stops injecting faults.
+    /// Injects and heals the faults that are due. Called before each simulation step, until the run
+    /// stops injecting faults.
     pub(crate) fn inject_due(&mut self, world: &mut World) -> Result<(), String> {
         self.maintain(world)?;
         if world.shared.blackout.swap(false, Ordering::Relaxed) {
@@ -214,7 +224,8 @@ impl Faults {
         self.tally.add("servers stalled", 1);
     }
 
-    /// Heals the faults that are due, restarts exited processes, and replaces failed disks. Called before each simulation step.
+    /// Heals the faults that are due, restarts exited processes, and replaces failed disks. Called
+    /// before each simulation step.
     pub(crate) fn maintain(&mut self, world: &mut World) -> Result<(), String> {
         let now = world.now();
         let (due, later) =
@@ -364,7 +375,8 @@ impl Faults {
                 true
             }
             Kind::Rejected => {
-                // A firewall rejects connections to the server, so its peers conclude that its process has exited.
+                // A firewall rejects connections to the server, so its peers conclude that its
+                // process has exited.
                 let leader = world.leader().map(|(host, _)| host).filter(|_| self.rng.bool());
                 let Some(host) = leader.or_else(|| self.some_up(world)) else { return false };
                 let partitioned: Vec<&str> =
@@ -432,8 +444,8 @@ impl Faults {
                 true
             }
             Kind::DisksLow => {
-                // A leader that is low on disk space transfers leadership to a server that is not. If there is none, it rejects
-                // new locks.
+                // A leader that is low on disk space transfers leadership to a server that is not.
+                // If there is none, it rejects new locks.
                 let one = hosts[self.rng.usize(0..hosts.len())];
                 let all = self.rng.bool();
                 let ms = self.rng.u64(1_000..8_000);
@@ -453,7 +465,8 @@ impl Faults {
             Kind::PermissionWithdrawn => {
                 let Some(acl) = &world.acl else { return false };
                 acl.write(Some(self.rng.usize(0..world.plan.locks)));
-                // The fault must outlast the five-second interval at which servers reload the ACL file.
+                // The fault must outlast the five-second interval at which servers reload the
+                // ACL file.
                 self.later(world, 6_000..15_000, Undo::Acl);
                 true
             }
@@ -468,8 +481,8 @@ impl Faults {
         }
     }
 
-    /// Holds back a server's messages and disk writes for `ms`. The server appears frozen to others, but its own timers keep
-    /// running.
+    /// Holds back a server's messages and disk writes for `ms`. The server appears frozen to
+    /// others, but its own timers keep running.
     fn stall(&mut self, world: &World, host: &'static str, ms: u64) {
         self.stall_the_disk(world, host, ms..ms + 1);
         for other in everybody(&world.plan).into_iter().filter(|other| *other != host) {
@@ -478,7 +491,8 @@ impl Faults {
         }
     }
 
-    /// Cuts the links between servers that `is_cut` selects, for `ms`. Returns whether any link was cut.
+    /// Cuts the links between servers that `is_cut` selects, for `ms`. Returns whether any link
+    /// was cut.
     fn cut(&mut self, world: &mut World, ms: u64, is_cut: impl Fn(&str, &str) -> bool) -> bool {
         let hosts = world.plan.hosts();
         let mut any = false;
@@ -496,8 +510,8 @@ impl Faults {
         Down::Machine { keep: self.rng.u32(0..=100) }
     }
 
-    /// Takes a server down, and schedules its restart after a random time in `ms`. `next` builds its new disk from the surviving
-    /// data.
+    /// Takes a server down, and schedules its restart after a random time in `ms`. `next` builds
+    /// its new disk from the surviving data.
     fn take_down(
         &mut self,
         world: &mut World,
@@ -531,7 +545,8 @@ impl Faults {
         self.later(world, ms, Undo::Start(host));
     }
 
-    /// Kills a client's process and starts a new one. Does nothing and returns `false` if the client is frozen.
+    /// Kills a client's process and starts a new one. Does nothing and returns `false` if the
+    /// client is frozen.
     fn kill_client(&mut self, world: &mut World, at: usize, host: &'static str) -> bool {
         let name = self.process(host);
         if world.shared.history.is_paused(&name) {
@@ -551,9 +566,11 @@ impl Faults {
         self.later(world, ms, Undo::Disk(host));
     }
 
-    /// Wipes or corrupts a server's disk, or schedules an I/O error. Does nothing unless the cluster is fully healthy.
+    /// Wipes or corrupts a server's disk, or schedules an I/O error. Does nothing unless the
+    /// cluster is fully healthy.
     fn lose_a_disk(&mut self, world: &mut World, kind: Kind) -> bool {
-        // Skip runs in which addresses change: a wiped server replaces its old member automatically only at the same address.
+        // Skip runs in which addresses change: a wiped server replaces its old member automatically
+        // only at the same address.
         if self.ports.is_some() || self.disk_fault.is_some() || !self.is_fully_healthy(world) {
             return false;
         }
@@ -579,8 +596,9 @@ impl Faults {
         true
     }
 
-    /// Stops a server and flips a bit on its disk. If a trial open of the store detects the corruption, the server keeps that
-    /// disk and must refuse to start. Otherwise it gets an empty disk, because no guarantee covers undetected corruption.
+    /// Stops a server and flips a bit on its disk. If a trial open of the store detects the
+    /// corruption, the server keeps that disk and must refuse to start. Otherwise it gets an empty
+    /// disk, because no guarantee covers undetected corruption.
     fn flip_a_bit(&mut self, world: &mut World, host: &'static str) {
         let file = ["raft.db", "raft.db-wal", "snapshots.db"][self.rng.usize(0..3)];
         let position = self.rng.f64();
@@ -627,8 +645,8 @@ impl Faults {
         }
     }
 
-    /// Gives each exited server an empty disk, and restarts it. Fails unless the server exited because it was removed, had stale
-    /// data, or suffered an injected disk failure.
+    /// Gives each exited server an empty disk, and restarts it. Fails unless the server exited
+    /// because it was removed, had stale data, or suffered an injected disk failure.
     fn replace_exited(&mut self, world: &mut World) -> Result<(), String> {
         let ended: Vec<(&'static str, NodeError)> =
             lock(&world.ended).iter().map(|(host, why)| (*host, why.clone())).collect();
@@ -651,9 +669,10 @@ impl Faults {
         Ok(())
     }
 
-    /// Whether the cluster can afford to lose a disk: all members are up and caught up, and the last server to lose its disk has
-    /// rejoined. No fault may be active, except those that only reject new locks. The leader's whole log must also be committed.
-    /// Otherwise the entry that replaces the last lost member could itself be lost, leaving two members without their disks.
+    /// Whether the cluster can afford to lose a disk: all members are up and caught up, and the
+    /// last server to lose its disk has rejoined. No fault may be active, except those that only
+    /// reject new locks. The leader's whole log must also be committed. Otherwise the entry that
+    /// replaces the last lost member could itself be lost, leaving two members without their disks.
     fn is_fully_healthy(&mut self, world: &World) -> bool {
         let Some((_, leader)) = world.leader() else { return false };
         let status = leader.status();

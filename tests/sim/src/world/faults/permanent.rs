@@ -1,4 +1,5 @@
-//! Permanent faults for the `liveness` suite, which heals a majority of the voters and leaves the other servers faulty.
+//! Permanent faults for the `liveness` suite, which heals a majority of the voters and leaves the
+//! other servers faulty.
 
 use std::time::Duration;
 
@@ -15,13 +16,15 @@ enum Fate {
     PoweredOff,
     Frozen,
     DiskStalled,
-    /// Each of the server's links to other servers is randomly left intact, cut, or cut in one direction.
+    /// Each of the server's links to other servers is randomly left intact, cut, or cut in
+    /// one direction.
     LinksCut,
     /// The server can reach only one other server, which is in the majority.
     OneLinkLeft,
 }
 
-/// The fates to choose from, with the names of their counters. `LinksCut` has the most variations, so it is listed twice.
+/// The fates to choose from, with the names of their counters. `LinksCut` has the most variations,
+/// so it is listed twice.
 const FATES: [(Fate, &str); 8] = [
     (Fate::Unchanged, "servers left as they were"),
     (Fate::Killed, "servers killed permanently"),
@@ -36,8 +39,9 @@ const FATES: [(Fate, &str); 8] = [
 const ONE_LINK_LEFT: (Fate, &str) = (Fate::OneLinkLeft, "servers with one link left");
 
 impl Faults {
-    /// Heals a random majority of the voters, the clients, and the links among all of these. Every other fault becomes permanent,
-    /// and each server outside the majority may get one more. Returns the majority.
+    /// Heals a random majority of the voters, the clients, and the links among all of these. Every
+    /// other fault becomes permanent, and each server outside the majority may get one more.
+    /// Returns the majority.
     pub(crate) fn heal_a_majority(&mut self, world: &mut World) -> Vec<&'static str> {
         let leader = world.leader().map(|(host, _)| host);
         let majority = self.choose_majority(world, leader);
@@ -94,8 +98,9 @@ impl Faults {
         }
     }
 
-    /// Chooses a bare majority of the voters at random. A server that lost its disk may not be a voter again yet, so it is never
-    /// chosen. The choice is biased against the leader, because a faulty leader can do the most harm.
+    /// Chooses a bare majority of the voters at random. A server that lost its disk may not be a
+    /// voter again yet, so it is never chosen. The choice is biased against the leader, because a
+    /// faulty leader can do the most harm.
     fn choose_majority(
         &mut self,
         world: &World,

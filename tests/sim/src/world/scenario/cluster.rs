@@ -1,4 +1,5 @@
-//! The API of scripted scenarios: start and stop simulated servers, inject faults, connect clients, and wait for conditions.
+//! The API of scripted scenarios: start and stop simulated servers, inject faults, connect clients,
+//! and wait for conditions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -41,7 +42,8 @@ use crate::world::plan::SERVERS;
 use crate::world::reader::connect;
 use crate::world::run::{TICK, Trace};
 
-/// How long a DNS lookup takes after [`Cluster::slow_down_dns`]: the timeout of the first DNS server, plus a query to the second.
+/// How long a DNS lookup takes after [`Cluster::slow_down_dns`]: the timeout of the first DNS
+/// server, plus a query to the second.
 const SLOW_LOOKUP: Duration = Duration::from_millis(5_050);
 
 /// A server's name, from `n1` to `n6`. It is also the name of its host and its disk.
@@ -63,7 +65,8 @@ pub struct ServerSettings {
 /// A crash or restart of a host, which turmoil allows only between simulation steps.
 type HostChange = Box<dyn FnOnce(&mut turmoil::Sim<'_>)>;
 
-/// The servers of a scenario, and their network and disks. Every wait panics after 30 simulated seconds.
+/// The servers of a scenario, and their network and disks. Every wait panics after 30
+/// simulated seconds.
 #[derive(Clone)]
 pub struct Cluster {
     settings: Rc<RefCell<BTreeMap<Server, ServerSettings>>>,
@@ -82,8 +85,9 @@ pub struct Cluster {
 
 /// Starting, stopping and configuring servers.
 impl Cluster {
-    /// Bootstraps a cluster of the first `N` servers, and makes them the seeds of all others. Returns them once they are ready: first
-    /// the leader, then the followers in the order of their member IDs.
+    /// Bootstraps a cluster of the first `N` servers, and makes them the seeds of all others.
+    /// Returns them once they are ready: first the leader, then the followers in the order of their
+    /// member IDs.
     pub async fn bootstrap<const N: usize>(&self) -> [Server; N] {
         let mut servers: [Server; N] = std::array::from_fn(|at| SERVERS[at]);
         let seeds = servers.map(|seed| format!("{seed}:{PEER_PORT}"));
@@ -131,7 +135,8 @@ impl Cluster {
         if self.is_running(server) { Ok(()) } else { Err(self.exit_error(server).await) }
     }
 
-    /// Kills a server, as SIGKILL does: its connections close, and what it has written stays on its disk.
+    /// Kills a server, as SIGKILL does: its connections close, and what it has written stays on
+    /// its disk.
     pub async fn kill(&self, server: Server) {
         assert!(lock(&self.network.closed_hosts).insert(server), "{server} is not running");
         let left = self.copy_disk(server);
@@ -187,7 +192,8 @@ impl Cluster {
         simdisk::mount(server, Disk::boot(copy));
     }
 
-    /// Makes a server's disk report no free space, and waits until the server notices. Writes still succeed.
+    /// Makes a server's disk report no free space, and waits until the server notices. Writes
+    /// still succeed.
     pub async fn fill_disk(&self, server: Server) {
         lock(&self.low_disks).insert(server);
         self.until("the disk is low", || self.has_exited(server) || self.status(server).disk_low)
@@ -218,7 +224,8 @@ impl Cluster {
         turmoil::partition(one, other);
     }
 
-    /// Delays all traffic between two servers until [`Self::release`], as TCP does during a brief outage.
+    /// Delays all traffic between two servers until [`Self::release`], as TCP does during a
+    /// brief outage.
     pub fn hold(&self, one: Server, other: Server) {
         turmoil::hold(one, other);
     }
@@ -236,7 +243,8 @@ impl Cluster {
             .for_each(|other| self.cut(server, other));
     }
 
-    /// Silently drops new connections to a server, as a firewall does. Established and outbound connections keep working.
+    /// Silently drops new connections to a server, as a firewall does. Established and outbound
+    /// connections keep working.
     pub fn block_connections(&self, server: Server) {
         lock(&self.network.firewalled_hosts).insert(server);
     }
@@ -258,7 +266,8 @@ impl Cluster {
         .await;
     }
 
-    /// Fails new connections between a server and its peers, as an expired certificate does. Established ones keep working.
+    /// Fails new connections between a server and its peers, as an expired certificate does.
+    /// Established ones keep working.
     pub fn fail_dials(&self, server: Server) {
         lock(&self.network.link_faults.undialable).insert(server.to_owned());
     }
@@ -303,8 +312,8 @@ impl Cluster {
         }
     }
 
-    /// Moves every server's monotonic clock forward instantly, without firing timers. Use this for periods that are too long to
-    /// simulate.
+    /// Moves every server's monotonic clock forward instantly, without firing timers. Use this for
+    /// periods that are too long to simulate.
     pub fn jump_clocks(&self, time: Duration) {
         *lock(&self.clock_offset) += time;
     }
@@ -344,8 +353,8 @@ impl Cluster {
         PeerClient::new(connect(&self.network, OPERATOR, server, PEER_PORT, |endpoint| endpoint))
     }
 
-    /// Requests a cluster change, as `raftlock members` does, and returns the response's message. Retries while there is no
-    /// leader.
+    /// Requests a cluster change, as `raftlock members` does, and returns the response's message.
+    /// Retries while there is no leader.
     pub async fn change(&self, server: Server, change: Change) -> Result<String, Status> {
         self.change_members(server, ChangeMembersRequest { change: Some(change), force: false })
             .await

@@ -19,7 +19,8 @@ const HOT_LOCKS: usize = 2;
 /// A client's pause between two acquires.
 const PAUSE: Duration = Duration::from_millis(150);
 
-/// A background load of three clients. Each client keeps every tenth lock that it acquires until the scenario ends.
+/// A background load of three clients. Each client keeps every tenth lock that it acquires until
+/// the scenario ends.
 pub struct Load {
     cluster: Cluster,
     progress: Progress,
@@ -52,7 +53,8 @@ impl Load {
         self.cluster.until("the clients get locks", || grants.get() >= before + 20).await;
     }
 
-    /// Stops the clients, checks their history, and checks that the cluster still has every lock that they kept.
+    /// Stops the clients, checks their history, and checks that the cluster still has every lock
+    /// that they kept.
     pub async fn finish(self) {
         self.progress.is_stopped.set(true);
         let mut kept = Vec::new();

@@ -1,10 +1,12 @@
-//! Scripted scenarios: ordinary tests that control real servers in simulated time. `tests/sim/README.md` has an example.
+//! Scripted scenarios: ordinary tests that control real servers in simulated time.
+//! `tests/sim/README.md` has an example.
 //!
-//! The script, its clients and the tasks that it spawns share one simulated host. `tokio::time` is simulated, and advances in
-//! steps of 5 ms. The Raft log invariants in `log_checker.rs` are checked throughout.
+//! The script, its clients and the tasks that it spawns share one simulated host. `tokio::time` is
+//! simulated, and advances in steps of 5 ms. The Raft log invariants in `log_checker.rs` are
+//! checked throughout.
 //!
-//! Scenarios are deterministic. Set `SCENARIO_SEED` to a number to vary member IDs and timeouts. A failed scenario prints the
-//! server logs, which `RUST_LOG` filters.
+//! Scenarios are deterministic. Set `SCENARIO_SEED` to a number to vary member IDs and timeouts. A
+//! failed scenario prints the server logs, which `RUST_LOG` filters.
 
 mod cluster;
 mod load;
@@ -29,10 +31,12 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The timeout for a whole scenario, in simulated time.
 const SCENARIO_MAX: Duration = Duration::from_secs(180);
 
-/// Runs `script` with six servers, `n1` to `n6`, none of which is running yet. Call it once per test, on the test's thread.
+/// Runs `script` with six servers, `n1` to `n6`, none of which is running yet. Call it once per
+/// test, on the test's thread.
 ///
 /// # Panics
-/// If the script panics, a log check fails, or a server exits and the script does not call [`Cluster::exit_error`] for it.
+/// If the script panics, a log check fails, or a server exits and the script does not call
+/// [`Cluster::exit_error`] for it.
 pub fn scenario(script: impl AsyncFnOnce(&Cluster) + 'static) {
     in_own_process("script", || {
         let seed = std::env::var("SCENARIO_SEED")
@@ -62,7 +66,8 @@ pub fn scenario(script: impl AsyncFnOnce(&Cluster) + 'static) {
     });
 }
 
-/// Runs seeds of a suite as a test, each in its own process. Call it once per test, on the test's thread.
+/// Runs seeds of a suite as a test, each in its own process. Call it once per test, on the
+/// test's thread.
 ///
 /// # Panics
 /// If a check of the suite fails.

@@ -1,5 +1,6 @@
-//! Runs a test in a process of its own. tokio numbers tasks per process, and the numbers determine the order in which a killed server's
-//! tasks are dropped. Simulations in parallel threads would therefore not be deterministic.
+//! Runs a test in a process of its own. tokio numbers tasks per process, and the numbers determine
+//! the order in which a killed server's tasks are dropped. Simulations in parallel threads would
+//! therefore not be deterministic.
 
 use std::fmt;
 use std::process::{Command, exit};
@@ -18,15 +19,15 @@ const CHILD_PART: &str = "RAFTLOCK_SCENARIO_PROCESS";
 /// The child's last line if the test passed.
 const PASSED: &str = "the scenario passed";
 
-/// The CPU time limit, which is unaffected by other load on the machine. Simulated time does not advance while a task is
-/// runnable, so no simulated timeout can stop a busy loop.
+/// The CPU time limit, which is unaffected by other load on the machine. Simulated time does not
+/// advance while a task is runnable, so no simulated timeout can stop a busy loop.
 const CPU_SECONDS_MAX: i64 = 600;
 
 /// The real-time limit, which catches deadlocks.
 const REAL_SECONDS_MAX: u32 = 3_600;
 
-/// Reruns the current test in a child process, and calls `test` there. A test may call this several times with different `part`
-/// names, and each part gets its own process.
+/// Reruns the current test in a child process, and calls `test` there. A test may call this several
+/// times with different `part` names, and each part gets its own process.
 pub(super) fn in_own_process(part: &str, test: impl FnOnce()) {
     match std::env::var(CHILD_PART) {
         Ok(chosen) if chosen == part => return run_as_child(test),
@@ -47,7 +48,8 @@ pub(super) fn in_own_process(part: &str, test: impl FnOnce()) {
 }
 
 fn run_as_child(test: impl FnOnce()) {
-    // Exit on the first panic. Unwinding through the simulator would trigger more panics that obscure the cause.
+    // Exit on the first panic. Unwinding through the simulator would trigger more panics that
+    // obscure the cause.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);

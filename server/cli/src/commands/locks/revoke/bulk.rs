@@ -1,5 +1,6 @@
-//! `raftlock revoke` with `--prefix`, `--holder` or `--all`. First lists the matching holds (current grants of locks), then
-//! revokes each by its fencing token, so a client that acquires a lock in the meantime is unaffected.
+//! `raftlock revoke` with `--prefix`, `--holder` or `--all`. First lists the matching holds
+//! (current grants of locks), then revokes each by its fencing token, so a client that acquires a
+//! lock in the meantime is unaffected.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -21,8 +22,9 @@ use crate::rpc::calls::NoResponse;
 /// How many `Revoke` calls run concurrently.
 const CONCURRENCY: usize = 64;
 
-/// The pause before retrying calls that hit the cluster's limit on pending revocations. A revocation is pending until the holder
-/// releases the lock or its lease expires. The limit applies separately to each principal whose locks are revoked.
+/// The pause before retrying calls that hit the cluster's limit on pending revocations. A
+/// revocation is pending until the holder releases the lock or its lease expires. The limit applies
+/// separately to each principal whose locks are revoked.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Selects the holds to revoke.
@@ -90,7 +92,8 @@ fn counted(count: usize, what: &str) -> String {
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
 
-/// Lists the selected holds. A server of an older release ignores the `holder` filter, so the owners are checked here too.
+/// Lists the selected holds. A server of an older release ignores the `holder` filter, so the
+/// owners are checked here too.
 async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRevoke>, Failure> {
     let mut holds = Vec::new();
     let RevokeSelector { prefix, holder, exact, done } = selector;
@@ -139,8 +142,9 @@ struct RevokeCounts {
     longest: i64,
 }
 
-/// Revokes the holds in rounds. If a principal reaches the limit on pending revocations, its remaining holds are deferred to the
-/// next round, so that they do not delay those of other principals.
+/// Revokes the holds in rounds. If a principal reaches the limit on pending revocations, its
+/// remaining holds are deferred to the next round, so that they do not delay those of
+/// other principals.
 async fn revoke_all(
     mut holds: Vec<HoldToRevoke>,
     options: &RevokeOptions,
@@ -148,7 +152,8 @@ async fn revoke_all(
 ) -> Result<RevokeCounts, Failure> {
     let (revoker, mut counts, mut has_explained) =
         (Revoker::new(target), RevokeCounts::default(), false);
-    // The first round has a single call, which opens the connection that the concurrent calls of later rounds share.
+    // The first round has a single call, which opens the connection that the concurrent calls of
+    // later rounds share.
     let mut round = holds.split_off(holds.len() - 1);
     while !round.is_empty() {
         let at_limit = RefCell::new(BTreeSet::new());

@@ -1,4 +1,5 @@
-//! Makes the `Revoke` call, with retries. If a retry finds the grant already gone, that counts as success.
+//! Makes the `Revoke` call, with retries. If a retry finds the grant already gone, that counts
+//! as success.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -13,10 +14,12 @@ use crate::args::target::Target;
 use crate::output::failure::Failure;
 use crate::rpc::calls::{self, Attempt, NoResponse};
 
-/// The timeout of a call on a reused connection. If it expires, the call is retried through any of the endpoints.
+/// The timeout of a call on a reused connection. If it expires, the call is retried through any of
+/// the endpoints.
 const REUSE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Revokes the grant with the request's fencing token. `holder` is its last known owner, or empty if the owner is unknown.
+/// Revokes the grant with the request's fencing token. `holder` is its last known owner, or empty
+/// if the owner is unknown.
 pub async fn ask(
     request: RevokeRequest,
     holder: &str,

@@ -23,21 +23,23 @@ Examples:
 
 /// Take a lock away from its holder.
 ///
-/// The holder is notified and can no longer renew its lease. The lock becomes free when the holder releases it or the lease expires. A
-/// command running under `raftlock run` receives SIGTERM.
+/// The holder is notified and can no longer renew its lease. The lock becomes free when the holder
+/// releases it or the lease expires. A command running under `raftlock run` receives SIGTERM.
 ///
-/// Revoking a lock that is marked done (by `raftlock once` or `raftlock unlock --keep`) clears the mark, so that the work can run again.
+/// Revoking a lock that is marked done (by `raftlock once` or `raftlock unlock --keep`) clears the
+/// mark, so that the work can run again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Lock name.
     #[arg(value_name = "NAME", required_unless_present_any = ["prefix", "holder", "all"])]
     resource: Option<String>,
-    /// Revoke all locks whose names start with PREFIX. Without --yes, only reports how many locks match.
+    /// Revoke all locks whose names start with PREFIX. Without --yes, only reports how many
+    /// locks match.
     #[arg(long, value_name = "PREFIX", value_parser = selector, conflicts_with = "resource")]
     prefix: Option<String>,
-    /// Revoke all locks from holders whose names start with HOLDER, such as billing/. Can be combined with --prefix, and also requires
-    /// --yes.
+    /// Revoke all locks from holders whose names start with HOLDER, such as billing/. Can be
+    /// combined with --prefix, and also requires --yes.
     #[arg(long, value_name = "HOLDER", value_parser = selector, conflicts_with = "resource")]
     holder: Option<String>,
     /// Match the whole name given with --holder, so that vm-1 does not match vm-17.
@@ -55,13 +57,14 @@ pub struct Args {
     /// Reason for the revocation, shown to the holder and recorded in the servers' audit log.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
-    /// Fencing token of the grant to revoke. Required if the lock has multiple holders. Default: the current holder's fencing token.
+    /// Fencing token of the grant to revoke. Required if the lock has multiple holders. Default:
+    /// the current holder's fencing token.
     #[arg(long, value_name = "TOKEN", value_parser = values::fencing_token, conflicts_with_all = ["prefix", "holder", "all"])]
     token: Option<u64>,
     /// Free the lock immediately instead of waiting for its lease to expire.
     ///
-    /// Use this only if you know that the holder is dead. A holder that is still running would overlap with the next one, and only fencing
-    /// tokens would protect the resource.
+    /// Use this only if you know that the holder is dead. A holder that is still running would
+    /// overlap with the next one, and only fencing tokens would protect the resource.
     #[arg(long)]
     now: bool,
     /// Print the response as JSON.
@@ -69,7 +72,8 @@ pub struct Args {
     json: bool,
 }
 
-/// Parses `--prefix` or `--holder`. Rejects an empty value, so that an unset shell variable cannot select every lock.
+/// Parses `--prefix` or `--holder`. Rejects an empty value, so that an unset shell variable cannot
+/// select every lock.
 fn selector(text: &str) -> Result<String, &'static str> {
     match text {
         "" => Err("an empty value would match every lock; if you mean that, use --all"),

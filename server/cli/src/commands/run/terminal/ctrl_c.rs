@@ -1,4 +1,5 @@
-//! Lets Ctrl-C stop the script that called `run`. bash stops only if it gets SIGINT itself, and its child then dies of SIGINT.
+//! Lets Ctrl-C stop the script that called `run`. bash stops only if it gets SIGINT itself, and its
+//! child then dies of SIGINT.
 
 use std::os::unix::process::parent_id;
 use std::process::ExitCode;
@@ -12,14 +13,16 @@ use crate::os::signals;
 /// Whether Ctrl-C went to the command's process group instead of ours.
 static IS_MISSED: AtomicBool = AtomicBool::new(false);
 
-/// Whether the last SIGINT came from anyone but our parent. A parent that sends SIGINT expects the exit code 130.
+/// Whether the last SIGINT came from anyone but our parent. A parent that sends SIGINT expects the
+/// exit code 130.
 static IS_FROM_OTHERS: AtomicBool = AtomicBool::new(false);
 
 /// Starts recording who sends SIGINT.
 pub fn watch() {
     if Terminal::shared().is_some() && is_handled() {
-        // SAFETY: the handler makes one async-signal-safe call, and stores an atomic. `si_pid` is 0 for a signal from the terminal.
-        // If the registration fails, `run` exits with 130 instead of dying of the signal.
+        // SAFETY: the handler makes one async-signal-safe call, and stores an atomic. `si_pid` is 0
+        // for a signal from the terminal. If the registration fails, `run` exits with 130 instead
+        // of dying of the signal.
         let _ = unsafe {
             signal_hook_registry::register_sigaction(libc::SIGINT, |info| {
                 IS_FROM_OTHERS.store(info.si_pid().cast_unsigned() != parent_id(), SeqCst);
@@ -28,7 +31,8 @@ pub fn watch() {
     }
 }
 
-/// Records a Ctrl-C that went to the process group of `command`. In an interactive shell, it only clears a line.
+/// Records a Ctrl-C that went to the process group of `command`. In an interactive shell, it only
+/// clears a line.
 pub fn note_missed(command: i32) {
     match does_job_control(command) {
         Some(true) => tell_outer_once(),
@@ -36,7 +40,8 @@ pub fn note_missed(command: i32) {
     }
 }
 
-/// Call this last, after the lock is released and all output is written. Does nothing without a terminal.
+/// Call this last, after the lock is released and all output is written. Does nothing without
+/// a terminal.
 pub fn pass_on(code: ExitCode) {
     let is_missed = IS_MISSED.load(SeqCst);
     if is_missed {
@@ -58,8 +63,8 @@ fn tell_outer_once() {
     let _ = tree::kill(0, libc::SIGURG);
 }
 
-/// An interactive shell ignores SIGTSTP and one or both of [`REQUESTS`], although readline briefly catches each in turn after
-/// Ctrl-C. Returns `None` if the process is gone.
+/// An interactive shell ignores SIGTSTP and one or both of [`REQUESTS`], although readline briefly
+/// catches each in turn after Ctrl-C. Returns `None` if the process is gone.
 fn does_job_control(process: i32) -> Option<bool> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let mask = |name| {

@@ -14,7 +14,8 @@ impl Terminal {
         Some(Terminal(libc::STDIN_FILENO)).filter(|terminal| terminal.foreground() != -1)
     }
 
-    /// The controlling terminal, even if stdin is redirected. Always `None` outside Linux, where there is no listener.
+    /// The controlling terminal, even if stdin is redirected. Always `None` outside Linux, where
+    /// there is no listener.
     pub fn shared() -> Option<Terminal> {
         static TTY: LazyLock<Option<File>> =
             LazyLock::new(|| File::open("/dev/tty").ok().filter(|_| cfg!(target_os = "linux")));
@@ -33,10 +34,12 @@ impl Terminal {
         self.foreground() == unsafe { libc::getpgrp() }
     }
 
-    /// Moves `group` to the foreground. May be called between fork and exec, because it neither allocates nor locks.
+    /// Moves `group` to the foreground. May be called between fork and exec, because it neither
+    /// allocates nor locks.
     pub fn give_to(self, group: i32) {
-        // SAFETY: the first call initializes the set before the others read it, and the set outlives them. All of these calls are
-        // safe after a fork. SIGTTOU is blocked meanwhile, because it would stop a background process that calls `tcsetpgrp`.
+        // SAFETY: the first call initializes the set before the others read it, and the set
+        // outlives them. All of these calls are safe after a fork. SIGTTOU is blocked meanwhile,
+        // because it would stop a background process that calls `tcsetpgrp`.
         unsafe {
             let mut writing: libc::sigset_t = std::mem::zeroed();
             let mut before: libc::sigset_t = std::mem::zeroed();
@@ -48,8 +51,8 @@ impl Terminal {
         }
     }
 
-    /// Returns to the foreground, but only if `group` is there now. If `run` is a background job, the shell must keep the
-    /// terminal.
+    /// Returns to the foreground, but only if `group` is there now. If `run` is a background job,
+    /// the shell must keep the terminal.
     pub fn take_back_from(self, group: i32) {
         if self.foreground() == group {
             self.take_back();

@@ -1,8 +1,10 @@
-//! Shares a terminal between the command and the rest of its shell job, such as a pager or the calling script.
+//! Shares a terminal between the command and the rest of its shell job, such as a pager or the
+//! calling script.
 //!
-//! The command has its own process group, so that `run` can kill it, and a `kill 0` in the command spares the caller. But only the
-//! foreground group may read from a terminal, and only that group gets Ctrl-C and Ctrl-Z. The command starts in the foreground if
-//! its stdin is the terminal. On Linux, in addition:
+//! The command has its own process group, so that `run` can kill it, and a `kill 0` in the command
+//! spares the caller. But only the foreground group may read from a terminal, and only that group
+//! gets Ctrl-C and Ctrl-Z. The command starts in the foreground if its stdin is the terminal. On
+//! Linux, in addition:
 //!
 //! - A process in the command's group reports the terminal's signals (`listener.rs`).
 //! - Whichever side is stopped for using the terminal gets the terminal.
@@ -23,17 +25,19 @@ use crate::os::signals;
 /// The signals that stop a background process group when one of its processes uses the terminal.
 pub const REQUESTS: [i32; 2] = [libc::SIGTTIN, libc::SIGTTOU];
 
-/// Some prompts catch such a signal, and stop themselves a moment later. So the command is resumed again after this time.
+/// Some prompts catch such a signal, and stop themselves a moment later. So the command is resumed
+/// again after this time.
 const RESUME_AGAIN: Duration = Duration::from_millis(250);
 
-/// Whether `run` may take the terminal back for a process in its own group. Not in a script: the script would stop too, and the
-/// user's shell would take the terminal at the same moment.
+/// Whether `run` may take the terminal back for a process in its own group. Not in a script: the
+/// script would stop too, and the user's shell would take the terminal at the same moment.
 pub fn serves_own_group() -> bool {
     // SAFETY: these calls take no pointers.
     Terminal::shared().is_some() && unsafe { libc::getpgid(libc::getppid()) != libc::getpgrp() }
 }
 
-/// Suspends and resumes the command, and decides who has the terminal. Never resumes a command whose lease is about to expire.
+/// Suspends and resumes the command, and decides who has the terminal. Never resumes a command
+/// whose lease is about to expire.
 pub struct JobControl<'a> {
     tree: Tree,
     may_run: &'a dyn Fn() -> bool,
@@ -64,19 +68,22 @@ impl<'a> JobControl<'a> {
                 terminal.give_to(self.tree.group);
                 self.wake();
             } else if self.resume_at.is_none() {
-                // Use the same signal, which `timeout` ignores, and an outer `run` takes as a request for the terminal.
+                // Use the same signal, which `timeout` ignores, and an outer `run` takes as a
+                // request for the terminal.
                 self.suspend_with(|| signals::suspend_job(signal));
             }
         } else if (Terminal::of_stdin().is_some() || terminal.foreground() == self.tree.group)
             && self.tree.is_command_stopped()
         {
-            // Ctrl-Z reaches only the command. The shell shows its prompt again once the rest of the job has stopped too.
-            // `suspend_with` also causes a report, which is read only after the command has resumed.
+            // Ctrl-Z reaches only the command. The shell shows its prompt again once the rest of
+            // the job has stopped too. `suspend_with` also causes a report, which is read only
+            // after the command has resumed.
             self.suspend_with(|| signals::suspend_job(libc::SIGTSTP));
         }
     }
 
-    /// Gives the terminal to a process in this group that was stopped for using it. Returns `false` in a background job.
+    /// Gives the terminal to a process in this group that was stopped for using it. Returns `false`
+    /// in a background job.
     pub fn serve_own_group(&mut self) -> bool {
         let Some(terminal) = self.terminal.filter(|&terminal| self.is_in_foreground(terminal))
         else {
@@ -92,8 +99,8 @@ impl<'a> JobControl<'a> {
         self.suspend_with(signals::stop_this_process);
     }
 
-    /// Resumes a command that the terminal may have stopped, now and after [`RESUME_AGAIN`]. A stale report in between does not
-    /// suspend the job.
+    /// Resumes a command that the terminal may have stopped, now and after [`RESUME_AGAIN`]. A
+    /// stale report in between does not suspend the job.
     pub fn wake(&mut self) {
         if Terminal::shared().is_some() {
             self.resume_at = Some(Instant::now() + RESUME_AGAIN);
@@ -113,7 +120,8 @@ impl<'a> JobControl<'a> {
         self.terminal.inspect(|terminal| terminal.take_back_from(self.tree.group));
     }
 
-    /// Suspends the command first, so that it never runs while the lease is unmonitored. `stop` returns after SIGCONT.
+    /// Suspends the command first, so that it never runs while the lease is unmonitored. `stop`
+    /// returns after SIGCONT.
     fn suspend_with(&self, stop: impl FnOnce()) {
         let _ = self.tree.signal_group(libc::SIGSTOP);
         self.take_back();

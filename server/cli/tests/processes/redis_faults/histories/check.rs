@@ -1,5 +1,6 @@
-//! The properties of a history. They are stronger than linearizability, which lets a command that timed out take effect at any
-//! later time. Each exception here is listed in `docs/reference/redis.md`.
+//! The properties of a history. They are stronger than linearizability, which lets a command that
+//! timed out take effect at any later time. Each exception here is listed in
+//! `docs/reference/redis.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,14 +17,16 @@ const TOLERANCE: Duration = Duration::from_millis(100);
 /// The gateway's timeout for a command.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The release of a younger hold can be rejected if responses are slow, as they can be on a busy machine.
+/// The release of a younger hold can be rejected if responses are slow, as they can be on a
+/// busy machine.
 const YOUNG: Duration = Duration::from_millis(800);
 
 pub const PROPERTIES: usize = 7;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Property {
-    /// A client that believes that it holds the lock does hold it. Split by what the client has given up on.
+    /// A client that believes that it holds the lock does hold it. Split by what the client has
+    /// given up on.
     Held,
     HeldAfterAbandonedAcquire,
     HeldAfterAbandonedReduction,
@@ -37,7 +40,8 @@ pub enum Property {
     Denied,
 }
 
-/// The properties that apply to a history, and whether each is kept. `holder` is the final holder of the lock.
+/// The properties that apply to a history, and whether each is kept. `holder` is the final holder
+/// of the lock.
 pub fn properties(history: &History, holder: Option<&Holder>) -> Vec<(Property, bool)> {
     let steps = &history.steps;
     let mut properties = Vec::new();
@@ -96,9 +100,11 @@ pub fn properties(history: &History, holder: Option<&Holder>) -> Vec<(Property, 
     properties
 }
 
-/// Whether an abandoned release or shorter TTL is allowed to affect the hold that `confirmation` reported.
+/// Whether an abandoned release or shorter TTL is allowed to affect the hold that
+/// `confirmation` reported.
 fn may_harm(reduction: &Step, confirmation: &Step, earlier: &[Step]) -> bool {
-    // A gateway stops resending a release, and waiting for it, once another gateway has renewed the lease.
+    // A gateway stops resending a release, and waiting for it, once another gateway has renewed
+    // the lease.
     let is_late_renewal = |step: &Step| {
         step.renews() && step.gateway != reduction.gateway && step.ended > reduction.sent.0
     };
@@ -113,7 +119,8 @@ fn may_harm(reduction: &Step, confirmation: &Step, earlier: &[Step]) -> bool {
     reduction.value == confirmation.value && !is_ordered && (is_adoption || is_hasty)
 }
 
-/// Whether every earlier command that the reduction could undo is known to be complete, and is old enough or from its connection.
+/// Whether every earlier command that the reduction could undo is known to be complete, and is old
+/// enough or from its connection.
 fn must_be_accepted(reduction: &Step, earlier: &[Step]) -> bool {
     let is_release = reduction.kind == Kind::Release;
     let mut undone = earlier.iter().filter(|step| step.acquires() || !is_release && step.renews());
@@ -124,8 +131,9 @@ fn must_be_accepted(reduction: &Step, earlier: &[Step]) -> bool {
     })
 }
 
-/// Whether a failed attempt of an earlier acquire reached the leader just before or during a shorter TTL. Such an attempt renews the
-/// lease, and a shorter TTL must not undo a renewal that may be newer than the command.
+/// Whether a failed attempt of an earlier acquire reached the leader just before or during a
+/// shorter TTL. Such an attempt renews the lease, and a shorter TTL must not undo a renewal that
+/// may be newer than the command.
 fn meets_late_acquire(step: &Step, history: &History) -> bool {
     let overlaps = |(earliest, latest): &(Instant, Instant)| {
         *earliest <= step.ended && step.sent.0 < *latest + YOUNG

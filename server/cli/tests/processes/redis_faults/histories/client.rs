@@ -1,4 +1,5 @@
-//! One client of a generated history. It sends a random sequence of commands on one lock, and sometimes gives up on a command.
+//! One client of a generated history. It sends a random sequence of commands on one lock, and
+//! sometimes gives up on a command.
 
 use std::fmt;
 use std::time::Duration;
@@ -45,7 +46,8 @@ pub struct Step {
 pub struct History {
     pub key: String,
     pub steps: Vec<Step>,
-    /// For each of the gateway's failed attempts to acquire this lock: the times between which it reached the leader after all.
+    /// For each of the gateway's failed attempts to acquire this lock: the times between which it
+    /// reached the leader after all.
     pub late_acquires: Vec<(Instant, Instant)>,
 }
 
@@ -118,7 +120,8 @@ pub async fn generate(key: String, gateways: [String; 2], mut rng: StdRng) -> Hi
     History { key, steps, late_acquires: Vec::new() }
 }
 
-/// The first pause spreads the clients around the start of the fault. A client retries quickly after a timeout.
+/// The first pause spreads the clients around the start of the fault. A client retries quickly
+/// after a timeout.
 fn pause_ms(last: Option<&Step>, rng: &mut StdRng) -> u64 {
     match last {
         None => rng.random_range(0..1_400),
@@ -183,7 +186,8 @@ async fn execute(
     }
 }
 
-/// Waits until the gateway has read all that was sent to it. A command that is still unread has weaker guarantees.
+/// Waits until the gateway has read all that was sent to it. A command that is still unread has
+/// weaker guarantees.
 async fn wait_until_read(gateway: &str) {
     let mut connection = RedisConnection::open(gateway).await.expect("the gateway listens");
     for _ in 0..2 {

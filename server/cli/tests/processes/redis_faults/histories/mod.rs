@@ -1,9 +1,10 @@
-//! Generated histories. In each round, many clients send seeded sequences of commands to two gateways while a fault occurs. Each
-//! client has a lock of its own, which a rival may hold at first.
-//! `client.rs` generates a history, and `check.rs` compares it with the final state of its lock.
+//! Generated histories. In each round, many clients send seeded sequences of commands to two
+//! gateways while a fault occurs. Each client has a lock of its own, which a rival may hold at
+//! first. `client.rs` generates a history, and `check.rs` compares it with the final state of
+//! its lock.
 //!
-//! Runs with real processes are not exactly reproducible. `SEED` selects the sequences of the long run. `RAFTLOCK_PROGRAM` selects
-//! another binary, such as a release with known faults.
+//! Runs with real processes are not exactly reproducible. `SEED` selects the sequences of the long
+//! run. `RAFTLOCK_PROGRAM` selects another binary, such as a release with known faults.
 
 mod check;
 mod client;
@@ -48,13 +49,15 @@ const ELECTION: &[&str] = &["--heartbeat=200ms", "--election-min=1200ms", "--ele
 enum Fault {
     FreezeLeader,
     KillLeader,
-    /// The leader executes the first gateway's calls, but the responses wait for the end of the fault.
+    /// The leader executes the first gateway's calls, but the responses wait for the end of
+    /// the fault.
     StallResponses(Duration),
     /// The first gateway's calls of these methods reach the leader late, and in any order.
     DelayCalls(&'static str),
     /// The first gateway's releases reach the leader only after the fault.
     StallReleases,
-    /// Half of the first gateway's attempts to acquire fail, and reach the leader only after the fault.
+    /// Half of the first gateway's attempts to acquire fail, and reach the leader only after
+    /// the fault.
     DeliverLate,
 }
 
@@ -192,7 +195,8 @@ impl Lab {
         calls.join_all().await.into_iter().flatten().collect()
     }
 
-    /// Waits until each gateway can read every lock, which it does only after the earlier commands on that lock.
+    /// Waits until each gateway can read every lock, which it does only after the earlier commands
+    /// on that lock.
     async fn drain(&self, histories: &[(Fault, History)]) {
         let read = async |gateway, histories: &[(Fault, History)]| {
             let mut connection = connect(gateway).await;
