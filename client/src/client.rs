@@ -38,7 +38,8 @@ const PAGE_SIZE: u32 = 1_000;
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let for_task: raftlock::Client = client.clone();
 /// let guard = tokio::spawn(async move { for_task.lock("payment:42").await }).await??;
 /// assert!(client.holds("payment:42", guard.token()).await?);
@@ -113,7 +114,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let _guard = client.lock("payment:42").await?; // `let _ =` would release the lock immediately
     /// assert!(client.lock("payment:42").try_acquire().await?.is_none());
     /// # Ok(()) }
@@ -127,7 +129,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let both = client.lock_all(["account:7", "account:9"]).await?;
     /// assert!(client.holds("account:7", both.token()).await?);
     /// assert!(client.holds("account:9", both.token()).await?);
@@ -147,7 +150,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let task = tokio::spawn(async move {
     ///     client.with_lock("nightly", async |guard| guard.is_held()).await
     /// });
@@ -196,7 +200,8 @@ impl Client {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     /// // The compiler cannot infer the error type: specify it, or use `anyhow::Ok`.
     /// let send = async |_: &raftlock::LockGuard| Ok::<_, raftlock::Error>("sent");
@@ -245,7 +250,8 @@ impl Client {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// const HOUR: Duration = Duration::from_secs(60 * 60);
     /// let send = async |_: &raftlock::LockGuard| Ok::<_, raftlock::Error>("sent");
     /// assert_eq!(client.every("report", HOUR, send).await?, Some("sent"));
@@ -285,7 +291,8 @@ impl Client {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// # let guard = client.lock("import").await?;
     /// let lock = client.get("import").await?;
     /// let holder = lock.holder().ok_or("nobody holds it")?;
@@ -326,7 +333,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("payment:42").await?;
     /// let token = guard.token();
     /// assert!(client.holds("payment:42", token).await?);
@@ -347,7 +355,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("payment:42").await?;
     /// let lock = client.get("payment:42").await?;
     /// assert_eq!(lock.holder().map(|holder| holder.token), Some(guard.token()));
@@ -382,7 +391,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let mut scheduler = client.watch("scheduler");
     /// assert!(scheduler.next().await?.is_free());
     ///
@@ -401,7 +411,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let mut shards = client.watch_all("shard:");
     /// let guard = client.lock_all(["other", "shard:7"]).await?;
     /// assert_eq!(shards.next().await?.name, "shard:7");
@@ -417,7 +428,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock_all(["shard:2", "shard:1", "other"]).await?;
     /// let names: Vec<String> = client.list("shard:").await?.into_iter().map(|lock| lock.name).collect();
     /// assert_eq!(names, ["shard:1", "shard:2"]);
@@ -446,7 +458,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock_all(["shard:1", "shard:2", "shard:3"]).await?;
     /// let first = client.list_page("shard:", None, 2).await?;
     /// let second = client.list_page("shard:", first.next.as_deref(), 2).await?;
@@ -488,7 +501,8 @@ impl Client {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("payment:42").await?;
     /// client.clone().close().await;
     /// assert!(!guard.is_held());

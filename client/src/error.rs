@@ -22,7 +22,8 @@ use crate::info::{FencingToken, LockContention};
 /// ```
 /// # use std::time::Duration;
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// # let other = client.lock("payment:42").await?;
 /// let message = match client.lock("payment:42").wait(Duration::ZERO).await {
 ///     Ok(guard) => format!("mine, with token {}", guard.token()),
@@ -106,7 +107,8 @@ impl From<LostReason> for Error {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let error = client.lock("").await.unwrap_err();
 /// assert_eq!(error.kind(), raftlock::ErrorKind::InvalidArgument);
 /// # Ok(()) }
@@ -184,7 +186,8 @@ impl Error {
 /// ```
 /// # use std::time::Duration;
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let guard = client.lock("import").await?;
 /// let error = client.lock("import").wait(Duration::ZERO).await.unwrap_err();
 /// assert!(matches!(error, raftlock::Error::WaitTimeout(busy) if busy.token == Some(guard.token())));
@@ -260,7 +263,8 @@ impl fmt::Display for WaitTimeout {
 /// ```
 /// # use std::time::Duration;
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// client.lock("report").metadata("file", "a.pdf").await?.finish(Duration::from_secs(3600)).await?;
 /// let error = client.lock("report").await.unwrap_err();
 /// assert!(matches!(error, raftlock::Error::Done(done) if done.metadata.contains_key("file")));
@@ -538,7 +542,8 @@ impl CallFailure {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// # let guard = client.lock("import").await?;
 /// let lost = guard.lost();
 /// guard.release().await?;

@@ -32,7 +32,8 @@ use crate::sigterm;
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// # let guard = client.lock("import").await?;
 /// use raftlock::{GuardState, LostReason};
 ///
@@ -69,7 +70,8 @@ pub enum GuardState {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// # async fn save(_: raftlock::FencingToken) {}
 /// let guard = client.lock("document:42").await?;
 /// guard.run(save(guard.token())).await?; // canceled if the lock is lost
@@ -179,7 +181,8 @@ impl LockGuard {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let mut cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let mut cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("import").ttl(Duration::from_secs(2)).await?;
     /// cluster.kill(0).await; // the only server
     /// assert_eq!(guard.lost().await, raftlock::LostReason::Expired);
@@ -210,7 +213,8 @@ impl LockGuard {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let mut cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let mut cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("import").ttl(Duration::from_secs(3)).await?;
     /// cluster.kill(0).await; // the only server
     /// guard.at_risk().await;
@@ -237,7 +241,8 @@ impl LockGuard {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// # let guard = client.lock("import").await?;
     /// # client.revoke("import", guard.token(), "it hangs").await?;
     /// # let import = std::future::pending::<()>;
@@ -272,7 +277,8 @@ impl LockGuard {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// # let guard = client.lock("import").await?;
     /// # async fn write_report() -> u32 { 12 }
     /// use tokio_util::task::AbortOnDropHandle;
@@ -352,7 +358,8 @@ impl LockGuard {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("import").ttl(Duration::from_secs(60)).auto_renew(false).await?;
     /// guard.extend(Duration::from_secs(600)).await?;
     /// assert!(guard.remaining() > Duration::from_secs(60));
@@ -387,7 +394,8 @@ impl LockGuard {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("import").metadata("file", "a.csv").await?;
     /// guard.annotate([("rows", "500")]).await?;
     /// let metadata = &client.get("import").await?.holders[0].metadata;
@@ -454,7 +462,8 @@ impl LockGuard {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("webhook:81").await?;
     /// guard.finish(Duration::from_secs(3600)).await?;
     /// assert!(matches!(client.lock("webhook:81").await, Err(raftlock::Error::Done(_))));
@@ -484,7 +493,8 @@ impl LockGuard {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let mut cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let mut cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("webhook:81").await?;
     /// cluster.kill(0).await; // the only server
     /// let finished = guard.finish_within_lease(Duration::from_secs(3600));
@@ -547,7 +557,8 @@ impl LockGuard {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("payment:42").await?;
     /// guard.release().await?;
     /// assert!(client.get("payment:42").await?.is_free());

@@ -11,7 +11,8 @@ pub use raftlock_fence::FencingToken;
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let readers = [client.lock("index").shared().await?, client.lock("index").shared().await?];
 /// assert_eq!(client.get("index").await?.holders[1].mode, raftlock::Mode::Shared);
 /// # Ok(()) }
@@ -39,7 +40,8 @@ pub enum Mode {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let guard = client.lock("import").await?;
 /// let lock: raftlock::LockInfo = client.get("import").await?;
 /// assert_eq!((lock.holder_count, lock.queue_length), (1, 0));
@@ -73,7 +75,8 @@ impl LockInfo {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// client.lock("webhook:81").await?.finish(Duration::from_secs(3600)).await?;
     /// let lock = client.get("webhook:81").await?;
     /// assert!(lock.holder().is_none());
@@ -89,7 +92,8 @@ impl LockInfo {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let guard = client.lock("scheduler").await?;
 /// let lock = client.get("scheduler").await?;
 /// let leader: &raftlock::Holder = lock.holder().ok_or("nobody leads")?;
@@ -125,7 +129,8 @@ pub struct Holder {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// # let guard = client.lock("import").await?;
 /// let operator = raftlock::Client::builder().endpoints(cluster.endpoints()).owner("ops").connect().await?;
 /// operator.revoke("import", guard.token(), "it hangs").await?;
@@ -153,7 +158,8 @@ impl fmt::Display for Revocation {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let guard = client.lock("import").await?;
 /// let reader = tokio::spawn(client.lock("import").shared().acquire());
 /// let mut import = client.watch("import");
@@ -182,7 +188,8 @@ pub struct Waiter {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let guard = client.lock("shard:7").await?;
 /// let shards: Vec<raftlock::LockSummary> = client.list("shard:").await?;
 /// assert_eq!((shards[0].name.as_str(), shards[0].token), ("shard:7", Some(guard.token())));
@@ -216,7 +223,8 @@ pub struct LockSummary {
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let guard = client.lock_all(["shard:1", "shard:2", "shard:3"]).await?;
 /// let mut page = client.list_page("shard:", None, 2).await?;
 /// let mut count = page.locks.len();

@@ -35,7 +35,8 @@ use stop::unless_stopped;
 /// ```
 /// # use std::time::Duration;
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// let three_of_four = client.lock("gpu").permits(3, 4).wait(Duration::from_secs(60)).await?;
 /// assert!(client.lock("gpu").permits(2, 4).try_acquire().await?.is_none());
 /// assert!(client.lock("gpu").permits(1, 4).try_acquire().await?.is_some());
@@ -122,7 +123,8 @@ impl LockBuilder {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("import").max_hold(Duration::from_millis(500)).await?;
     /// assert_eq!(guard.lost().await, raftlock::LostReason::MaxHold);
     /// assert!(client.lock("import").try_acquire().await?.is_none()); // still leased
@@ -148,7 +150,8 @@ impl LockBuilder {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// # async fn write_the_rest() -> &'static str { "written" }
     /// let stop = raftlock::CancellationToken::new();
     /// let candidate = client.lock("scheduler").until(stop.clone());
@@ -194,7 +197,8 @@ impl LockBuilder {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("import").ttl(Duration::from_secs(1)).auto_renew(false).await?;
     /// guard.lost().await;
     /// assert!(!guard.is_held());
@@ -214,7 +218,8 @@ impl LockBuilder {
     /// ```
     /// # use std::time::{Duration, Instant};
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let (hourly, started) = (raftlock::Schedule::every(Duration::from_secs(3600)), Instant::now());
     /// let run = client.lock("report").scheduled(hourly, started.elapsed());
     /// let guard = run.clone().await?;
@@ -256,7 +261,8 @@ impl LockBuilder {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("import").try_acquire().await?;
     /// assert!(guard.is_some());
     /// assert!(client.lock("import").try_acquire().await?.is_none());
@@ -295,7 +301,8 @@ impl LockBuilder {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// # async fn schedule(_: raftlock::FencingToken) -> std::io::Result<u32> { Ok(3) }
     /// let candidate = client.lock("scheduler").metadata("addr", "10.0.0.7:80");
     /// // The first `?` is for the lock, the second for `schedule`.
@@ -346,7 +353,8 @@ impl LockBuilder {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let nightly = client.lock("nightly").ttl(Duration::from_secs(600));
     /// let left = nightly.with_lock(async |guard| guard.remaining()).await?;
     /// assert!(left > raftlock::DEFAULT_TTL);
@@ -376,7 +384,8 @@ impl LockBuilder {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// const HOUR: Duration = Duration::from_secs(60 * 60);
     /// let webhook = client.lock("webhook:81").ttl(Duration::from_secs(60));
     /// let failed: Result<Option<()>, Box<dyn std::error::Error>> =
@@ -415,7 +424,8 @@ impl LockBuilder {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// const MINUTE: Duration = Duration::from_secs(60);
     /// let schedule = raftlock::Schedule::every(15 * MINUTE).min_gap(14 * MINUTE);
     /// let sync = client.lock("sync").ttl(MINUTE);
@@ -515,7 +525,8 @@ impl LockBuilder {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let acquiring = tokio::spawn(client.lock("payment:42").acquire());
     /// let guard = acquiring.await??;
     /// assert!(guard.is_held());

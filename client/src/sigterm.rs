@@ -64,7 +64,8 @@ pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
 ///
 /// ```standalone_crate
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let mut cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let mut cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// # use signal_hook::{consts::SIGTERM, low_level};
 /// # async fn schedule() { low_level::raise(SIGTERM).unwrap(); std::future::pending().await }
 /// let stop = raftlock::stop_on_sigterm()?;

@@ -32,7 +32,8 @@ use crate::session::tickets::AcquireId;
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// use futures_util::TryStreamExt;
 ///
 /// let guard = client.lock("scheduler").await?;
@@ -106,7 +107,8 @@ impl Watch {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let guard = client.lock("scheduler").await?;
     /// let mut scheduler = client.watch("scheduler");
     /// assert!(scheduler.next().await?.holder().is_some());

@@ -24,7 +24,8 @@ impl LockGuard {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// # fn import_row(_: u32) -> std::io::Result<()> { Ok(()) }
     /// let guard = client.lock("import").await?;
     /// let import = guard.run_blocking(|stop| (0..500).take_while(|_| !stop.is_cancelled()).try_for_each(import_row));
@@ -38,7 +39,8 @@ impl LockGuard {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// # const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
     /// # fn export() -> std::io::Result<()> { Err(std::io::Error::other("the disk is full")) }
     /// let exported: Result<Option<()>, Box<dyn std::error::Error>> =

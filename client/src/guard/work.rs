@@ -23,7 +23,8 @@ use crate::session::tickets::AcquireId;
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+/// # let cluster = raftlock_testing::Cluster::start(1).await;
+/// # let client = cluster.connect().await;
 /// # fn write_report() -> u32 { 12 }
 /// let guard = client.lock("report").await?;
 /// let mut work = guard.begin_work()?;

@@ -356,7 +356,7 @@ impl Keeper {
         }
     }
 
-    // ------------------------------------------------------------------------------------------- time limits
+    // --------------------------------------------------------------------------------- time limits
 
     pub(super) fn fire_timers(&mut self, now: Now) {
         while let Some((at, due)) = self.timers.take_due(now.at) {
@@ -462,7 +462,7 @@ impl Keeper {
         self.respond(request, Err(error));
     }
 
-    // ------------------------------------------------------------------------------------------- reads
+    // --------------------------------------------------------------------------------------- reads
 
     /// Sends the unsent reads over the current connection, whose cluster ID has been verified.
     pub(super) fn send_reads(&mut self, now: Now) {

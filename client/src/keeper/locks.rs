@@ -210,7 +210,7 @@ impl Keeper {
         }
     }
 
-    // ------------------------------------------------------------------------------------------- effects
+    // ------------------------------------------------------------------------------------- effects
 
     /// Delivers a session's *effects* (results such as a grant or a loss) to the waiting callers,
     /// and leaves `effects` empty.

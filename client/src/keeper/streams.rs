@@ -260,7 +260,7 @@ impl ServerStreams {
         self.last_id
     }
 
-    // ------------------------------------------------------------------------------------------- connecting
+    // ---------------------------------------------------------------------------------- connecting
 
     /// Starts the attempts that are due.
     pub(super) fn start_due_attempts(&mut self, need: Need) {
@@ -598,7 +598,7 @@ impl ServerStreams {
         self.reached_any = true;
     }
 
-    // ------------------------------------------------------------------------------------------- in use
+    // -------------------------------------------------------------------------------------- in use
 
     /// Records that the current stream works. Starts a new round, so that the other endpoints are
     /// tried immediately if the stream fails. This happens at most once per [`STEADY`], or else

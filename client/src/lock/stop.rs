@@ -17,7 +17,8 @@ impl LockBuilder {
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let cluster = raftlock_testing::Cluster::start(1).await; let client = cluster.connect().await;
+    /// # let cluster = raftlock_testing::Cluster::start(1).await;
+    /// # let client = cluster.connect().await;
     /// let stop = raftlock::CancellationToken::new();
     /// let message = client.lock("message:7").until(stop.clone());
     /// assert!(message.clone().try_acquire_or_stop().await?.is_some());

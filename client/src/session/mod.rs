@@ -200,7 +200,7 @@ impl ClientSession {
         self.lease.deadline().map(|deadline| now.boot.until(deadline))
     }
 
-    // ------------------------------------------------------------------------------------------- time limits
+    // --------------------------------------------------------------------------------- time limits
 
     fn response_limit(&self, now: Now) -> Duration {
         let attainable =
@@ -258,7 +258,7 @@ impl ClientSession {
         self.busy_since = None;
     }
 
-    // ------------------------------------------------------------------------------------------- attachment
+    // ---------------------------------------------------------------------------------- attachment
 
     /// Starts attaching the session to a stream. Returns the open or resume, which must be
     /// sent first.
@@ -399,7 +399,7 @@ impl ClientSession {
         Ok(())
     }
 
-    // ------------------------------------------------------------------------------------------- lease
+    // --------------------------------------------------------------------------------------- lease
 
     pub(crate) fn wants_renewal(&self, now: Now) -> bool {
         self.is_attached()
@@ -569,7 +569,7 @@ impl ClientSession {
         }
     }
 
-    // ------------------------------------------------------------------------------------------- requests
+    // ------------------------------------------------------------------------------------ requests
 
     pub(crate) fn acquire(
         &mut self,

@@ -240,7 +240,7 @@ pub enum Command {
     UnaryAnnotate { owner: Owner, name: Name, token: Token, metadata: Metadata, number: u64 },
 }
 
-// ------------------------------------------------------------------------------------------------ encoded form
+// ------------------------------------------------------------------------------------ encoded form
 
 messages! {
     Renewal { 1 session, 2 number, 3 ttl }

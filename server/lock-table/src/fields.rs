@@ -239,7 +239,7 @@ impl<'a> Value<'a> {
     }
 }
 
-// ------------------------------------------------------------------------------------------------ types
+// ------------------------------------------------------------------------------------------- types
 
 /// Implements `Field` for types that convert to and from `u64`. Small numbers are shortest as a
 /// varint (`write_number`, `number`), while hashes and random numbers are usually shorter as a

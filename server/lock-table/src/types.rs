@@ -300,7 +300,7 @@ impl Rejection {
     }
 }
 
-// ------------------------------------------------------------------------------------------------ texts
+// ------------------------------------------------------------------------------------------- texts
 //
 // These strings are validated once, on creation, and are cheap to clone. They are compared
 // bytewise, without case folding or Unicode normalization: servers that normalized differently

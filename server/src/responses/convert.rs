@@ -50,7 +50,7 @@ fn renamed<T>(checked: Checked<T>, field: &'static str) -> Checked<T> {
     })
 }
 
-// ------------------------------------------------------------------------------------------------ unary calls
+// ------------------------------------------------------------------------------------- unary calls
 
 fn owner(client_id: &str) -> Checked<Owner> {
     renamed(Owner::new(client_id), "client_id")
@@ -427,7 +427,7 @@ pub fn clamp(ms: u64) -> i64 {
     i64::try_from(ms).unwrap_or(i64::MAX)
 }
 
-// --------------------------------------------------------------------------------------------- session stream
+// ---------------------------------------------------------------------------------- session stream
 
 pub fn open_command(open: &v1::OpenSession) -> Checked<Command> {
     Ok(Command::Open {

@@ -272,7 +272,7 @@ impl LockTable {
         self.requests.get(sequence).expect("locks and tickets name requests that exist")
     }
 
-    // ------------------------------------------------------------------------------- after a lock is released
+    // -------------------------------------------------------------------- after a lock is released
 
     /// Does the next unit of work and returns its cost; `None` when there is none.
     ///
