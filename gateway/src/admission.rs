@@ -37,6 +37,7 @@ impl Admission {
         if let Ok(permit) = self.0.try_acquire_many(keys) {
             return Ok(Admitted(Some(permit)));
         }
+
         if !Box::pin(work.may_acquire()).await {
             return Ok(Admitted(None));
         }

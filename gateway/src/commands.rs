@@ -136,6 +136,7 @@ impl<'a> SetOptions<'a> {
     fn parse(words: &'a [Word]) -> Result<Self, Rejection> {
         let (mut options, mut words) = (SetOptions::PLAIN, words.iter());
         let (mut condition_name, mut expiry_name, mut ttl) = (None, None, None);
+
         while let Some(word) = words.next() {
             let name = keyword(word);
             let mut argument = || words.next().ok_or_else(Rejection::syntax);
@@ -152,6 +153,7 @@ impl<'a> SetOptions<'a> {
                 }
                 _ => return Err(Rejection::syntax()),
             }
+
             let chosen = match name.as_str() {
                 "get" => continue,
                 "nx" | "xx" | "ifeq" => &mut condition_name,
@@ -161,6 +163,7 @@ impl<'a> SetOptions<'a> {
                 return Err(Rejection::syntax());
             }
         }
+
         if let Some((ttl, unit_ms)) = ttl {
             options.expiry = positive_expiry(ttl, unit_ms, "set")?;
         }
@@ -180,6 +183,7 @@ fn set(
         let why = "unconditional writes are not supported, because RaftLock stores only locks; use SET NX for locks, and keep your cache in Redis";
         return Err(Rejection::NotALock(why.to_owned()).into());
     }
+
     let key = draft.key(key)?;
     let old = key.value.clone();
     let passes = match options.condition {
@@ -191,6 +195,7 @@ fn set(
     if passes {
         key.set(value, options.expiry)?;
     }
+
     Ok(match passes {
         _ if options.returns_old => old.map_or(Reply::Nil, Reply::Bulk),
         true => Reply::ok(),

@@ -71,6 +71,7 @@ pub async fn serve(
         stop,
     };
     client.run().await;
+
     let close = async {
         client.outbox.close().await;
         client.inbox.drain().await;
@@ -83,11 +84,13 @@ impl ClientLoop<'_> {
         let mut stopped = pin!(self.stop.cancelled());
         loop {
             while self.is_open() && self.start_next().await {}
+
             let is_open = self.is_open();
             let is_idle = self.window.is_empty() && self.outbox.is_empty();
             if is_idle && (!is_open || self.inbox.has_ended()) {
                 return;
             }
+
             let unwritable_until = self.outbox.failed_at.map(|since| since + PATIENCE);
             let idle_until =
                 unwritable_until.or(self.anonymous_since.map(|since| since + HANDSHAKE_LIMIT));
@@ -112,8 +115,10 @@ impl ClientLoop<'_> {
                 // Close without an error, which a library would take for the reply to its
                 // next command.
                 () = self.session.reauth_overdue(), if is_idle => return,
-                () = async { sleep_until(idle_until.expect("the precondition")).await }, if is_idle && idle_until.is_some() => {}
+                () = async { sleep_until(idle_until.expect("the precondition")).await },
+                    if is_idle && idle_until.is_some() => {}
             }
+
             if self.inbox.has_ended() {
                 self.session.hang_up();
             }
@@ -152,6 +157,7 @@ impl ClientLoop<'_> {
         let is_anonymous = !self.session.is_authenticated();
         self.anonymous_since =
             is_anonymous.then(|| self.anonymous_since.unwrap_or_else(Instant::now));
+
         let request = match self.anonymous_since {
             None => self.inbox.request(REQUEST_BYTES_MAX),
             Some(since) if since.elapsed() < HANDSHAKE_LIMIT => {
@@ -161,6 +167,7 @@ impl ClientLoop<'_> {
                 "the client did not authenticate within {HANDSHAKE_LIMIT:?}"
             ))),
         };
+
         let request = request.transpose()?;
         let command = request.as_ref().ok().and_then(|request| self.session.key_command(request));
         Some(command.map_or(NextRequest::Serial(request), NextRequest::Concurrent))
@@ -174,6 +181,7 @@ impl ClientLoop<'_> {
             tokio::task::yield_now().await;
             handled
         };
+
         match self.inbox.read_during(execute).await {
             Ok(Handled::Replied(reply)) => self.outbox.push(&reply, self.session.protocol),
             Ok(Handled::Prepared(command)) => self.waiting = Some(NextRequest::Concurrent(command)),
@@ -181,6 +189,7 @@ impl ClientLoop<'_> {
                 self.outbox.push(&self.session.reject(&rejection), self.session.protocol)
             }
         }
+
         if self.inbox.has_ended() {
             self.session.hang_up();
         }

@@ -63,7 +63,8 @@ pub enum Changes {
 
 impl Changes {
     pub fn is_release(&self) -> bool {
-        matches!(self, Changes::Update(holds) if holds.iter().all(|(_, _, update)| *update == HoldUpdate::Release))
+        matches!(self, Changes::Update(holds)
+            if holds.iter().all(|(_, _, update)| *update == HoldUpdate::Release))
     }
 
     /// Whether a lease could be shortened.
@@ -183,6 +184,7 @@ impl Draft {
                 }
             }
         }
+
         let renewals =
             updates.iter().filter(|(_, _, update)| *update != HoldUpdate::Release).count();
         match acquisitions.len() {
@@ -206,6 +208,7 @@ impl Key {
             );
             return Err(Rejection::NotALock(why));
         }
+
         self.value = Some(value.to_vec());
         if expiry != Expiry::Unchanged {
             self.expiry = expiry;

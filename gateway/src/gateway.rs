@@ -58,6 +58,7 @@ impl Gateway {
         let tls =
             settings.listen_tls.map(|directory| TlsDirectory::open(&directory, server_config));
         let tls = tls.transpose().map_err(|error| StartError::Tls("--listen-tls", error))?;
+
         let watermark = Watermark::new();
         let cannot_listen = |error| StartError::Listen(listen.clone(), error);
         let listener = PendingListener::new(&listen).await.map_err(cannot_listen)?;
@@ -65,11 +66,13 @@ impl Gateway {
         if is_public && tls.is_none() && !settings.insecure {
             return Err(StartError::NeedsTls(listen));
         }
+
         if is_public && environment.auth_token.take().is_some() {
             tracing::warn!(
                 "ignoring the gateway's auth token: on a non-loopback address, each client sends its own"
             );
         }
+
         if let Some(directory) = &settings.tls {
             let certificates = TlsDirectory::open(
                 directory,
@@ -85,6 +88,7 @@ impl Gateway {
         if is_public {
             servers.check_acl_files().await?;
         }
+
         let listener = listener.open().map_err(cannot_listen)?;
         let shared = Arc::new(Shared {
             health: Health::new(servers.clone()),
@@ -118,6 +122,7 @@ impl Gateway {
         let _advancing = AbortOnDropHandle::new(tokio::spawn(self.watermark.clone().advance()));
         let _resending = self.shared.releaser.stop_on_drop();
         let mut backlog = ArrivalClock::new(self.watermark.clone());
+
         for id in 1.. {
             let accepted = tokio::select! {
                 () = &mut shutdown => break,
@@ -148,6 +153,7 @@ impl Gateway {
                 }
             }
         }
+
         drop(self.listener);
         stop.cancel();
         let finish = async {
@@ -212,6 +218,7 @@ async fn serve_client(
             }
         };
     }
+
     connection::serve(stream, clock, session, &stop).await;
 }
 

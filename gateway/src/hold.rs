@@ -102,6 +102,7 @@ impl Claim {
         numbers.iter().for_each(|number| {
             BASE64_URL_SAFE.encode_string(&number[..STAMP_BYTES], &mut client_id)
         });
+
         let value = match str::from_utf8(value) {
             Ok(text) if !text.contains(char::is_control) => {
                 (TEXT_VALUE.to_owned(), text.to_owned())
@@ -119,6 +120,7 @@ impl Claim {
         let (&[gateway, connection, sequence], []) = bytes.as_chunks::<STAMP_BYTES>() else {
             return None;
         };
+
         let number = |bytes: [u8; STAMP_BYTES]| {
             bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte))
         };
@@ -145,6 +147,7 @@ impl Hold {
         else {
             return lock.waiters.first().map(|waiter| Hold::opaque(&waiter.owner, 0));
         };
+
         let remaining = Duration::from_millis(holder.remaining_ms.max(0).cast_unsigned());
         let remaining = remaining.saturating_sub(CLOCK_LAG);
         let (now, ages) = (Instant::now(), holder.ages.unwrap_or_default());
@@ -155,6 +158,7 @@ impl Hold {
         // apart from 1 ms of rounding.
         let granted_by = ago(ages.grant_ms.max(holder.held_ms.saturating_sub(1)));
         let version = IssuedVersion::new(ages.lease_version, ago(ages.lease_version_ms), false);
+
         let Some(value) = redis_value(&holder) else {
             return Some(Hold {
                 granted_by,
@@ -162,6 +166,7 @@ impl Hold {
                 ..Hold::opaque(&holder.owner, holder.fencing_token)
             });
         };
+
         // Drop the default TTL entry if a client has set another TTL since.
         holder
             .metadata

@@ -68,6 +68,7 @@ impl Inbox {
             self.arrivals.clear();
             return Ok(None);
         };
+
         let end = self.read_bytes - self.input.len() as u64;
         while self.arrivals.pop_front_if(|(until, _)| *until < end).is_some() {}
         let (_, arrived) = *self.arrivals.front().expect("the last entry covers the last byte");
@@ -115,6 +116,7 @@ impl Inbox {
         self.input.reserve(READ_BYTES);
         let Ok(count @ 1..) = self.stream.read_buf(&mut self.input).await else { return false };
         self.read_bytes += count as u64;
+
         let arrived =
             Arrival { earliest: self.clock.earliest(), sequence: self.order.unused_number() };
         let is_full = self.arrivals.len() >= ARRIVALS_MAX;

@@ -73,6 +73,7 @@ impl PendingListener {
             #[cfg(not(unix))]
             return Err(io::Error::other("this platform has no Unix sockets; use HOST:PORT"));
         }
+
         let hint = |error| {
             io::Error::other(format!(
                 "{error}; expected HOST:PORT, or a socket path such as ./redis.sock"
@@ -144,6 +145,7 @@ pub fn ca_only_config(files: &TlsFiles) -> io::Result<Arc<ClientConfig>> {
         .map_err(io::Error::other)?
         .with_webpki_verifier(files.server_verifier()?)
         .with_no_client_auth();
+
     config.alpn_protocols = vec![tls::HTTP2.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))

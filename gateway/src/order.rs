@@ -141,6 +141,7 @@ impl Place {
             if self.entries.iter().any(|entry| entry.name == *name) {
                 continue;
             }
+
             let queue = self.order.queues().entry(name.clone()).or_default().clone();
             let mut entry = QueueEntry {
                 name: name.clone(),
@@ -155,6 +156,7 @@ impl Place {
                     entry.acquires.clone_from(&queue.acquires);
                 }
             });
+
             self.entries.push(entry);
         }
     }
@@ -221,6 +223,7 @@ impl Place {
         let Some(entry) = self.entries.iter_mut().find(|entry| entry.name == name) else {
             return true;
         };
+
         let mut acquires = std::mem::take(&mut entry.acquires);
         acquires.retain(|_, origin| origin.has_hung_up());
         let is_abandoned = |stamp: Stamp| acquires.contains_key(&stamp.sequence);
@@ -231,6 +234,7 @@ impl Place {
         {
             return true;
         }
+
         self.has_waited |= wait_for(&entry.queue, |queue| {
             !acquires.keys().any(|sequence| queue.acquires.contains_key(sequence))
         })
@@ -282,6 +286,7 @@ impl Drop for Place {
     fn drop(&mut self) {
         self.step_aside();
         self.end_acquire();
+
         let mut queues = self.order.queues();
         for QueueEntry { name, queue, .. } in self.entries.drain(..) {
             // The other sender is the map's.

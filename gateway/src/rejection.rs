@@ -99,6 +99,7 @@ impl RejectionLog {
         if is_probe || *rejection == Rejection::NoScript {
             return;
         }
+
         let (mut period, now) =
             (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
         if period.end.is_none_or(|end| end <= now) {
@@ -108,6 +109,7 @@ impl RejectionLog {
             period.suppressed += 1;
             return;
         }
+
         period.logged += 1;
         let suppressed = Some(std::mem::take(&mut period.suppressed)).filter(|count| *count > 0);
         tracing::warn!(client, error = %rejection, suppressed, "rejected a Redis command");

@@ -158,6 +158,7 @@ impl Framer {
         if input.first().is_some_and(|first| *first != b'*') {
             return self.next_inline(input, bytes_max);
         }
+
         while self.missing != Some(0) {
             let marker = if self.missing.is_none() { b'*' } else { b'$' };
             let Some((length, header_bytes)) = header(&input[self.scanned..], marker)? else {
@@ -173,6 +174,7 @@ impl Framer {
                 (self.scanned, self.missing) = (header_bytes, Some(length));
                 continue;
             };
+
             let end = self.scanned + header_bytes + length + 2;
             if end > bytes_max {
                 let why =
@@ -185,12 +187,14 @@ impl Framer {
                 Some(_) => return Err(malformed()),
             }
         }
+
         let length = std::mem::take(self).scanned;
         let Ok(Some((OwnedFrame::Array(frames), _))) = resp2::decode::decode(&input[..length])
         else {
             return Err(malformed());
         };
         input.advance(length);
+
         let word = |frame| {
             if let OwnedFrame::BulkString(word) = frame { Ok(word) } else { Err(malformed()) }
         };
@@ -208,11 +212,13 @@ impl Framer {
         if !INLINE_COMMANDS.iter().any(may_be) {
             return Err(malformed());
         }
+
         let unscanned = input.get(self.scanned..input.len().min(bytes_max)).unwrap_or_default();
         let Some(end) = unscanned.iter().position(|byte| *byte == b'\n') else {
             self.scanned += unscanned.len();
             return if self.scanned < bytes_max { Ok(None) } else { Err(malformed()) };
         };
+
         let line = input.split_to(std::mem::take(self).scanned + end + 1);
         let words = line[..].split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         Ok(Some(words.take(WORDS_MAX).map(<[u8]>::to_vec).collect()))

@@ -35,6 +35,7 @@ impl Primary {
                 ("num-other-sentinels", Reply::text("2")),
             ])
         };
+
         Ok(match (subcommand, arguments) {
             ("get-master-addr-by-name", [_]) if self.is_down => Reply::Nil,
             ("get-master-addr-by-name", [_]) => Reply::Array(vec![host, port]),

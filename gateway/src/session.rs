@@ -196,6 +196,7 @@ impl Session {
         };
         let (place, names) =
             (Place::new(self.order(), shared.order.next_number()), scope.names.clone());
+
         window.start(vacancy, scope, move |position| async move {
             let admitted = shared.admission.admit(&work).await?;
             let (releaser, grants, client, origin) =
@@ -333,10 +334,12 @@ impl Session {
             credentials,
             deadline: self.deadline(arrived),
         };
+
         if matches!(command.as_str(), "eval" | "evalsha" | "script") && self.needs_password_check()
         {
             self.check_password(&caller).await?;
         }
+
         let program = match (command.as_str(), arguments) {
             ("eval", [source, count, rest @ ..]) => {
                 let input = split_keys(count, rest)?;
@@ -455,6 +458,7 @@ impl Session {
             Some(b"3") => Protocol::Resp3,
             Some(_) => return Err(Rejection::NoProto),
         };
+
         let (mut options, mut password, mut name) =
             (arguments.get(1..).unwrap_or_default(), None, None);
         while let [option, rest @ ..] = options {
@@ -464,11 +468,13 @@ impl Session {
                 _ => return Err(Rejection::Malformed("Syntax error in HELLO option".to_owned())),
             }
         }
+
         if let Some(password) = password {
             self.authenticate(password, deadline).await?;
         }
         name.map(|name| self.set_name(name)).transpose()?;
         self.protocol = protocol;
+
         Ok(Reply::Map(vec![
             ("server", Reply::text("raftlock")),
             ("version", Reply::text(REDIS_VERSION)),
@@ -485,6 +491,7 @@ impl Session {
             let why = "Client names cannot contain spaces, newlines or special characters.";
             return Err(Rejection::Malformed(why.to_owned()));
         }
+
         let name: String = name.iter().take(NAME_BYTES_MAX).copied().map(char::from).collect();
         self.name = Some(name).filter(|name| !name.is_empty());
         self.label = self.name.clone().unwrap_or_else(|| address_label(self.addresses));

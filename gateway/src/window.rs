@@ -95,6 +95,7 @@ impl Window {
         if self.is_empty() {
             return Some(Vacancy(None));
         }
+
         let reserved = lock(&self.reserved);
         let must_wait = scope.is_open
             || scope.names.is_empty()
@@ -104,6 +105,7 @@ impl Window {
         if must_wait {
             return None;
         }
+
         self.pipelined
             .clone()
             .try_acquire_many_owned(scope.names.len() as u32)
@@ -124,6 +126,7 @@ impl Window {
         let mut reserved = lock(&self.reserved);
         reserved.by_name.extend(scope.names.iter().map(|name| (name.clone(), number)));
         reserved.barrier = scope.is_open.then_some(number);
+
         let (sender, receiver) = (!self.is_empty()).then(oneshot::channel).unzip();
         let position = Position { number, turn: receiver, reserved: self.reserved.clone() };
         self.running.push(command(position).map(move |result| (number, result)).boxed());
@@ -145,6 +148,7 @@ impl Window {
             while let Poll::Ready(Some((number, result))) = self.running.poll_next_unpin(context) {
                 self.slots[(number - self.first) as usize].result = Some(result);
             }
+
             let Some(slot) = self.slots.pop_front_if(|slot| can_reply && slot.result.is_some())
             else {
                 return if results.is_empty() { Poll::Pending } else { Poll::Ready(results) };

@@ -77,7 +77,8 @@ impl ParsedRequest {
     }
 
     pub fn may_use_undeclared_keys(&self) -> bool {
-        matches!(&self.program, Program::Script(_, invocation) if !invocation.script.declares_its_keys())
+        matches!(&self.program, Program::Script(_, invocation)
+            if !invocation.script.declares_its_keys())
     }
 
     pub fn record_key_use(&self, key_use: KeyUse) {
@@ -102,6 +103,7 @@ impl ParsedRequest {
         if is_known.is_some_and(|is_known| is_known.load(Ordering::Relaxed)) {
             return true;
         }
+
         let mut free = Arc::new(Snapshot::new());
         loop {
             match self.dry_run(free.clone()).await {
@@ -115,6 +117,7 @@ impl ParsedRequest {
                 Err(_) => return true,
             }
         }
+
         if let Some(is_known) = is_known {
             is_known.store(true, Ordering::Relaxed);
         }
@@ -181,6 +184,7 @@ impl ParsedRequest {
             };
             Arc::make_mut(&mut snapshot).insert(name.clone(), Some(hold));
         }
+
         match self.dry_run(snapshot).await {
             Ok(DryRun { reply, changes: Changes::Nothing, .. }) => Some(reply),
             _ => None,
