@@ -54,13 +54,17 @@ pub struct Batcher {
 
 macro_rules! batched_calls {
     ($($method:ident $variant:ident $request:ident $response:ident;)+) => {$(
-        pub async fn $method(self: Arc<Self>, request: Request<$request>) -> Result<Response<$response>, Status> {
+        pub async fn $method(
+            self: Arc<Self>,
+            request: Request<$request>
+        ) -> Result<Response<$response>, Status> {
             let operation = Operation::$variant(request.get_ref().clone());
             let Some(result) = self.join(operation, request.metadata()).await else {
                 return self.grpc().$method(request).await;
             };
             match result?.into_parts() {
-                (headers, Outcome::$variant(response), rest) => Ok(Response::from_parts(headers, response, rest)),
+                (headers, Outcome::$variant(response), rest) =>
+                    Ok(Response::from_parts(headers, response, rest)),
                 (_, Outcome::Error(error), _) => Err(status(error)),
                 _ => Err(Status::internal("the result in the batch belongs to another method")),
             }
@@ -93,6 +97,7 @@ impl Batcher {
         if self.is_unsupported.load(Ordering::Relaxed) {
             return None;
         }
+
         let (caller, result) = oneshot::channel();
         let is_first = {
             let mut waiting = self.waiting();
@@ -103,6 +108,7 @@ impl Batcher {
         if is_first {
             tokio::spawn(self.clone().flush(headers.clone()));
         }
+
         result
             .await
             .unwrap_or_else(|_| Some(Err(Status::unknown("the batch ended without a result"))))
@@ -114,6 +120,7 @@ impl Batcher {
         let mut calls =
             self.waiting().remove(&headers.get("authorization").cloned()).unwrap_or_default();
         calls.retain(|(_, caller)| !caller.is_closed());
+
         let mut batches = Vec::new();
         while !calls.is_empty() {
             let rest = calls.split_off(fitting(&calls));
@@ -126,6 +133,7 @@ impl Batcher {
         let operation =
             |(operation, caller)| (BatchOperation { operation: Some(operation) }, Some(caller));
         let (operations, mut callers): (Vec<_>, Vec<_>) = calls.into_iter().map(operation).unzip();
+
         let mut failure = None;
         if operations.len() > 1 {
             let request = Request::from_parts(
@@ -139,6 +147,8 @@ impl Batcher {
                 Err(BatchFailure::Failed(status)) => failure = Some(status),
             }
         }
+
+        // Without a failure, the batch was not executed, and each caller makes its own call.
         for caller in callers.into_iter().flatten() {
             let _ = caller.send(failure.clone().map(Err));
         }
@@ -158,6 +168,7 @@ impl Batcher {
             }
             Err(status) => return Err(BatchFailure::Failed(status)),
         };
+
         while let Some(response) = responses.message().await.map_err(BatchFailure::Failed)? {
             for result in response.results {
                 let caller = callers.get_mut(result.index as usize).and_then(Option::take);

@@ -97,23 +97,28 @@ impl Caller {
         let (servers, mut has_lost_attempt, mut is_running) = (&self.servers, false, false);
         // How many attempts in a row have found the leader busy.
         let mut busy_count = 0;
+
         let attempts = async {
             // If the deadline has already passed, let the timeout fire without sending the call.
             if self.deadline <= Instant::now() {
                 std::future::pending::<()>().await;
             }
+
             loop {
                 let link = servers.link(&self.credentials).await?;
                 if purpose.is_abandoned() {
                     return Err(Rejection::hung_up());
                 }
+
                 is_running = true;
                 let attempt = tokio::select! {
                     biased;
-                    attempt = servers.dialer.attempt(&link, &self.credentials, message.clone(), send) => attempt,
+                    attempt = servers.dialer
+                        .attempt(&link, &self.credentials, message.clone(), send) => attempt,
                     () = self.replaced(&link) => Err(Miss::Unknown("no response".to_owned())),
                 };
                 is_running = false;
+
                 let problem = match attempt {
                     Ok(response) => match servers.check_cluster(response.metadata()) {
                         Ok(()) => return Ok(response.into_inner()),
@@ -133,11 +138,13 @@ impl Caller {
                         problem
                     }
                 };
+
                 busy_count = 0;
                 servers.discard(&link, problem);
                 sleep(RETRY_PAUSE).await;
             }
         };
+
         let response = timeout_at(self.deadline, attempts).await.unwrap_or_else(|_| {
             if busy_count > 0 && !is_running {
                 return Err(Rejection::Overloaded);

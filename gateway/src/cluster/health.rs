@@ -40,6 +40,7 @@ impl Health {
     /// timed out, `waited` is how long it waited, which counts toward that limit.
     pub fn check(&self, credentials: &Credentials, waited: Duration) -> Result<(), Rejection> {
         let (now, responded) = (Instant::now(), self.servers.last_response());
+
         let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
         probe.take_if(|probe| probe.task.is_finished() || responded > Some(probe.since));
         if responded.is_none_or(|responded| now - responded >= waited.max(PROBE_INTERVAL)) {
@@ -49,6 +50,7 @@ impl Health {
             });
             probe.since = probe.since.min(now.checked_sub(waited).unwrap_or(now));
         }
+
         match probe.as_ref().map(|probe| now - probe.since).filter(|silence| *silence >= PATIENCE) {
             None => Ok(()),
             Some(silence) => Err(Rejection::NoLeader(format!(

@@ -113,12 +113,14 @@ impl Dialer {
         };
         let channel = timeout(DIAL_LIMIT, open).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let channel = channel.map_err(|error| DialError::Failed(error.to_string()))?;
+
         let is_confidential = self.has_tls || is_this_machine(&target.address);
         let client = Arc::new(Batcher::new(channel, ATTEMPT_LIMIT));
         let link = Link { target: target.clone(), client, own_token, is_confidential };
         if !self.is_public {
             return Ok(link);
         }
+
         match self.attempt(&link, &Credentials::invented(), (), greet).await {
             Err(Miss::Rejected(Rejection::NoAuth(_))) => Ok(link),
             Ok(_) => Err(DialError::NoAclFile),
@@ -168,6 +170,7 @@ impl Dialer {
                 return Err(Miss::Rejected(Rejection::Refused(why.to_owned())));
             }
         };
+
         let mut request = Request::new(message);
         request.set_timeout(ATTEMPT_LIMIT);
         if let Some(header) = authorization {
@@ -178,6 +181,7 @@ impl Dialer {
                 .metadata_mut()
                 .insert(SHARED_CONNECTION_KEY, AsciiMetadataValue::from_static("1"));
         }
+
         let miss = match timeout(ATTEMPT_LIMIT, send(link.client.clone(), request)).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(status)) => classify(&status),
@@ -216,6 +220,7 @@ fn classify(status: &Status) -> Miss {
         Some(source) => raftlock::innermost_text(source),
         None => status.message().to_owned(),
     };
+
     // RaftLock servers attach an `ErrorInfo`, so a status without one comes from a proxy or from
     // the transport.
     let Some(info) = status.get_details_error_info() else { return Miss::Unknown(message) };

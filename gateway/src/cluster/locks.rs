@@ -127,6 +127,7 @@ impl Caller {
             }
             response => response,
         };
+
         let response = response.map(|lock| match lock.success {
             true => {
                 let lease =
@@ -189,6 +190,7 @@ impl Caller {
     ) -> Called<Updated> {
         let sent = Instant::now();
         let Called { response, has_lost_attempt } = self.unlock(name, claim, token).await;
+
         // If the hold was already gone, but its lease cannot have expired yet, assume that the lost
         // attempt released it. That is impossible if the next hold is older than that attempt.
         let may_have_released = has_lost_attempt && Instant::now() < lasts_until;
@@ -228,6 +230,7 @@ impl Caller {
             }
             None => request.at_least_ms = milliseconds(ttl),
         }
+
         let renewed = self.call(request, Batcher::renew).await.response?;
         if !renewed.success {
             if renewed.revoked_by.is_empty() {
@@ -240,6 +243,7 @@ impl Caller {
         {
             return Ok(Updated::Gone);
         }
+
         (lease.confirmed, lease.version) =
             (Some(sent), IssuedVersion::new(renewed.lease_version, Instant::now(), false));
         lease.is_longer = renewed.remaining_ms > milliseconds(ttl + CLOCK_LAG);
@@ -300,6 +304,7 @@ impl Caller {
             .await
             .response
         };
+
         // An overloaded leader can reject a read of many waiters, and renewals depend on this read.
         // Waiters matter only without a holder.
         let lock = read(u32::MAX).await?;

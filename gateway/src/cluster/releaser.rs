@@ -51,6 +51,7 @@ impl Releaser {
         let is_unchanged = move |hold: Hold| {
             hold.token == token && hold.version.is_some_and(|version| version.issued_by <= failed)
         };
+
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(async move {
             let _guard = guard;
             while failed.elapsed() < TTL_MAX {
@@ -60,6 +61,7 @@ impl Releaser {
                         Ok(true) => caller.unlock(&name, &claim, token).await.response.map(drop),
                         read => read.map(drop),
                     };
+
                 match resent {
                     Ok(()) => return,
                     Err(Rejection::NoLeader(_) | Rejection::Overloaded) => sleep(RETRY_PAUSE).await,

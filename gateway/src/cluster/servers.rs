@@ -76,6 +76,7 @@ impl Servers {
             }
             Ok(dials.iter().any(Result::is_ok))
         };
+
         let checks = join_all(self.endpoints.iter().map(String::as_str).map(check)).await;
         let responded: Vec<bool> = checks.into_iter().collect::<Result<_, _>>()?;
         if responded.contains(&true) {
@@ -115,6 +116,7 @@ impl Servers {
         let id = response
             .get(CLUSTER_ID_KEY)
             .ok_or("the response has no cluster ID; is this a RaftLock server?")?;
+
         let mut state = self.state();
         let first = state.cluster.get_or_insert_with(|| id.clone());
         if first != id {
@@ -146,6 +148,7 @@ impl Servers {
             state.is_checking = true;
             current
         };
+
         let (servers, credentials) = (self.clone(), credentials.clone());
         tokio::spawn(async move {
             let found = match timeout(HEAD_START, servers.is_leader(&current, &credentials)).await {
@@ -155,6 +158,7 @@ impl Servers {
                         .await
                 }
             };
+
             let mut state = servers.state();
             state.is_checking = false;
             state.next_check =
@@ -167,9 +171,12 @@ impl Servers {
 
     async fn search(&self, credentials: &Credentials) -> Found {
         let _turn = self.searching.acquire().await;
+        // Another search may have found a server while this one waited.
         if let Some(link) = self.state().current.clone() {
             return Ok(link);
         }
+
+        // A follower forwards calls, so use one if the leader is not found soon after it.
         let (followers, mut follower) = mpsc::channel(1);
         let fallback = async {
             let link = follower.recv().await;
@@ -180,6 +187,7 @@ impl Servers {
             leader = self.find_leader(credentials, &followers) => leader?,
             Some(follower) = fallback => follower,
         };
+
         let mut state = self.state();
         (state.current, state.next_check) =
             (Some(link.clone()), Some(Instant::now() + CHECK_INTERVAL));
@@ -209,6 +217,7 @@ impl Servers {
                 }
             });
         }
+
         endpoints
             .next()
             .await
@@ -227,6 +236,7 @@ impl Servers {
                 sleep(HEAD_START).await;
                 continue;
             };
+
             match self.is_leader(&link, credentials).await {
                 Ok(true) => return Ok(link),
                 Ok(false) => drop(followers.try_send(link)),
@@ -256,6 +266,7 @@ impl Servers {
         if let Some(link) = self.state().links.iter().find(|link| link.target == *target) {
             return Ok(link.clone());
         }
+
         let dialed = self.dialer.dial(target).await.map(Arc::new);
         let mut state = self.state();
         match &dialed {
@@ -277,6 +288,7 @@ impl Servers {
             self.note(name, error.to_string());
             Vec::new()
         });
+
         self.state()
             .links
             .retain(|link| link.target.name != name || addresses.contains(&link.target.address));
