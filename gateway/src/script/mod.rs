@@ -130,10 +130,12 @@ impl Scripts {
                 format!("a script may have at most {SOURCE_BYTES_MAX} bytes, got {}", source.len());
             return Err(Rejection::Refused(why));
         }
+
         let digest = digest_of(source);
         if let Some(script) = self.get(digest.as_bytes()) {
             return Ok(script);
         }
+
         let (key, script) = (
             digest.clone().into_bytes(),
             Arc::new(Script {
@@ -149,6 +151,7 @@ impl Scripts {
         {
             return Err(rejection);
         }
+
         let mut cache = self.cache();
         if cache.by_digest.insert(key.clone(), script.clone()).is_none() {
             cache.oldest_first.push_back(key);
@@ -171,6 +174,7 @@ impl Scripts {
         if let Ok(ran) = inline {
             return ran;
         }
+
         let Ok(Ok(turn)) = timeout(QUEUE_LIMIT, self.background.clone().acquire_owned()).await
         else {
             return Err(Rejection::Refused(
@@ -178,6 +182,7 @@ impl Scripts {
             )
             .into());
         };
+
         let invocation = invocation.clone();
         let ran = tokio::task::spawn_blocking(move || {
             let _turn = turn;

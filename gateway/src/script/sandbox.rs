@@ -73,6 +73,7 @@ impl Sandbox {
         // mlua keeps the values that Rust references on a Lua stack, and panics if the memory limit
         // keeps that stack from growing. So grow it now, before there is a limit.
         drop((0..REFERENCES_MAX).map(|_| lua.create_table()).collect::<mlua::Result<Vec<_>>>()?);
+
         let run = Rc::new(RefCell::new(None::<Run>));
         let (called, metered) = (run.clone(), run.clone());
         let call =
@@ -83,6 +84,7 @@ impl Sandbox {
                 to_lua(lua, reply.ok_or_else(|| Error::runtime("stopped"))?)
             })?;
         let globals = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(call)?;
+
         lua.set_global_hook(
             HookTriggers::new().every_nth_instruction(CHECK_INTERVAL),
             move |_, _| match metered.borrow_mut().as_mut().is_some_and(Run::charge) {
@@ -90,6 +92,7 @@ impl Sandbox {
                 false => Err(Error::runtime("over budget")),
             },
         )?;
+
         Ok(Sandbox { compiled: lua.create_table()?, lua, globals, run })
     }
 
@@ -112,12 +115,14 @@ impl Sandbox {
             checked,
             longest_interval,
         }));
+
         let returned = self
             .lua
             .set_memory_limit(self.memory_bytes() + budget.memory_bytes)
             .and_then(|_| self.call(invocation));
         let reply = self.lua.set_memory_limit(0).and(returned).and_then(|value| from_lua(&value));
         let run = self.run.take().expect("it was set above");
+
         match (run.stop, reply) {
             (Some(stop), _) => Ok(Err(stop)),
             (None, Ok(reply)) => Ok(Ok((reply, run.draft))),
@@ -147,6 +152,7 @@ impl Sandbox {
                 function
             }
         };
+
         let Some((keys, arguments)) = &invocation.input else { return Ok(Value::Nil) };
         function.call((&self.globals, self.list(keys)?, self.list(arguments)?))
     }

@@ -21,6 +21,7 @@ pub fn command_words(arguments: &Table, count: usize) -> Result<Vec<Word>> {
             "redis.call takes 1 to {WORDS_MAX} arguments, got {count}"
         )));
     }
+
     let (mut words, mut bytes) = (Vec::with_capacity(count), 0);
     for index in 1..=count {
         let word = match arguments.raw_get(index)? {
@@ -34,6 +35,7 @@ pub fn command_words(arguments: &Table, count: usize) -> Result<Vec<Word>> {
                 ));
             }
         };
+
         bytes += word.len();
         if bytes > REQUEST_BYTES_MAX {
             return Err(Error::runtime(format!(
@@ -78,6 +80,7 @@ fn convert(value: &Value, depth: usize, bytes: &mut usize) -> Result<Reply> {
         }
     };
     charge(VALUE_OVERHEAD_BYTES)?;
+
     Ok(match value {
         Value::Boolean(true) => Reply::Integer(1),
         Value::Integer(number) => Reply::Integer(*number),
@@ -95,6 +98,7 @@ fn convert(value: &Value, depth: usize, bytes: &mut usize) -> Result<Reply> {
                     return Ok(reply(text.to_string_lossy()));
                 }
             }
+
             for field in ["double", "big_number", "verbatim_string", "map", "set"] {
                 if !table.raw_get::<Value>(field)?.is_nil() {
                     return Err(Error::runtime(format!(
@@ -102,6 +106,7 @@ fn convert(value: &Value, depth: usize, bytes: &mut usize) -> Result<Reply> {
                     )));
                 }
             }
+
             let items =
                 table.sequence_values::<Value>().map(|item| convert(&item?, depth + 1, bytes));
             Reply::Array(items.collect::<Result<_>>()?)
