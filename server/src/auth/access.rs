@@ -72,6 +72,7 @@ impl Access {
     ) -> Result<Admitted, AccessDenied> {
         let Some(KnownClient { principal, .. }) = &self.0 else { return Ok(Admitted::Permitted) };
         principal.calls.fetch_add(1, Ordering::Relaxed);
+
         let note = |denial: &AccessDenied| self.note(denial);
         let policy = request.operation().policy();
         if let Err(denial) = check_permission(principal, request) {
@@ -85,6 +86,7 @@ impl Access {
                 Err(denial).inspect_err(note)
             };
         }
+
         request.bind(principal).inspect_err(note)?;
         if policy.counts_toward(Quota::Rate)
             && !request.is_continuation()
@@ -107,6 +109,7 @@ impl Access {
     ) -> Vec<Event> {
         let mut errors = Vec::new();
         let Some(client) = &self.0 else { return errors };
+
         message.ops.retain_mut(|op| {
             let Some(op) = &mut op.op else { return false };
             let Err(denial) = self.admit(op, table) else {
@@ -175,6 +178,7 @@ impl Access {
         if !op.operation().policy().counts_toward(Quota::Streams) {
             return;
         }
+
         let KnownClient { acl, principal, .. } = client;
         let counted = match (slot.as_mut(), &*op) {
             (Some(_), Op::Resume(_)) => Ok(()),
@@ -185,6 +189,7 @@ impl Access {
             }
             (None, _) => acl.take_slot(principal, None).map(|new| *slot = Some(new)),
         };
+
         if let Err(denial) = counted.inspect_err(|denial| self.note(denial))
             && let Some(deferred) = op.unless_repeated()
         {
@@ -204,6 +209,7 @@ fn check_permission(principal: &Principal, request: &impl Guarded) -> Result<(),
     let for_each = |names: &[String], permission, verb| {
         names.iter().try_for_each(|name| principal.check_name(permission, verb, name))
     };
+
     match (operation.policy().permission, request.scope()) {
         (Permission::Nothing, _) => Ok(()),
         (Permission::AnyLock, _) => principal.check_session(),

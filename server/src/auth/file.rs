@@ -96,13 +96,16 @@ fn count_sections(text: &str) -> Result<usize, String> {
 fn first_statement(text: &str) -> String {
     /// Far longer than a valid header, or a key with a single value.
     const BYTES_MAX: usize = 4096;
+
     let mut rest = text.trim_start_matches('\u{feff}').trim_start();
     while rest.starts_with('#') {
         rest = rest.split_once('\n').map_or("", |(_, next)| next.trim_start());
     }
+
     let line =
         rest[..rest.floor_char_boundary(BYTES_MAX)].split(['\r', '\n']).next().unwrap_or_default();
     let before = &text[..text.len() - rest.len()];
+
     let may_span_lines = |value: &str| {
         ["{", "[", "\"\"\"", "'''"].iter().any(|it| value.trim_start().starts_with(it))
     };
@@ -160,6 +163,7 @@ impl AclFile {
         if count_sections(text)? == 0 {
             return Err("the file defines no principals; it may be incomplete".to_owned());
         }
+
         let mut tables: BTreeMap<PrincipalName, PrincipalTable> =
             toml::from_str(text).map_err(|error| in_words(text, &error))?;
         let anonymous = tables.remove(&PrincipalName(ANONYMOUS.to_owned()));
@@ -171,6 +175,7 @@ impl AclFile {
                 "[{ANONYMOUS}] must not set `tokens`, `certs` or `jwt`: it applies to clients that match no other principal"
             ));
         }
+
         let names: Arc<BTreeSet<_>> =
             Arc::new(tables.keys().map(|PrincipalName(name)| name.clone()).collect());
         let mut file = AclFile {
@@ -184,12 +189,14 @@ impl AclFile {
             has_limits: false,
             anonymous: anonymous.map(|table| Arc::new(Principal::anonymous(table, names))),
         };
+
         for (PrincipalName(name), mut table) in tables {
             let tokens = std::mem::take(&mut table.tokens);
             let own_certificate = || vec![client_certificate_name(cluster_name, &name)];
             let certificates = table.certs.take().unwrap_or_else(own_certificate);
             let principal = Arc::new(Principal::named(name.clone(), table));
             file.by_name.insert(name, principal.clone());
+
             let twice = |other: &Principal| {
                 format!("[{principal}] and [{other}] have the same credentials")
             };
@@ -210,6 +217,7 @@ impl AclFile {
                 }
             }
         }
+
         let has_limits = file.principals().any(|principal| principal.table().has_limits());
         file.has_limits = has_limits;
         Ok(file)
@@ -225,11 +233,13 @@ impl AclFile {
         let ends = self.certificate_ends(seen);
         let mut principals: Vec<PrincipalUsage> = Vec::new();
         for principal in self.principals() {
+            // All principals after the first `SHOWN_MAX` share the last entry.
             if principals.len() <= SHOWN_MAX {
                 let name = if principals.len() < SHOWN_MAX { principal.name() } else { OTHERS };
                 principals.push(PrincipalUsage { name: name.to_owned(), ..Default::default() });
             }
             let Some(usage) = principals.last_mut() else { continue };
+
             let counts = counts_of(principal);
             usage.calls += principal.calls.load(Ordering::Relaxed);
             usage.refused += principal.refused.load(Ordering::Relaxed);
@@ -239,6 +249,7 @@ impl AclFile {
             let ends = usage.certificate_end.into_iter().chain(ends.get(principal.name()).copied());
             usage.certificate_end = ends.min();
         }
+
         AclUsage { hash: hex(&self.hash[..4]), principals }
     }
 
@@ -288,11 +299,13 @@ impl AclFile {
     ) -> Result<Result<(), AccessDenied>, String> {
         let known = self.principals().find(|principal| principal.name() == client);
         let principal = known.ok_or_else(|| format!("the ACL file has no principal [{client}]"))?;
+
         if lock.is_empty() && ["lock", "share", "read", "force"].contains(&permission) {
             return Err(format!(
                 "the {permission} permission applies to locks: add a lock name after it"
             ));
         }
+
         match permission {
             "lock" => Ok(principal.check_name(LockPermission::Lock, "lock", lock)),
             "share" => Ok(principal.check_name(LockPermission::Share, "share", lock)),
@@ -397,6 +410,7 @@ pub enum Identified {
 fn in_words(text: &str, error: &toml::de::Error) -> String {
     let message: Vec<&str> = error.message().split('"').step_by(2).collect();
     let message = message.join("…").replace("a sequence", "a list, such as [\"a\"]");
+
     let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return message };
     let line = before.matches('\n').count() + 1;
     let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;

@@ -176,6 +176,7 @@ impl Acl {
             None => return Ok(None),
         };
         log_warnings(&file);
+
         Ok(Some(Arc::new(Acl {
             path: config.auth.clone(),
             cluster_name: config.cluster_name.clone(),
@@ -245,6 +246,7 @@ impl Acl {
             let path = path.clone();
             blocking(inline, move || AclText::read(&path)).await
         };
+
         // Parsing a large file is expensive, so each version is parsed only once, even if it
         // is invalid.
         let (mut last_hash, mut last_error) = (Some(self.current().hash), None);
@@ -255,6 +257,7 @@ impl Acl {
             if hash.is_some() && hash == last_hash {
                 continue;
             }
+
             let (file, cluster_name) = (path.clone(), self.cluster_name.clone());
             let error = match blocking(inline, move || text?.parse(&file, &cluster_name)).await {
                 Ok(new) => {
@@ -267,14 +270,23 @@ impl Acl {
                         }
                         log_warnings(&new);
                         self.current.send_replace(Arc::new(new));
-                        tracing::info!(target: AUDIT, file = %path.display(), "a new rights file is in use");
+                        tracing::info!(
+                            target: AUDIT,
+                            file = %path.display(),
+                            "a new rights file is in use"
+                        );
                     }
                     None
                 }
                 Err(error) => Some(error),
             };
+
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
-                tracing::warn!(target: AUDIT, error, "the ACL file is invalid; the previous version stays in use");
+                tracing::warn!(
+                    target: AUDIT,
+                    error,
+                    "the ACL file is invalid; the previous version stays in use"
+                );
             }
             self.is_file_wrong.store(error.is_some(), Ordering::Relaxed);
             (last_hash, last_error) = (hash, error);
@@ -294,7 +306,11 @@ async fn blocking<T: Send + 'static>(
 
 fn log_warnings(file: &AclFile) {
     for warning in file.warnings() {
-        tracing::warn!(target: AUDIT, warning, "the ACL file has an entry that probably matches nothing");
+        tracing::warn!(
+            target: AUDIT,
+            warning,
+            "the ACL file has an entry that probably matches nothing"
+        );
     }
 }
 

@@ -61,6 +61,7 @@ impl Requester {
             })
         });
         let token = token.transpose()?;
+
         let mut client =
             ClientCredentials { acl: acl.clone(), remote, token: token.map(sha256), jwt: None };
         if client.find().is_none() {
@@ -74,6 +75,7 @@ impl Requester {
                 }
             })?);
         }
+
         Ok(Requester::Client(Arc::new(client)))
     }
 

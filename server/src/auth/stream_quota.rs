@@ -94,6 +94,7 @@ impl Drop for QuotaSlot {
     fn drop(&mut self) {
         let mut slots = lock(&self.acl.slots.0);
         let Some(taken) = slots.get_mut(&self.name) else { return };
+
         match self.request.and_then(|request| Some((request, taken.shared.get_mut(&request)?))) {
             None => taken.unshared -= 1,
             Some((request, shared)) => {
@@ -106,6 +107,7 @@ impl Drop for QuotaSlot {
                 taken.free_if_unused(request);
             }
         }
+
         if taken.count() == 0 {
             slots.remove(&self.name);
         }
@@ -138,12 +140,14 @@ impl Acl {
         let mut slots = lock(&self.slots.0);
         let taken = slots.entry(name.clone()).or_default();
         let count = taken.count();
+
         let request = request.filter(|request| {
             taken.shared.get(request).is_none_or(|shared| shared.calls < SHARERS_MAX)
         });
         if !request.is_some_and(|request| taken.shared.contains_key(&request)) {
             check_room(principal, count)?;
         }
+
         match request {
             None => taken.unshared += 1,
             Some(request) => {

@@ -34,6 +34,7 @@ impl JwtCache {
                 self.remove(&evicted);
             }
         }
+
         self.by_principal.entry(principal.to_owned()).or_default().insert((token.expires_ms, hash));
         self.tokens.insert(hash, (token, principal.to_owned()));
     }

@@ -132,6 +132,7 @@ impl Issuer {
     pub async fn keep_current(&self, inline: bool) {
         loop {
             let _ = timeout(READ_INTERVAL, self.read_wanted.notified()).await;
+
             let number = self.reads_started.fetch_add(1, Ordering::SeqCst) + 1;
             let file = self.file.clone();
             self.apply(match inline {
@@ -141,6 +142,7 @@ impl Issuer {
                     reading.await.unwrap_or_else(|end| Err(end.to_string()))
                 }
             });
+
             self.reads_finished.send_replace(number);
             sleep(READ_PAUSE).await;
         }
@@ -150,16 +152,26 @@ impl Issuer {
         let (issuer, file) = (&self.name, self.file.display());
         let mut state = lock(&self.state);
         state.keys.retain(|(_, key)| key.removed_for().is_none_or(|since| since < GRACE));
+
         match read {
             Ok(KeySet { keys, skipped, malformed, malformed_ids }) => {
                 let (count, was_wrong) = (keys.len(), state.error.take().is_some());
                 if state.replace(keys, &malformed_ids) || was_wrong {
                     let skipped = skipped.len() + malformed.len();
-                    tracing::info!(target: AUDIT, issuer, %file, keys = count, skipped, "loaded the JWKS file");
+                    tracing::info!(
+                        target: AUDIT,
+                        issuer, %file, keys = count, skipped,
+                        "loaded the JWKS file"
+                    );
                 }
+
                 let malformed = malformed.into_iter().next();
                 if let Some(error) = malformed.as_ref().filter(|_| malformed != state.malformed) {
-                    tracing::error!(target: AUDIT, issuer, %file, error, "skipped a malformed key in the JWKS file");
+                    tracing::error!(
+                        target: AUDIT,
+                        issuer, %file, error,
+                        "skipped a malformed key in the JWKS file"
+                    );
                 }
                 state.malformed = malformed;
             }
@@ -169,7 +181,11 @@ impl Issuer {
                     true => "this issuer's tokens are not accepted until it is fixed",
                     false => "the previous keys stay in use",
                 };
-                tracing::error!(target: AUDIT, issuer, %file, error, "cannot load the JWKS file; {effect}");
+                tracing::error!(
+                    target: AUDIT,
+                    issuer, %file, error,
+                    "cannot load the JWKS file; {effect}"
+                );
                 state.error = Some(error);
             }
         }
@@ -191,6 +207,7 @@ impl IssuerState {
             has_changed |= same.is_none();
             self.keys.push((new.id.clone(), same.unwrap_or_else(|| IssuerKey::new(new))));
         }
+
         let is_only_malformed = |id: &String| {
             malformed_ids.contains(id)
                 && !self.keys.iter().any(|(listed, _)| listed.as_ref() == Some(id))
@@ -199,6 +216,7 @@ impl IssuerState {
         let kept: Vec<_> =
             trusted.filter(|(id, _)| id.as_ref().is_some_and(is_only_malformed)).cloned().collect();
         self.keys.extend(kept);
+
         let count = self.keys.len();
         for (id, key) in old {
             if !self.keys[..count].iter().any(|(_, kept)| Arc::ptr_eq(kept, &key)) {

@@ -76,6 +76,7 @@ impl KeySet {
             let (line, column) = (error.line(), error.column());
             format!("line {line}, column {column}: {problem}; expected a JWKS document, {{\"keys\": [...]}}")
         })?;
+
         let mut set =
             KeySet { keys: vec![], skipped: vec![], malformed: vec![], malformed_ids: vec![] };
         for (number, jwk) in (1..).zip(json.keys) {
@@ -90,6 +91,7 @@ impl KeySet {
                 }
             }
         }
+
         match set.keys.len() {
             0 => {
                 let example = set
@@ -130,6 +132,7 @@ impl JwkJson {
         let [n, e, x, y] = [&self.n, &self.e, &self.x, &self.y]
             .map(|part| part.as_deref().unwrap_or_default().trim_end_matches('='));
         let damaged = |_| UnusableKey::Damaged("not a valid public key".to_owned());
+
         let decoding = match algorithm {
             Algorithm::ES256 | Algorithm::ES384 => {
                 let bytes = if algorithm == Algorithm::ES256 { 32 } else { 48 };
@@ -148,6 +151,7 @@ impl JwkJson {
                 DecodingKey::from_rsa_raw_components(&modulus, &exponent)
             }
         };
+
         let fingerprint = sha256_of_parts(&[&format!("{algorithm:?}"), n, e, x, y]);
         Ok(PublishedKey { id: self.kid, algorithm, decoding, fingerprint })
     }
@@ -161,6 +165,7 @@ impl JwkJson {
         if !verifies || self.usage.as_ref().is_some_and(|usage| usage != "sig") {
             return Err(UnusableKey::Unsupported("is not a signing key"));
         }
+
         let implied = match (self.kty.as_str(), self.crv.as_deref().unwrap_or_default()) {
             // Some issuers omit `alg`. RS256 is the default in OpenID Connect.
             ("RSA", _) => Algorithm::RS256,
@@ -171,6 +176,7 @@ impl JwkJson {
             ("", _) => return Err(UnusableKey::Damaged("`kty` is missing".to_owned())),
             _ => return Err(UnusableKey::Unsupported("has an unsupported type or curve")),
         };
+
         let is_rsa = |algorithm: Algorithm| algorithm.family() == AlgorithmFamily::Rsa;
         match self.alg.as_deref().map_or(Ok(implied), str::parse) {
             Ok(stated) if stated == implied || is_rsa(stated) && is_rsa(implied) => Ok(stated),

@@ -116,14 +116,17 @@ impl JwtVerifier {
             // below report the cause.
             lock(&self.cache).remove(&hash);
         }
+
         if token.len() > TOKEN_BYTES_MAX {
             let problem =
                 format!("the auth token has {} bytes; the limit is {TOKEN_BYTES_MAX}", token.len());
             return Err(AccessDenied::Unknown(problem));
         }
+
         let unverified = UnverifiedJwt::parse(token).map_err(AccessDenied::Unknown)?;
         let keys = self.keys_for(&unverified)?;
         self.verifications.fetch_add(1, Ordering::Relaxed);
+
         // Report a bad signature as `UnknownKey`, so that the JWKS file is reread. The token may be
         // signed with a new key, and have either no key ID or the ID of an old key.
         let (claims, key) =
@@ -134,6 +137,7 @@ impl JwtVerifier {
             })?;
         let verified =
             self.check_claims(&unverified.issuer, &claims, key).map_err(AccessDenied::Unknown)?;
+
         let principal = file.by_jwt(verified.identities()).map_err(|problem| {
             let (issuer, audience) =
                 (quoted(&unverified.issuer), quoted(&claims.audiences().join(", ")));
@@ -142,6 +146,7 @@ impl JwtVerifier {
                 "{problem} (issuer {issuer}, audience {audience}, subject {subject})"
             ))
         })?;
+
         verified.check_new()?;
         let verified = Arc::new(verified);
         lock(&self.cache).insert(hash, verified.clone(), principal.name());
@@ -159,6 +164,7 @@ impl JwtVerifier {
                 "this server has no keys for the auth token's issuer {name} (--jwks)"
             ))
         })?;
+
         let keys = issuer.keys_for(token.key_id.as_deref());
         if keys.is_empty() {
             let id = quoted(token.key_id.as_deref().unwrap_or_default());
@@ -183,6 +189,7 @@ impl JwtVerifier {
         let missing = |claim| format!("the auth token has no `{claim}` claim");
         let exp = claims.exp.ok_or_else(|| missing("exp"))?;
         let subject = claims.sub.as_deref().ok_or_else(|| missing("sub"))?;
+
         let identities = match claims.audiences() {
             [] => return Err(missing("aud")),
             all if all.len() > AUDIENCES_MAX => {
@@ -193,6 +200,7 @@ impl JwtVerifier {
             }
             all => all.iter().map(|audience| jwt_identity(issuer, audience, subject)).collect(),
         };
+
         let now = self.clock.unix_ms() / 1000;
         // An extreme `nbf` cannot overflow, because casts from floats saturate.
         if let Some(nbf) = claims.nbf.map(|nbf| nbf as i64)
@@ -202,6 +210,7 @@ impl JwtVerifier {
                 "the auth token is not valid yet (nbf is {nbf}, the server's time is {now})"
             ));
         }
+
         Ok(VerifiedJwt {
             identities,
             expires_ms: (exp * 1000.0) as i64,
@@ -231,6 +240,7 @@ impl JwtVerifier {
         if self.issuers.is_empty() {
             return;
         }
+
         let forget_expired = async {
             loop {
                 tokio::time::sleep(READ_INTERVAL).await;

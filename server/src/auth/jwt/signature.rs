@@ -70,6 +70,7 @@ impl<'a> UnverifiedJwt<'a> {
         let mut parts = text.split(|byte| *byte == b'.');
         let header: UnverifiedHeader = json(parts.next()).ok_or(MALFORMED)?;
         let claims: UnverifiedClaims = json(parts.next()).ok_or(MALFORMED)?;
+
         let algorithm = match header.alg.parse::<Algorithm>() {
             Ok(algorithm) if algorithm.family() != AlgorithmFamily::Hmac => algorithm,
             Ok(algorithm) => {
@@ -87,6 +88,7 @@ impl<'a> UnverifiedJwt<'a> {
                 ));
             }
         };
+
         let issuer = claims.iss.ok_or("the auth token has no `iss` claim")?;
         Ok(UnverifiedJwt { text, algorithm, key_id: header.kid, issuer })
     }
@@ -103,6 +105,7 @@ impl<'a> UnverifiedJwt<'a> {
             let mut validation = Validation::new(key.algorithm);
             validation.required_spec_claims.clear();
             (validation.validate_exp, validation.validate_aud) = (false, false);
+
             match jsonwebtoken::decode(self.text, &key.decoding, &validation) {
                 Ok(token) => return Ok((token.claims, key)),
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidSignature) => {

@@ -43,9 +43,11 @@ impl VerifiedJwt {
                 format!("the auth token expired {seconds}s ago (exp is {exp}, the server's time is {now})"),
             )
         });
+
         let removed = self.key.removed_for().map(|since| {
             (since, "the auth token's signing key was removed from the JWKS file".to_owned())
         });
+
         expired
             .max(removed)
             .map(|(since, why)| (since, format!("{why}; retry with a current token")))
