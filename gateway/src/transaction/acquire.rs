@@ -37,12 +37,14 @@ impl Transaction<'_> {
             doubtful = called.has_lost_attempt.then(|| (name.clone(), claim));
             break;
         }
+
         let was_granted = leases.len() == locks.len();
         let may_hold = was_granted || doubtful.is_some();
         // Decide this before waking the releases that wait for this acquire.
         let mut is_spared =
             may_hold && self.origin.has_hung_up() && self.spare(locks, reply, known).await;
         self.place.end_acquire();
+
         if was_granted {
             let lost = self.confirm_until_turn(&mut leases).await;
             obstacle = lost.map(|lost| lost.map(|name| (name, Hold::opaque("", 0))));
@@ -50,6 +52,7 @@ impl Transaction<'_> {
         if may_hold && !is_spared && (self.origin.has_hung_up() || !matches!(obstacle, Ok(None))) {
             is_spared = self.spare(locks, reply, known).await;
         }
+
         let is_partial = match &obstacle {
             Ok(None) if is_spared => return Ok(true),
             Ok(None) => {
@@ -65,6 +68,7 @@ impl Transaction<'_> {
         if is_partial && locks.len() > 1 && !is_spared {
             Box::pin(self.roll_back(leases, doubtful)).await;
         }
+
         if let Some((name, hold)) = obstacle? {
             known.conflict(&name, hold);
             self.origin.contended.insert(name);
@@ -89,6 +93,7 @@ impl Transaction<'_> {
     /// otherwise read them as taken.
     async fn roll_back(&mut self, leases: Vec<Lease>, doubtful: Option<(String, Claim)>) {
         self.place.begin_reduction();
+
         for Lease { name, claim, token, .. } in leases {
             if self.releaser.check_room().is_ok()
                 && self.caller.unlock(&name, &claim, token).await.response.is_err()
@@ -97,10 +102,12 @@ impl Transaction<'_> {
                 self.releaser.resend(&self.caller, name, claim, token, place);
             }
         }
+
         if let Some((name, claim)) = doubtful {
             // If this fails too, the lock may stay held for its TTL.
             self.caller.unlock(&name, &claim, 0).await;
         }
+
         self.place.step_aside();
     }
 }

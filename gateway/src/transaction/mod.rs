@@ -120,12 +120,14 @@ impl Transaction<'_> {
                 known.learn(name, None);
             }
         }
+
         // Join the queues only now, after admission. Otherwise admitted commands could wait for one
         // that needs their permits.
         self.place.join(names);
         if let Some(reply) = self.release_without_read(&mut known).await? {
             return Ok(reply);
         }
+
         let mut conflicts = 0;
         while conflicts <= CONFLICTS_MAX {
             let DryRun { reply, changes, has_shown_lease } =
@@ -138,10 +140,12 @@ impl Transaction<'_> {
                     }
                 };
             self.admitted.finish_reading();
+
             // A release confirms nothing to its client, so it need not wait for other releases.
             if !changes.is_release() && !self.follow_reducers(&changes, &mut known).await? {
                 continue;
             }
+
             let is_committed = match changes {
                 Changes::Nothing => self.confirm_reads(has_shown_lease, &mut known).await,
                 Changes::Acquire(locks) => {
@@ -159,11 +163,13 @@ impl Transaction<'_> {
                 }
                 Changes::Update(holds) => self.update(holds, &mut known).await?,
             };
+
             if is_committed {
                 return Ok(reply);
             }
             conflicts += 1;
         }
+
         Err(Rejection::Refused(format!(
             "the lock changed hands {CONFLICTS_MAX} times during the command; retry"
         )))
@@ -172,11 +178,13 @@ impl Transaction<'_> {
     async fn read(&mut self, names: Vec<String>, known: &mut Knowledge) -> Result<(), Rejection> {
         check_key_count(known.snapshot.len() + names.len())?;
         self.place.join(&names);
+
         if !self.position.covers(&names) {
             self.work.record_key_use(KeyUse::Undeclared);
             self.position.widen(&names)?;
             in_order(self.caller.deadline, self.turn()).await?;
         }
+
         let holds = try_join_all(names.iter().map(|name| self.caller.read(name))).await?;
         for (name, hold) in names.into_iter().zip(holds) {
             if in_order(
@@ -235,6 +243,7 @@ impl Transaction<'_> {
             if lost.is_some() || self.position.is_first() {
                 return Ok(lost);
             }
+
             let Some(due) = leases.iter_mut().map(Lease::expect_renewal).min() else {
                 return Ok(None);
             };
@@ -254,10 +263,12 @@ impl Transaction<'_> {
         if !(self.turn().await | self.place.take_has_waited()) {
             return true;
         }
+
         if known.may_be_outdated() {
             known.snapshot = Arc::default();
             return false;
         }
+
         if has_shown_lease {
             for hold in Arc::make_mut(&mut known.snapshot)
                 .values_mut()

@@ -39,6 +39,7 @@ impl Transaction<'_> {
         let Some(hold) = hold.filter(|hold| self.may_release(&name, hold, known)) else {
             return Ok(None);
         };
+
         let plan = self.work.dry_run(Arc::new(Snapshot::from([(name.clone(), Some(hold))]))).await;
         let Ok(DryRun { reply, changes: Changes::Update(holds), has_shown_lease: false }) = plan
         else {
@@ -47,9 +48,11 @@ impl Transaction<'_> {
         if !matches!(holds[..], [(_, _, HoldUpdate::Release)]) {
             return Ok(None);
         }
+
         if self.update(holds, known).await? {
             return Ok(Some(reply));
         }
+
         // The cached hold is gone. The client may have acquired the lock again through another
         // gateway, so start over with a read. But the release above may also have succeeded with
         // its response lost, and a new holder may have followed immediately. `missed_at` protects
@@ -71,6 +74,7 @@ impl Transaction<'_> {
                 Box::pin(self.check_age_again(name, hold.token, known)).await?;
             }
         }
+
         let (mut leases, mut gone) = (Vec::new(), Vec::new());
         for (name, mut hold, update) in holds {
             let Some(claim) = hold.claim.take() else { continue };
@@ -81,6 +85,7 @@ impl Transaction<'_> {
                 }
                 continue;
             };
+
             let mut lease = Lease::unconfirmed(name, claim, hold.token, ttl);
             let updated = match update {
                 HoldUpdate::SetTtl(_) if hold.outlasts(ttl) => {
@@ -97,11 +102,13 @@ impl Transaction<'_> {
             }
             leases.push(lease);
         }
+
         if !leases.is_empty() {
             self.place.step_aside();
             gone.extend(self.confirm_until_turn(&mut leases).await?);
         }
         leases.iter().for_each(|lease| self.grants.note_renewal(lease));
+
         let is_complete = gone.is_empty();
         gone.into_iter().for_each(|name| known.settle_as_free(name));
         Ok(is_complete)
@@ -115,6 +122,7 @@ impl Transaction<'_> {
     ) -> Result<Updated, Rejection> {
         self.releaser.check_room()?;
         self.place.begin_reduction();
+
         let called = self.caller.release(name, &claim, hold.token, hold.lasts_until).await;
         self.grants.remove(name, hold.token);
         if called.response.is_err() && called.has_lost_attempt {
@@ -144,6 +152,7 @@ impl Transaction<'_> {
             "the TTL of {:?} was not shortened, because the lock may have been renewed after this command arrived; send the command again",
             lease.name
         ));
+
         let cached = self.grants.version(&lease.name, lease.token);
         let cached = cached
             .filter(|cached| hold.version.is_none_or(|current| current.number == cached.number));
@@ -159,6 +168,7 @@ impl Transaction<'_> {
                 return Err(too_late);
             }
         }
+
         self.place.begin_reduction();
         self.grants.note_shortening(&lease.name, Instant::now() + lease.ttl);
         let mut updated = self.caller.renew(lease, version).await?;
@@ -169,6 +179,7 @@ impl Transaction<'_> {
         {
             updated = self.caller.renew(lease, Some(current)).await?;
         }
+
         if updated == Updated::Gone || !lease.needs_shortening() {
             return Ok(updated);
         }
