@@ -52,11 +52,13 @@ impl PaceGauge {
             (self.began, self.was_fast) = (None, false);
             return None;
         };
+
         let (own_began, cluster_began) = *self.began.get_or_insert((own, cluster));
         let passed = own.saturating_sub(own_began);
         if passed < PACE_SPAN {
             return None;
         }
+
         self.began = Some((own, cluster));
         let percent = cluster.saturating_sub(cluster_began).as_millis() as u64 * 100
             / passed.as_millis() as u64;
@@ -92,6 +94,7 @@ pub async fn run(report: &PaceReport, raft: &RaftHandle, clock: &dyn Clock) {
     let mut term = 0;
     loop {
         tokio::time::sleep(TICK).await;
+
         let leadership = raft.leadership().borrow().clone();
         let same_term = std::mem::replace(&mut term, leadership.term) == leadership.term;
         let (now, moves) =
@@ -100,10 +103,12 @@ pub async fn run(report: &PaceReport, raft: &RaftHandle, clock: &dyn Clock) {
         let behind = positions.committed.saturating_sub(positions.applied) > BEHIND_MAX;
         let leader = leadership.leader.filter(|_| same_term && moves && !behind);
         let cluster = leader.as_ref().map(|_| Duration::from_millis(now.get()));
+
         if cluster.is_none() {
             *lock(&report.0) = None;
         }
         let Some(pace) = gauge.observe(clock.monotonic(), cluster) else { continue };
+
         let last = lock(&report.0).replace(pace);
         let leader = leader.map(|(_, member)| member.name).unwrap_or_default();
         match pace {

@@ -51,6 +51,7 @@ pub async fn run(
     let (fsync_times, mut fsyncs) = (store.fsync_times(), RecentDurations::default());
     let mut totals = (fsync_times.count(), fsync_times.sum());
     let mut previous = Duration::ZERO;
+
     // This loop never ends, because `roster` owns the channel's sender.
     while ping_rounds.changed().await.is_ok() {
         let (count, sum) = std::mem::replace(&mut totals, (fsync_times.count(), fsync_times.sum()));
@@ -62,11 +63,13 @@ pub async fn run(
         }
         let fsync = fsyncs.median().unwrap_or_default();
         ranks.disk().is_slow = fsync > fsync_max(config);
+
         let voters: Vec<u64> =
             ping_rounds.borrow().iter().filter(|view| view.voter).map(|view| view.id).collect();
         let round_trips = voters.iter().filter_map(|id| roster.contact(*id)?.round_trip).collect();
         let warning = quorum_round_trip(round_trips, voters.len())
             .and_then(|round_trip| warning(round_trip, fsync, config));
+
         if let Some(warning) = &warning
             && log.pass().is_some()
         {
@@ -96,6 +99,7 @@ fn warning(round_trip: Duration, fsync: Duration, config: &Config) -> Option<Str
     {
         return None;
     }
+
     let needed = 2 * (round_trip + fsync) + config.heartbeat;
     let election_min = needed.max(config.election_min).as_millis().next_multiple_of(100);
     Some(format!(

@@ -86,6 +86,7 @@ impl Bootstrap {
                 names.push(address);
             }
         }
+
         let responses =
             join_all(names.iter().map(|name| hello_all(links, name, RESPONSE_LIMIT))).await;
         for (at, (name, responses)) in names.iter().zip(responses).enumerate() {
@@ -140,6 +141,7 @@ impl Bootstrap {
             }
             Err(error) => return seen.silent.push(self.describe_failure(name, address, &error)),
         };
+
         let Some(peer::Member { id, node: Some(server) }) = hello.me else {
             return seen.silent.push(format!("{seed} did not identify itself"));
         };
@@ -154,18 +156,21 @@ impl Bootstrap {
             }
             return;
         }
+
         if let Some(promise) = &seen.promise {
             let is_proposer = promise.proposer == id;
             seen.is_abandoned |= is_proposer && hello.abandoned.contains(&promise.cluster_id);
             seen.proposer_is_gone |=
                 !is_proposer && [name, address].contains(&&*proposer_of(promise).peer_address);
         }
+
         if let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) {
             let ids = hello.members.iter().map(|member| member.id).chain([id]).collect();
             let serves = hello.serves || hello.nonce == 0;
             seen.members.push(MemberSeen { name: server.name, cluster, ids, serves });
             return;
         }
+
         if hello.knows_cluster {
             seen.knowing.push(server.name.clone());
         }

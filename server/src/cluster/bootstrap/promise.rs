@@ -108,10 +108,12 @@ impl Bootstrap {
         let promise = Proposal::decode(store.value(PROMISE).unwrap_or_default())?;
         let is_active = !promise.cluster_id.is_empty() && !abandoned.contains(&promise.cluster_id);
         let promise = is_active.then_some(promise);
+
         let disclosure =
             if store.value(CLUSTER).is_some() { Disclosure::Probing } else { Disclosure::Open };
         let log = store.log_state();
         let last_log = log.last.max(log.floor.map(|floor| floor.index)).unwrap_or_default();
+
         let state =
             Mutex::new(PromiseState { promise, abandoned, disclosure, ..PromiseState::default() });
         let (writing, changed) = Default::default();
@@ -201,6 +203,7 @@ impl Bootstrap {
                 _ => self.promise(proposal).await?,
             }
         }
+
         let cluster = self.cluster();
         let is_active =
             |promise: &Proposal| cluster.is_none_or(|cluster| promise.cluster_id == cluster.0[..]);
@@ -231,6 +234,7 @@ impl Bootstrap {
                 && state.waits_for.is_zero()
                 && !state.knows_cluster
         };
+
         if is_free && self.cluster().is_none() && self.is_well_formed(&proposal) {
             self.store.put_value(PROMISE, proposal.encode_to_vec().into()).await?;
             lock(&self.state).promise = Some(proposal);
@@ -266,9 +270,11 @@ impl Bootstrap {
         let mut abandoned = lock(&self.state).abandoned.clone();
         abandoned.push(proposal.cluster_id.clone());
         abandoned.drain(..abandoned.len().saturating_sub(ABANDONED_MAX));
+
         // This also voids this server's own promise. The promise stays on disk until it is
         // overwritten, but `open` ignores it.
         self.store.put_value(ABANDONED, abandoned.concat().into()).await?;
+
         let mut state = lock(&self.state);
         (state.promise, state.abandoned) = (None, abandoned);
         Ok(())

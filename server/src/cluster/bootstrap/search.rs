@@ -42,6 +42,7 @@ impl Bootstrap {
         let mut began = clock.monotonic();
         let mut attempt = ProposalAttempt::default();
         self.waits_for(plan.grant_after, None);
+
         loop {
             if let Some(cluster) = self.cluster() {
                 return Ok(BootstrapOutcome {
@@ -49,6 +50,7 @@ impl Bootstrap {
                     initial_members: self.initial_members(cluster),
                 });
             }
+
             let mut seen = self.ask(plan, links).await;
             // In disaster recovery, a server of the lost cluster may still be running. Do not join
             // it, and restart `--grant-after`.
@@ -61,11 +63,13 @@ impl Bootstrap {
                 plan.grant_after.saturating_sub(clock.monotonic().saturating_sub(began)),
                 lost,
             );
+
             self.asked_around(!seen.members.is_empty());
             self.learn(&seen).await?;
             if self.cluster().is_none() {
                 self.propose(plan, links, &seen, &mut attempt).await?;
             }
+
             let reason = self.wait_reason(plan, &seen, attempt.failure.as_deref());
             self.note_wait_reason(reason.to_string());
             tokio::select! {
@@ -88,10 +92,12 @@ impl Bootstrap {
         if let Some(member) = seen.members.iter().find(is_ours) {
             return self.belong_to(member.cluster).await;
         }
+
         let Some(promise) = seen.promise.as_ref().filter(|promise| promise.proposer != self.me().0)
         else {
             return Ok(());
         };
+
         let lists_a_proposed_member = |member: &&MemberSeen| {
             promise.members.iter().any(|proposed| member.ids.contains(&proposed.id))
         };
@@ -123,11 +129,13 @@ impl Bootstrap {
             attempt.deadline = None;
             self.promise(proposal).await?;
         }
+
         let ours = self.active_promise().filter(|promise| promise.proposer == self.me().0);
         let Some(proposal) = ours else {
             attempt.failure = None;
             return Ok(());
         };
+
         // The timeout starts here, so that it excludes the fsync above and, after a restart, the
         // first DNS lookups.
         let deadline = *attempt.deadline.get_or_insert_with(|| Instant::now() + PROPOSAL_TIMEOUT);
@@ -137,6 +145,7 @@ impl Bootstrap {
             }
             None => self.ask_for_promises(&proposal, links).await,
         };
+
         let why = match round {
             Round::All => {
                 let cluster =
@@ -149,9 +158,11 @@ impl Bootstrap {
             }
             Round::NotYet(why) | Round::Hopeless(why) => why,
         };
+
         self.abandon(&proposal).await?;
         tracing::info!(why, "abandoned this server's bootstrap proposal");
         attempt.failure = Some(why);
+
         // Notify the others: `proposer: 0` marks the proposal as abandoned. They also poll this
         // server, but that fails if its address has changed since it proposed.
         self.ask_for_promises(&Proposal { proposer: 0, ..proposal }, links).await;
@@ -165,6 +176,7 @@ impl Bootstrap {
         let (me, server) = self.me();
         let mut pristine = seen.pristine.clone();
         pristine.insert((server.name.clone(), *me), server.clone());
+
         let smallest_is_me = pristine.keys().next().is_some_and(|(_, id)| id == me);
         let is_cluster_known =
             !seen.members.is_empty() || !seen.knowing.is_empty() || self.knows_cluster();
@@ -175,6 +187,7 @@ impl Bootstrap {
         {
             return None;
         }
+
         let members = pristine.into_iter().take(expect);
         Some(Proposal {
             cluster_name: self.cluster_name.clone(),
@@ -194,6 +207,7 @@ impl Bootstrap {
             hello(links, &server.peer_address, Some(proposal.clone()), RESPONSE_LIMIT)
         });
         let replies = join_all(replies).await;
+
         let mut round = Round::All;
         for ((id, server), reply) in others.iter().zip(replies) {
             let (name, address) = (&server.name, &server.peer_address);

@@ -150,11 +150,13 @@ impl SoleMember {
                 ProbeResult::Nobody => {}
             }
         }
+
         if serves.is_some() {
             (self.other, self.gone_since) = (serves, None);
         } else if is_gone {
             self.gone_since.get_or_insert(round.end);
         }
+
         // Keep yielding until the other cluster's leases have expired. Then probe for one more full
         // round before serving, so that servers that are about to take over at the same time find
         // each other.
@@ -164,6 +166,7 @@ impl SoleMember {
             true => None,
             false => probed_since.filter(|_| !others_probe).or(Some(round.end)),
         };
+
         // A slow DNS lookup of one seed can prolong the round. The other seeds were probed only at
         // its start, so the extra time must not count toward `SILENCE_MAX`.
         let heard_until = round.end.min(round.start + RESPONSE_LIMIT);
@@ -207,6 +210,7 @@ impl Bootstrap {
     ) -> Result<Start, StoreError> {
         let noted = self.split_brain();
         self.note_other_cluster(noted.as_ref().map(described));
+
         // Resolve first, so that a slow initial DNS lookup does not count as an unresponsive seed.
         links.resolve_all(seeds).await;
         let mut sole_member = SoleMember::new(
@@ -215,11 +219,13 @@ impl Bootstrap {
             grant_after,
             Instant::now(),
         );
+
         // By removing the seed, the operator declares that the other cluster was gone before
         // this start.
         if sole_member.other.as_ref().is_some_and(|(seed, _)| !seeds.contains(seed)) {
             sole_member.gone_since = Some(Instant::now());
         }
+
         // When the last warning was logged, and whether the other cluster was gone then.
         let mut warned: Option<(Instant, bool)> = None;
         loop {
@@ -229,6 +235,7 @@ impl Bootstrap {
             self.set_disclosure(
                 sole_member.probing_since.map_or(Disclosure::Yielded, |_| Disclosure::Probing),
             );
+
             if let Some(other) = &sole_member.other
                 && warned.is_none_or(|(at, was_gone)| {
                     at.elapsed() >= LOG_EVERY || was_gone != takeover.is_some()
@@ -238,6 +245,7 @@ impl Bootstrap {
                 let advice = takeover.unwrap_or_else(|| split_brain_advice(other));
                 tracing::warn!("{advice}");
             }
+
             let (before, began) = (sole_member.other.clone(), Instant::now());
             let found = self.probe(seeds, links).await;
             let may_serve = sole_member.take(began..Instant::now(), found);
@@ -246,6 +254,7 @@ impl Bootstrap {
             {
                 self.store.put_value(YIELDS_TO, format!("{seed}\n{name}").into()).await?;
             }
+
             if may_serve {
                 return Ok(sole_member.other.map_or(Start::Ordinary, |_| Start::Takeover));
             }
@@ -290,6 +299,7 @@ impl Bootstrap {
                 // stops the server anyway.
                 let _ = self.forget_split_brain().await;
             }
+
             if let Some(other) = &other {
                 tracing::warn!(
                     "split brain: another cluster is serving at {other}, and both clusters grant the \
@@ -323,6 +333,7 @@ impl Bootstrap {
         if let Some(last_log) = hello.asks {
             return ProbeResult::Probing((last_log, Reverse(hello.nonce)));
         }
+
         let me = hello.me.unwrap_or_default();
         let name = me.node.unwrap_or_default().name;
         let Some(cluster) = ClusterId::from_slice(&hello.cluster_id) else {
@@ -332,6 +343,7 @@ impl Bootstrap {
                 ProbeResult::Empty(name)
             };
         };
+
         // A seed that runs an older release sends no nonce, and does not report whether it serves.
         // Assume that it serves if it belongs to another cluster, or is a clone with this server's
         // id. Otherwise it is no competitor: it was removed from this server's cluster, or is
@@ -342,6 +354,7 @@ impl Bootstrap {
         if !serves {
             return ProbeResult::Unclear;
         }
+
         match hello.members.iter().filter(|member| member.id != me.id).count() {
             0 => ProbeResult::Serves(name),
             // A cluster counts as gone when a server with the recorded name responds with an empty

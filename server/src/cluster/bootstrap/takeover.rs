@@ -40,6 +40,7 @@ impl Bootstrap {
         // False only in tests that simulate an older release with `Environment::rules`.
         let has_floor = self.me().1.rules >= RULES_OF_TOKEN_FLOOR;
         let grant_after = if has_floor { plan.grant_after } else { Duration::ZERO };
+
         match self.wait_until_may_serve(&plan.seeds, grant_after, links).await? {
             Start::Ordinary if has_floor && token_floor > 0 => {
                 raise_floor(raft, Token::new(token_floor)).await
@@ -78,6 +79,7 @@ async fn expire_own_leases(raft: &RaftHandle, waited: Duration) {
     let machine = raft.machine();
     lead(raft).await;
     let until = machine.read_unsynchronized(|table| table.now()).after(waited.as_millis() as u64);
+
     loop {
         let serving = lead(raft).await;
         let (dt_ms, more_due, rules) = machine.read_unsynchronized(|table| {
@@ -86,6 +88,7 @@ async fn expire_own_leases(raft: &RaftHandle, waited: Duration) {
         if dt_ms == 0 && !more_due {
             return;
         }
+
         if !token_floor::commit_directly(raft, serving, &Batch { rules, ..Batch::new(dt_ms) }).await
         {
             tokio::time::sleep(TICK).await;

@@ -17,12 +17,14 @@ pub fn check_limit(name: &str, value: u64) -> Result<(), ChangeRejected> {
         "wait_ms_max",
         "names_per_request_max",
     ];
+
     let mut first = Limits::standard();
     let bound = first
         .by_name()
         .into_iter()
         .find(|(known, _)| *known == name)
         .map_or(u64::MAX, |(_, at)| *at);
+
     let bound = match name {
         "ttl_ms_min" if value < bound => format!("at least {bound}"),
         _ if value > bound && NARROWER.contains(&name) => format!("at most {bound}"),
@@ -72,6 +74,7 @@ pub fn check_member(member: &Member) -> Result<(), ChangeRejected> {
             )));
         }
     }
+
     if member.name.is_empty() || member.peer_address.is_empty() {
         return Err(ChangeRejected::Invalid(
             "node-name and peer-advertise: must not be empty".to_owned(),
@@ -133,6 +136,7 @@ pub fn find_pair(
         let (gone, living) = if is_alive(one) { (other, one) } else { (one, other) };
         return Ok(((gone, old.to_owned()), (living, new.to_owned())));
     }
+
     let (old, new) = (find(membership, old)?, find(membership, new)?);
     match old.0 == new.0 {
         true => {

@@ -77,6 +77,7 @@ impl Contacts {
     pub fn look(&mut self, monotonic: Duration, members: impl IntoIterator<Item = u64>) {
         let before = self.looked.replace(monotonic).unwrap_or(monotonic);
         self.now += monotonic.saturating_sub(before).min(STEP_MAX);
+
         let mut known = std::mem::take(&mut self.members);
         let fresh = || Contact { at: self.now, ..Contact::default() };
         self.members =

@@ -120,8 +120,10 @@ impl Controller {
         loop {
             tick.tick().await;
             lock(&self.0.recent_voters).note(&self.0.raft.membership().voters);
+
             let Some(serving) = self.serving() else { continue };
             self.note_near_members(serving);
+
             let Ok(_turn) = self.0.turn.try_lock() else { continue };
             let membership = self.0.raft.membership();
             if !membership.settled {
@@ -141,6 +143,7 @@ impl Controller {
     async fn upgrade_version(&self, membership: &MembershipState) -> Result<(), ChangeRejected> {
         let used = self.0.raft.machine().read_unsynchronized(|table| table.rules());
         let Some(rules) = membership.rules().filter(|rules| *rules > used) else { return Ok(()) };
+
         let is_here = |id: &u64| *id == self.me() || self.liveness(*id) == Liveness::Alive;
         let (now, served) = (self.0.clock.monotonic(), lock(&self.0.near).began);
         if !self.0.rules.left(membership).is_zero()
@@ -149,6 +152,7 @@ impl Controller {
         {
             return Ok(());
         }
+
         self.0.proposer.upgrade_version(rules);
         // The upgrade takes effect with the next batch, so force one by rewriting the settings.
         // Otherwise `status` on an idle cluster would still report that a downgrade is possible.
@@ -206,6 +210,7 @@ impl Controller {
             }
             return Ok(());
         }
+
         let twin = membership.members.iter().find(|(_, known)| known.name == member.name);
         if let Some((twin, known)) = twin
             && known.peer_address != member.peer_address
@@ -216,11 +221,13 @@ impl Controller {
                 member.name, known.peer_address
             )));
         }
+
         if membership.members.len() >= MEMBERS_MAX {
             return Err(ChangeRejected::Not(format!(
                 "the cluster already has the maximum of {MEMBERS_MAX} members"
             )));
         }
+
         let rules = self
             .0
             .raft
@@ -233,6 +240,7 @@ impl Controller {
                 member.name, member.rules
             )));
         }
+
         let name = member.name.clone();
         self.0.raft.add_learner(serving, &membership, id, member).await?;
         tracing::info!(member = name, id, "member joined as a learner");
@@ -289,6 +297,7 @@ impl Controller {
     async fn remove(&self, who: &str, force: bool) -> Result<String, ChangeRejected> {
         let (serving, membership) = self.settled().await?;
         let (id, name) = find(&membership, who)?;
+
         self.refresh_liveness(&membership, id).await;
         let change = self.view(&membership).without(id);
         if let Change::Voters { voters, .. } = &change {
@@ -299,6 +308,7 @@ impl Controller {
                 "{name} is the only member: stop it instead of removing it"
             )));
         }
+
         self.hand_over_before_removal(id, serving, &membership, &change, force).await?;
         self.apply_change(serving, &membership, change).await?;
         let voters = describe_voters(&self.0.raft.membership());
@@ -322,6 +332,7 @@ impl Controller {
         if removed != self.me() {
             return Ok(());
         }
+
         if membership.voters.len() == 1 {
             // Only a voter can become leader, so promote another member first.
             check_only_voter(membership, removed, force)?;
@@ -342,6 +353,7 @@ impl Controller {
             // next leader would reject.
             self.check_quorum(membership, voters)?;
         }
+
         self.hand_over(None).await?;
         Err(ChangeRejected::NotLeader)
     }
@@ -356,6 +368,7 @@ impl Controller {
         let ((old, old_name), (new, new_name)) =
             find_pair(&membership, old, new, |id| self.liveness(id) == Liveness::Alive)?;
         check_only_voter(&membership, old, force)?;
+
         self.refresh_liveness(&membership, old).await;
         let view = self.view(&membership);
         let known = |id| {
@@ -369,6 +382,7 @@ impl Controller {
         if let Some(obstacle) = obstacle {
             return Ok(ChangeProgress::Blocked(obstacle));
         }
+
         let change = view.replaced(old, new, "replaced by the operator");
         self.hand_over_before_removal(old, serving, &membership, &change, force).await?;
         self.apply_change(serving, &membership, change).await?;
@@ -390,6 +404,7 @@ impl Controller {
             )));
         }
         check_disks(self.0.raft.membership().voters.len(), count as usize, force)?;
+
         self.set(Settings { voters: count, ..self.settings()? }).await?;
         let membership = self.0.raft.membership();
         let delay =
@@ -409,6 +424,7 @@ impl Controller {
                 "{name}: unknown limit; run `raftlock limits` to list the limits"
             )));
         };
+
         check_limit(name, value)?;
         let before = std::mem::replace(limit, value);
         self.set(settings).await?;
@@ -425,10 +441,12 @@ impl Controller {
         let command = Command::SetSettings { settings };
         let (result_sender, outcome) = oneshot::channel();
         let origin = Origin::Call(Caller { result_sender, queued: None });
+
         self.0
             .proposer
             .submit(command, origin, CommandClass::Upkeep)
             .map_err(|_| ChangeRejected::NotLeader)?;
+
         match outcome.await {
             Ok(CallResult::Outcome(Outcome::Rejected(why))) => {
                 Err(ChangeRejected::Invalid(why.to_string()))
@@ -453,6 +471,7 @@ impl Controller {
         if to.is_empty() {
             return self.hand_over(None).await.map(ChangeProgress::Done);
         }
+
         let (id, name) = find(&membership, to)?;
         if id == self.me() {
             return Ok(ChangeProgress::Done(format!("{name} is already the leader")));
@@ -465,6 +484,7 @@ impl Controller {
         if self.liveness(id) == Liveness::Dead {
             return Ok(ChangeProgress::Blocked(ChangeObstacle::Dead(name)));
         }
+
         let ranks = self.0.raft.ranks();
         let objection = match ranks.peer(id).map(|report| report.rank) {
             Some(LeaderRank::LowDisk) => "is low on disk space and cannot take over as leader: free up space, or choose another voter".to_owned(),
@@ -485,7 +505,9 @@ impl Controller {
         self.0.proposer.hand_over(&self.0.raft, to, self.0.election_max).await;
         let leader = self.0.raft.leadership().borrow().leader.clone();
         match leader {
-            Some((id, leader)) if id != self.me() => Ok(format!("{} is now the leader", leader.name)),
+            Some((id, leader)) if id != self.me() => {
+                Ok(format!("{} is now the leader", leader.name))
+            }
             _ => Err(ChangeRejected::Not("leadership transfer failed: no live voter took over; check their state and lag with `raftlock members`, and their disk space with `raftlock status`".to_owned())),
         }
     }
@@ -557,7 +579,8 @@ impl Controller {
             } else if membership.settled {
                 return Ok((serving, membership));
             }
-            tokio::time::sleep(Duration::from_millis(10)).await; // the caller's CHANGE_LIMIT bounds this loop
+            // the caller's CHANGE_LIMIT bounds this loop
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
@@ -578,6 +601,7 @@ impl Controller {
                     || near_since.is_some_and(|since| now.saturating_sub(*since) >= NEAR_FOR),
             }
         };
+
         ClusterView {
             me,
             voters_wanted: self.settings().map_or(1, |settings| settings.voters as usize),
@@ -596,6 +620,7 @@ impl Controller {
         if near.serving != Some(serving) {
             *near = Near { serving: Some(serving), began: now, since: BTreeMap::new() };
         }
+
         let is_near = |at: &&MemberPosition| {
             at.matched
                 .is_some_and(|matched| positions.last_log.saturating_sub(matched) <= NEAR_ENTRIES)

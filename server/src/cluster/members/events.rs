@@ -42,9 +42,11 @@ pub enum MemberEvent {
 pub fn events(before: &[MemberView], after: &[MemberView]) -> Vec<MemberEvent> {
     let (old, new) = (by_id(before), by_id(after));
     let mut events = Vec::new();
+
     for (_, member) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
         events.push(MemberEvent::Left((*member).clone()));
     }
+
     for (id, &member) in &new {
         let known = old.get(id);
         match known {
@@ -57,6 +59,7 @@ pub fn events(before: &[MemberView], after: &[MemberView]) -> Vec<MemberEvent> {
             }
             Some(_) => {}
         }
+
         // A new member is treated as previously alive, so one that is already dead also gets a
         // `Dead` event.
         let was = known.map_or(Liveness::Alive, |known| known.liveness);
@@ -68,6 +71,7 @@ pub fn events(before: &[MemberView], after: &[MemberView]) -> Vec<MemberEvent> {
             });
         }
     }
+
     let leader = |views: &[MemberView]| views.iter().find(|member| member.leader).cloned();
     let (was, is) = (leader(before), leader(after));
     if was.as_ref().map(|member| member.id) != is.as_ref().map(|member| member.id) {

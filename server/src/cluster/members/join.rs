@@ -64,16 +64,19 @@ pub async fn run(
     if was_member(store) {
         return Ok(());
     }
+
     let (id, member) = bootstrap.me();
     let me = peer::Member { id: *id, node: Some(member.clone()) };
     let request = JoinRequest { cluster_name: bootstrap.cluster_name.clone(), member: Some(me) };
     let others =
         seeds.iter().filter(|seed| **seed != member.peer_address).cloned().collect::<Vec<_>>();
+
     let mut next_warning = Instant::now() + LOG_EVERY;
     loop {
         if raft.machine().lists(*id) {
             return store.put_value(MEMBER, vec![1].into()).await;
         }
+
         let mut why = "this server's only seed is itself".to_owned();
         let mut pause = ASK_EVERY;
         for address in links.resolve_all(&others).await {
@@ -98,6 +101,7 @@ pub async fn run(
                 Err(because) => why = because,
             }
         }
+
         if Instant::now() >= next_warning {
             next_warning = Instant::now() + LOG_EVERY;
             tracing::warn!(
@@ -106,6 +110,7 @@ pub async fn run(
                  `raftlock health` with all endpoints. If the quorum is permanently lost, {FOLLOW_RUNBOOK}"
             );
         }
+
         let mut applied = raft.machine().applied();
         let listed =
             async { while !raft.machine().lists(*id) && applied.changed().await.is_ok() {} };
@@ -126,6 +131,7 @@ async fn ask(
         dialed
             .map_err(|_| format!("timed out connecting to {address}"))?
             .map_err(|error| error.to_string())?;
+
         let request = request.clone();
         let call = links.call(Lane::Control, &address, RESPONSE_LIMIT, |mut peer| async move {
             peer.client.join(request).await

@@ -77,11 +77,13 @@ pub fn check_replacement(
 ) -> Result<Option<ChangeObstacle>, ChangeRejected> {
     let (old_name, new_name) = (&old.name, &new.name);
     let (old_word, new_word) = (argument(old, new), argument(new, old));
+
     // A voter may replace a learner in two cases. Either an interrupted replacement has already
     // moved the vote from `old` to `new`. Or a server has rejoined as `new` with a wiped data
     // directory, and `old` is its dead former identity.
     let is_leftover = recent.vote_moved(old.id, new.id)
         || old.name == new.name && old.dead_for.is_some() && new.dead_for.is_none();
+
     match (old.voter, new.voter) {
         (false, true) if is_leftover => Ok(None),
         // `force` does not override this check. An operator who replaces the only voter must always

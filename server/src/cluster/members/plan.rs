@@ -111,6 +111,7 @@ impl ClusterView {
             member.id != self.me && member.dead_for.is_some_and(|dead| dead >= patience)
         };
         let why = "dead for longer than --remove-dead-after";
+
         if let Some(learner) = self.members.iter().filter(|member| !member.voter).find(long_dead) {
             return Some(Change::Voters {
                 voters: self.voters(),
@@ -118,6 +119,7 @@ impl ClusterView {
                 why,
             });
         }
+
         let voter = self.members.iter().filter(|member| member.voter).find(long_dead)?;
         let successor = self.candidates().next()?;
         Some(self.replaced(voter.id, successor.id, why))

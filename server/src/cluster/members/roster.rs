@@ -95,6 +95,7 @@ impl Roster {
         let mut asked = BTreeSet::<(u64, String)>::new();
         let (mut responses, mut searches) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut rounds, mut search_at) = (0, 0);
+
         loop {
             tokio::select! {
                 biased;
@@ -107,13 +108,18 @@ impl Roster {
                             continue;
                         }
                     };
+
                     let disk = peer::PingReply::disk(&reply);
-                    let peer::PingReply { envelope, last_log_index, removed, leader, me, .. } = reply;
+                    let peer::PingReply { envelope, last_log_index, removed, leader, me, .. } =
+                        reply;
                     if removed && was_member {
                         return;
                     }
+
                     match introduced(envelope.as_ref(), me.as_ref()) {
-                        Some((id, member)) if member.peer_address == at.1 => raft.note_address(id, member),
+                        Some((id, member)) if member.peer_address == at.1 => {
+                            raft.note_address(id, member)
+                        }
                         elsewhere => self.ask_at(elsewhere),
                     }
                     self.ask_at(leader.and_then(named));
@@ -128,6 +134,7 @@ impl Roster {
                     // removed since, the leader will never contact it.
                     let is_lost = was_member && others.is_empty();
                     others.retain(|view| view.id != me);
+
                     rounds += 1;
                     if searches.is_empty()
                         && rounds >= search_at
@@ -136,6 +143,7 @@ impl Roster {
                         search_at = rounds + SEARCH_EVERY_ROUNDS;
                         searches.push(ask_around(links, names));
                     }
+
                     let others = others.into_iter().map(|view| (view.id, view.peer_address));
                     let hints = std::mem::take(&mut *lock(&self.0.hints));
                     let hints = hints.into_iter().map(|(id, server)| (id, server.peer_address));
@@ -168,6 +176,7 @@ impl Roster {
             contacts.look(clock.monotonic(), others);
             let newest = positions.members.iter().filter_map(|at| contacts.of(at.id)?.last_log);
             let newest = newest.chain([positions.last_log]).max().unwrap_or(0);
+
             let view = |at: MemberPosition| {
                 let contact = contacts.of(at.id);
                 let known_log = contact.and_then(|contact| contact.last_log);
@@ -190,6 +199,7 @@ impl Roster {
             };
             positions.members.into_iter().map(view).collect()
         };
+
         let before = self.0.views.send_replace(views.clone());
         for event in events(&before, &views) {
             match event {
@@ -234,12 +244,14 @@ fn named(member: peer::Member) -> Option<(u64, Member)> {
 async fn ask_around(links: &ClusterLinks, names: Vec<String>) -> Vec<(u64, Member)> {
     let lookups = names.iter().map(|name| timeout(SEARCH_LIMIT, links.links.resolve(name)));
     let addresses: Vec<String> = join_all(lookups).await.into_iter().flatten().flatten().collect();
+
     let hellos = addresses.iter().map(|address| {
         let request = peer::HelloRequest::default();
         links.links.call(Lane::Control, address, SEARCH_LIMIT, |mut peer| async move {
             peer.client.hello(request).await
         })
     });
+
     let hellos = join_all(hellos).await.into_iter().flatten();
     let ours = hellos.filter(|hello| hello.cluster_id == links.identity().cluster.0[..]);
     ours.flat_map(|hello| hello.me.into_iter().chain(hello.members)).filter_map(named).collect()
@@ -257,6 +269,7 @@ async fn ping(
         let sent = Instant::now();
         Ok(peer.client.ping(request).await?.map(|reply| (reply, sent.elapsed())))
     };
+
     let response =
         match links.links.call(Lane::Control, &address, RESPONSE_LIMIT_MIN, timed_ping).await {
             Ok((reply, round_trip)) => {

@@ -73,10 +73,12 @@ impl UpgradeCountdown {
             .and_then(|bytes| UpgradeProgress::decode(&bytes))
             .unwrap_or_default();
         let (mut looked, mut stored) = (clock.monotonic(), *lock(&self.0));
+
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
             let now = clock.monotonic();
             let passed = now.saturating_sub(std::mem::replace(&mut looked, now));
+
             let members = raft.membership();
             let used = raft.machine().read_unsynchronized(|table| table.rules());
             // There is no index before the first membership, or after a restart until the server
@@ -84,6 +86,7 @@ impl UpgradeCountdown {
             let Some(index) = members.index() else { continue };
             let newer = (members.rules() > Some(used)).then_some(index);
             let progress = lock(&self.0).after(passed, newer);
+
             // Store the progress before `left` can report it. Otherwise an operator could see a
             // countdown start, and a restart could then reset it.
             if progress.membership != stored.membership
