@@ -35,6 +35,7 @@ pub fn fields(kind: &str, message: &impl Message) -> Value {
     fields
         .transcode_from(message)
         .expect("the code and the descriptor are made from the same files");
+
     let options =
         SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
     let json = fields
@@ -68,6 +69,7 @@ impl ContentKind {
             );
             return Err(CallError::new(StatusCode::METHOD_NOT_ALLOWED, Code::Unimplemented, text));
         }
+
         let kind = head.headers.get(CONTENT_TYPE).map_or("", |kind| kind.to_str().unwrap_or("?"));
         match kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
             "application/json" => Ok(ContentKind::Bare(Codec::Json)),
@@ -89,6 +91,7 @@ impl ContentKind {
         let found = names.and_then(|(service, name)| {
             METHODS.get_service_by_name(service)?.methods().find(|method| method.name() == name)
         });
+
         let text = match (found, self) {
             (None, _) => {
                 format!("unknown method {path}: expected a path such as /raftlock.v1.RaftLock/Lock")
@@ -131,6 +134,7 @@ impl Codec {
         if let Some(message) = fast_path::decode(method.name(), &body) {
             return Ok(message.into());
         }
+
         let options = DeserializeOptions::new().deny_unknown_fields(true);
         let mut json = serde_json::Deserializer::from_slice(&body);
         let message = DynamicMessage::deserialize_with_options(method.input(), &mut json, &options)
@@ -152,10 +156,12 @@ impl Codec {
         if let Some(json) = fast_path::encode(method.name(), message) {
             return json;
         }
+
         let mut json = Vec::new();
         let message = DynamicMessage::decode(method.output(), message)
             .expect("this server encoded the message");
         let mut serializer = serde_json::Serializer::new(&mut json);
+
         // Include fields that have their default value, because scripts expect `success` even when
         // it is false. `Batch` is the exception: only libraries call it, and the defaults would
         // triple the size of its responses.

@@ -79,6 +79,7 @@ pub fn as_json(status: &Status) -> Value {
         let debug = json!({ "retryDelay": format!("{}.{:03}s", ms / 1000, ms % 1000) });
         detail("google.rpc.RetryInfo", &pb::RetryInfo::from(info), debug)
     });
+
     let mut error = json!({ "code": connect_code(status.code()).0, "message": status.message() });
     if let Some(reason) = reason {
         error["details"] = [reason].into_iter().chain(retry).collect();
@@ -110,7 +111,11 @@ pub fn of_batch_error(error: BatchError) -> Status {
 /// Builds one entry of an error's `details`. The content appears twice: as protobuf in `value`, for
 /// generated Connect clients, and as plain JSON in `debug`, for all other clients.
 fn detail(kind: &str, value: &impl Message, debug: Value) -> Value {
-    json!({ "type": kind, "value": BASE64_STANDARD_NO_PAD.encode(value.encode_to_vec()), "debug": debug })
+    json!({
+        "type": kind,
+        "value": BASE64_STANDARD_NO_PAD.encode(value.encode_to_vec()),
+        "debug": debug
+    })
 }
 
 impl From<Status> for CallError {

@@ -164,6 +164,7 @@ pub fn encode(method: &str, message: &[u8]) -> Option<Vec<u8>> {
         "Renew" => Outcome::Renew(Message::decode(message).ok()?),
         _ => return None,
     })?;
+
     let mut json = Vec::with_capacity(256);
     json.extend(br#"{"success":true,"message":"#);
     serde_json::to_writer(&mut json, &text).ok()?;
@@ -184,11 +185,13 @@ pub fn encode(method: &str, message: &[u8]) -> Option<Vec<u8>> {
 fn encode_batch(message: &[u8]) -> Option<Vec<u8>> {
     let mut json = Vec::with_capacity(4 * message.len());
     json.extend(br#"{"results":["#);
+
     for (position, result) in BatchResponse::decode(message).ok()?.results.into_iter().enumerate() {
         json.extend(if position == 0 { &b"{"[..] } else { b",{" });
         if result.index > 0 {
             write!(json, r#""index":{},"#, result.index).ok()?;
         }
+
         let (method, text, [token, remaining_ms, version]) = success(result.outcome?)?;
         write!(json, r#""{method}":{{"success":true,"message":"#).ok()?;
         serde_json::to_writer(&mut json, &text).ok()?;
@@ -201,6 +204,7 @@ fn encode_batch(message: &[u8]) -> Option<Vec<u8>> {
         }
         json.extend(b"}}");
     }
+
     json.extend(b"]}");
     Some(json)
 }

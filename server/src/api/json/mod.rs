@@ -60,6 +60,7 @@ impl Step for Json {
         if is_grpc(request.headers()) && request.version() == Version::HTTP_2 {
             return Either::Right(inner.call(request));
         }
+
         let (advertised, inner) = (self.advertised.clone(), inner.clone());
         // If the client disconnects, the HTTP server drops this future, which cancels the call and
         // any wait for a lock.
@@ -103,6 +104,7 @@ async fn translate_call(
     head.headers.remove("grpc-accept-encoding");
     head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let call = inner.oneshot(Request::from_parts(head, Body::new(Full::new(framed(0, &message)))));
+
     let mut cluster = None;
     let called = async {
         let Ok(response) = call.await;
@@ -111,21 +113,25 @@ async fn translate_call(
         if let Some(status) = Status::from_header_map(&head.headers) {
             return Err(status);
         }
+
         if method.is_server_streaming() {
             return Ok(streaming::of(kind, method, body, time));
         }
+
         let body = body.collect().await?;
         if let Some(status) = body.trailers().and_then(Status::from_header_map)
             && status.code() != Code::Ok
         {
             return Err(status);
         }
+
         let message =
             kind.codec().encode(&method, body.to_bytes().get(FRAME_HEAD..).unwrap_or_default());
         let mut response = Response::new(Body::new(Full::from(message)));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind.name()));
         Ok(response)
     };
+
     let response = timeout(time, called).await.unwrap_or_else(|_| Err(error::time_over()));
     let mut response = response.unwrap_or_else(|status| failure(kind, status.into()));
     response
@@ -147,7 +153,8 @@ fn only_message(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, Cal
     let (flags, mut rest) = (body.first().copied(), BytesMut::from(body));
     match (flags, unframed(&mut rest).filter(|_| rest.is_empty())) {
         (Some(0), Some(message)) => Ok(message.freeze()),
-        (Some(COMPRESSED), Some(message)) if encoding.is_some() => uncompressed(encoding, message.freeze()),
+        (Some(COMPRESSED), Some(message)) if encoding.is_some() =>
+            uncompressed(encoding, message.freeze()),
         _ => Err(CallError::invalid(
             "the request body must be exactly one Connect envelope, with connect-content-encoding if it is compressed; \
              to send plain JSON, use application/json"
@@ -199,6 +206,7 @@ fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
     if head.extensions.get::<RemoteEnd>().is_some_and(|remote| remote.certificate.get().is_some()) {
         return Ok(());
     }
+
     let header = || head.headers.get(HOST).and_then(|host| host.to_str().ok());
     let authority = head
         .uri
@@ -209,6 +217,7 @@ fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
     let host =
         authority.parse::<http::uri::Authority>().map(|authority| authority.host().to_owned());
     let host = host.unwrap_or_default();
+
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     // A name without a dot belongs to this machine or its local network.
     let is_local = !host.is_empty() && !host.contains('.')
