@@ -95,10 +95,12 @@ impl Step for CountCalls {
             request.extensions_mut().insert(self.0.clone());
             return Either::Right(inner.call(request));
         }
+
         let mut call = self.0.begin(name.unwrap_or_default());
         if let Some(subject) = &call.subject {
             request.extensions_mut().insert(subject.clone());
         }
+
         let response = inner.call(request);
         Either::Left(
             async move {
@@ -160,6 +162,7 @@ impl Drop for RunningCall {
             owner = subject.map(|[_, owner]| owner).filter(|owner| !owner.is_empty()),
             "call finished"
         );
+
         counts.times.record(elapsed);
         counts.codes[self.code as usize].fetch_add(1, Ordering::Relaxed);
     }

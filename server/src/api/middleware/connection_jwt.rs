@@ -52,10 +52,13 @@ impl ConnectionJwt {
             Err(AccessDenied::Expiring(_) | AccessDenied::Expired(_)) => LastJwt::Expired,
             Ok(None) | Err(_) => return,
         };
+
         let Some(ConnectionJwt(last)) = request.extensions().get() else { return };
         last.send_if_modified(|last| {
-            let is_same =
-                matches!((&*last, &new), (LastJwt::Accepted(old), LastJwt::Accepted(new)) if Arc::ptr_eq(old, new));
+            let is_same = matches!(
+                (&*last, &new),
+                (LastJwt::Accepted(old), LastJwt::Accepted(new)) if Arc::ptr_eq(old, new)
+            );
             *last = new;
             !is_same
         });

@@ -58,6 +58,7 @@ impl Step for Identify {
                 }
             }
         };
+
         match identified(request, requester) {
             Ok(request) => Either::Right(inner.call(request)),
             Err(denial) => {
@@ -78,6 +79,7 @@ async fn after_reload(
 ) -> Response<Body> {
     let (remote, authorization) = (remote(&request), authorization(&request));
     let requester = Requester::identify_after_reload(acl, remote, authorization, issuer).await;
+
     match identified(request, requester) {
         Ok(request) => {
             let Ok(response) = inner.oneshot(request).await;
@@ -101,6 +103,7 @@ fn identified(
     requester: Result<Requester, AccessDenied>,
 ) -> Result<Request<Body>, AccessDenied> {
     ConnectionJwt::note(&request, &requester);
+
     // The errors below are normally sent as `UNAVAILABLE`, so that the client retries. A proxy that
     // shares one connection among its clients would take that code for a server failure, and drop
     // the connection for all of them. So on a shared connection, send the non-retryable
@@ -113,6 +116,7 @@ fn identified(
         }
         other => other,
     })?;
+
     request.extensions_mut().insert(requester);
     Ok(request)
 }

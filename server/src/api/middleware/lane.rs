@@ -85,6 +85,7 @@ impl PacerLane {
             }
         };
         let _ = timeout(READ_AHEAD_LIMIT, read).await;
+
         let lane = PacerLane { operations: operations(&bytes), ..self.with_size(bytes.len()) };
         let unread = stream::iter(end.is_none().then(|| BodyStream::new(body))).flatten();
         let read = [Ok(Frame::<Bytes>::data(bytes.freeze()))].into_iter().chain(end.flatten());
@@ -99,6 +100,7 @@ fn operations(body: &[u8]) -> [bool; 3] {
         [0, _, _, _, _, message @ ..] => message,
         _ => body,
     };
+
     let mut found = [false; 3];
     // In protobuf, each operation is field 1 of the request, and consists of one field. The Redis
     // gateway mixes methods.
@@ -112,6 +114,7 @@ fn operations(body: &[u8]) -> [bool; 3] {
         }
         rest = next;
     }
+
     if found == [false; 3] && message.trim_ascii_start().starts_with(b"{") {
         // Searching all of the JSON would be slow, so only the first operation counts:
         // `{"operations":[{"renew":`.

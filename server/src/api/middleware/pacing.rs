@@ -90,6 +90,7 @@ impl Pacer {
                 state.slice += 1;
                 state.spent = Duration::ZERO;
                 state.lanes.retain(|_, queue| !queue.waiting.is_empty());
+
                 let next = state.lanes.keys().find(|lane| Some(**lane) > previous);
                 previous = next.or(state.lanes.keys().next()).copied();
                 let Some(queue) = previous.and_then(|lane| state.lanes.get_mut(&lane)) else {
@@ -100,6 +101,7 @@ impl Pacer {
                     .map(|(_, waker)| waker)
                     .collect()
             };
+
             group.into_iter().for_each(Waker::wake);
             // Returns after the group has run, and after tokio has polled its sockets and timers.
             yield_now().await;
@@ -118,6 +120,7 @@ impl Step for Pacer {
         if request.uri().path().starts_with(PEER_PATHS) {
             return Either::Right(inner.call(request));
         }
+
         let lane = PacerLane::of_path(request.uri().path());
         if lane.is("Batch") {
             let (pacer, inner, (head, body)) = (self.clone(), inner.clone(), request.into_parts());
@@ -127,6 +130,7 @@ impl Step for Pacer {
             };
             return Either::Left(response.boxed());
         }
+
         let call = self.call(lane);
         if lane.is("Session") {
             let call = call.clone();
@@ -265,6 +269,7 @@ impl PacedTask {
     fn poll_turn(&mut self, waker: &Waker) -> Poll<Option<Arc<RequestBacklog>>> {
         let (pacer, lane) = (&self.call.pacer, self.call.lane());
         let mut state = lock(&pacer.0);
+
         let was_dispatching = !state.lanes.is_empty();
         let has_turn = match self.position {
             Some(position) => !state.remove(position),
@@ -274,12 +279,14 @@ impl PacedTask {
             (self.position, self.slice) = (None, Some(state.slice));
             return Poll::Ready(state.lanes.get(&lane).map(|queue| queue.backlog.clone()));
         }
+
         state.serial += 1;
         let new = || (self.call.arrived.unwrap_or_else(Instant::now), state.serial);
         let position = self.position.map_or_else(new, |(_, position)| position);
         state.lanes.entry(lane).or_default().waiting.insert(position, waker.clone());
         self.position = Some((lane, position));
         drop(state);
+
         if !was_dispatching {
             tokio::spawn(pacer.clone().dispatch());
         }
