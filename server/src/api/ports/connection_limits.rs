@@ -113,6 +113,7 @@ impl Gate {
         let address = remote.address;
         let mut open = lock(&self.open);
         let open = &mut *open;
+
         // Count the connection as rejected for now, and undo that below if it is admitted.
         open.rejected += 1;
         if !open.all.has_room(self.max) {
@@ -125,17 +126,24 @@ impl Gate {
             }
             return None;
         }
+
         if let Some(address) = address {
             let count = open.by_address.entry(address).or_default();
             if !count.has_room(self.max_per_address) {
                 if count.note_rejection() {
                     let (port, max) = (self.port, self.max_per_address);
-                    tracing::warn!(port, %address, most = max, "rejecting connections from this address: per-address limit reached");
+                    tracing::warn!(
+                        port,
+                        %address,
+                        most = max,
+                        "rejecting connections from this address: per-address limit reached"
+                    );
                 }
                 return None;
             }
             count.connections += 1;
         }
+
         open.all.connections += 1;
         open.rejected -= 1;
         let slot = ConnectionSlot { gate: self.clone(), address };
@@ -178,6 +186,7 @@ impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut open = lock(&self.gate.open);
         open.all.leave(self.gate.max);
+
         let Some(address) = self.address else { return };
         let count = open.by_address.get_mut(&address).expect("its connection was counted");
         count.leave(self.gate.max_per_address);
@@ -269,9 +278,11 @@ impl AsyncRead for LimitedConnection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check_deadline(cx)?;
+
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         let bytes = buf.filled().len() - before;
+
         self.preface.take_if(|preface| {
             preface.missing = preface.missing.saturating_sub(bytes);
             preface.missing == 0

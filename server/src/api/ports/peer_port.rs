@@ -36,6 +36,7 @@ pub async fn serve(
 ) {
     let (server, threads, runtime) = (Arc::new(server), Arc::new(threads), Handle::current());
     let mut open = JoinSet::new();
+
     while let Some(connection) =
         stop.run_until_cancelled(serve::accept(&mut *port, &gate, &runtime)).await
     {
@@ -48,6 +49,7 @@ pub async fn serve(
             stop.clone(),
         ));
     }
+
     drop(port);
     while open.join_next().await.is_some() {}
 }
@@ -71,6 +73,7 @@ async fn serve_peer(
         }
         request
     });
+
     let mut served =
         serve::serve_connection(server, connection, service, stop.cancelled_owned()).boxed();
     tokio::select! {
@@ -78,6 +81,8 @@ async fn serve_peer(
         () = forwards.notified() => {}
         () = &mut served => return,
     }
+
+    // The connection carries client traffic, so move it off Raft's thread.
     let thread = threads.least_loaded();
     let _ = AbortOnDropHandle::new(thread.runtime.spawn(served)).await;
 }

@@ -61,11 +61,13 @@ pub async fn serve(
     let (retiring, is_retiring) = watch::channel(false);
     let (server, mut open) = (Arc::new(server), JoinSet::new());
     let (connections, stopped) = (&mut open, stop.clone());
+
     let accept_all = async move {
         loop {
             let thread = threads.least_loaded();
             let connection = serve::accept(&mut *port, &gate, &thread.runtime).await;
             while connections.try_join_next().is_some() {}
+
             let (server, service, runtime) =
                 (server.clone(), service.clone(), thread.runtime.clone());
             // Every poll of a cancellation token locks a mutex inside it. A child token per
@@ -81,6 +83,7 @@ pub async fn serve(
             connections.spawn_on(served, &runtime);
         }
     };
+
     tokio::select! {
         biased;
         () = stopped.cancelled() => {}
@@ -122,6 +125,7 @@ async fn serve_client(
         used.send_if_modified(|usage| std::mem::replace(usage, now.max(*usage)) < now);
         request
     });
+
     let shutdown = async {
         tokio::select! {
             biased;
@@ -140,6 +144,7 @@ async fn due(
 ) {
     let _ = usage.wait_for(|usage| *usage != Usage::Unused).await;
     sleep(USE_MIN).await;
+
     let unready = async {
         let is_retiring = retiring.wait_for(|retiring| *retiring).await.is_ok();
         if !is_retiring || *usage.borrow() == Usage::Session {

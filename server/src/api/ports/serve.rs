@@ -69,6 +69,7 @@ pub fn builder(streams: u32) -> HttpServer {
     let mut server = HttpServer::new(TokioExecutor::new());
     // Without a timer, hyper does not limit the time for the headers of a request.
     server.http1().timer(TokioTimer::new());
+
     server
         .http2()
         .timer(TokioTimer::new())
@@ -100,6 +101,7 @@ pub async fn serve_connection(
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(remote.clone());
+
         let limit = deadline(request.headers());
         let response = service.clone().oneshot(request);
         let Some(limit) = limit else { return Either::Right(response) };
@@ -108,6 +110,7 @@ pub async fn serve_connection(
             timeout(limit, response).map(move |response| response.unwrap_or_else(expired)).boxed(),
         )
     });
+
     let mut served = std::pin::pin!(server.serve_connection(TokioIo::new(connection), service));
     // This polls `shutdown` only when it has been woken, and not with every request.
     let mut shutdown = FuturesUnordered::from_iter([shutdown]);
@@ -119,6 +122,7 @@ pub async fn serve_connection(
             served.await
         }
     };
+
     if let Err(error) = result {
         tracing::debug!(%error, "a connection failed");
     }
@@ -136,6 +140,7 @@ pub async fn run_http<A>(
     let pages = tower::service_fn(move |request: Request<Body>| {
         handler(request.into_parts().0).map(|response| Ok::<_, Infallible>(response.map(Body::new)))
     });
+
     let (server, runtime, mut open) =
         (Arc::new(builder(HTTP_STREAMS)), Handle::current(), JoinSet::new());
     loop {
@@ -182,9 +187,11 @@ impl Step for Corrected {
         if !request.headers().contains_key("grpc-encoding") {
             request.headers_mut().remove("grpc-accept-encoding");
         }
+
         if !is_grpc(request.headers()) {
             return Either::Left(ready(Ok(no_grpc())).boxed());
         }
+
         let bytes: usize =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         // HTTP/1 has only the limit on unanswered bytes in `connection_limits.rs`.
@@ -195,6 +202,7 @@ impl Step for Corrected {
                     .boxed(),
             );
         }
+
         Either::Left(inner.call(request).map_ok(corrected).boxed())
     }
 }
@@ -225,6 +233,7 @@ fn corrected(mut response: Response<Body>) -> Response<Body> {
     let text =
         |name: &str| headers.get(name).and_then(|text| text.to_str().ok()).unwrap_or_default();
     let (code, message) = (text("grpc-status"), text("grpc-message"));
+
     let better = match code {
         "11" => status::too_large(),
         "8" if message.starts_with("Error%20decompressing") => status::too_large(),
@@ -235,6 +244,7 @@ fn corrected(mut response: Response<Body>) -> Response<Body> {
         }
         _ => return response,
     };
+
     // This fails only for text that is invalid in a header, which percent-encoding rules out.
     let _ = better.add_header(headers);
     response
