@@ -49,6 +49,7 @@ impl Edge {
         let (number, queue) = self.register_stream()?;
         let (gate, cancels) =
             raft.as_ref().and_then(|raft| WaitGate::open(&requester, raft.machine())).unzip();
+
         let responses =
             stream::unfold(Some((queue.clone(), requester.clone(), gate)), |state| async move {
                 let (queue, requester, mut gate) = state?;
@@ -66,6 +67,7 @@ impl Edge {
                     Err(Ending::Failed(status)) => Some((Err(status), None)),
                 }
             });
+
         pacing::spawn(async move {
             let ending = self
                 .take_requests(incoming, cancels, &requester, raft.as_ref(), &queue, forwards)
@@ -92,6 +94,7 @@ impl Edge {
         if !forwards && !matches!(current, StreamRoute::Here { .. }) {
             return Ending::Failed(status::no_leader());
         }
+
         let mut expelled = pin!(requester.expelled());
         let mut expired = pin!(requester.expired());
         let (mut slot, mut breaks) = (None, Breaks::new());
@@ -110,9 +113,14 @@ impl Edge {
                 }
                 denial = &mut expelled => break Ending::Failed(status::access_denied(&denial)),
                 denial = &mut expired => break Ending::Failed(status::access_denied(&denial)),
-                Some(message) = async { cancels.as_mut()?.recv().await } => current.send(message).await,
+                Some(message) = async { cancels.as_mut()?.recv().await } => {
+                    current.send(message).await
+                }
                 message = breaks.next_input(incoming.message()) => match message {
-                    Ok(Some(mut message)) => match self.admit_all(requester, raft, &mut message, &mut slot).await {
+                    Ok(Some(mut message)) => match self
+                        .admit_all(requester, raft, &mut message, &mut slot)
+                        .await
+                    {
                         Ok(errors) => {
                             errors.into_iter().for_each(|error| queue.push(error));
                             current.send(message).await;
@@ -125,6 +133,7 @@ impl Edge {
                 }
             }
         };
+
         current.finish();
         ending
     }
@@ -146,6 +155,7 @@ impl Edge {
         let Some(raft) = raft.filter(|_| needs_table) else {
             return Ok(access.admit_all(message, slot, None));
         };
+
         // Continue even if catching up fails. A stale table cannot cause harm: a retry that is
         // wrongly admitted is not executed a second time, and a retry that is wrongly denied does
         // not revoke a grant that was already sent.

@@ -88,6 +88,7 @@ impl WaitGate {
             } else if self.next_round <= Instant::now() {
                 self.round(queue).await;
             }
+
             tokio::select! {
                 biased;
                 Ok(()) = self.acl.changed() => {
@@ -99,6 +100,7 @@ impl WaitGate {
                     if self.waits.due.is_empty() {
                         self.next_round = Instant::now() + PAUSE;
                     }
+
                     let grants = self.waits.unchecked_grants(&message);
                     self.check(&grants, queue).await;
                     self.waits.filter(&mut message);
@@ -116,6 +118,7 @@ impl WaitGate {
     async fn round(&mut self, queue: &EventQueue) {
         let tickets: Vec<TicketKey> = self.waits.due.iter().take(ROUND_MAX).copied().collect();
         self.check(&tickets, queue).await;
+
         let denied: Vec<TicketKey> =
             tickets.iter().copied().filter(|key| self.waits.is_denied(*key)).collect();
         let cancel = |&(session, ticket): &TicketKey| SessionOp {
@@ -132,6 +135,7 @@ impl WaitGate {
         {
             self.waits.note_cancelled(&denied);
         }
+
         let is_complete = !tickets.iter().any(|key| self.waits.due.contains(key));
         self.next_round = Instant::now() + if is_complete { Duration::ZERO } else { PAUSE };
         tokio::task::yield_now().await;
@@ -148,6 +152,7 @@ impl WaitGate {
                     .collect::<Vec<_>>()
             };
             let found = self.machine.read(read).await;
+
             for ((session, ticket), acquire) in found {
                 match self.requester.recheck(&acquire) {
                     Err(denial @ AccessDenied::Denied(_)) => {
@@ -246,6 +251,7 @@ impl QueuedTickets {
                 _ => {}
             }
         }
+
         granted.retain(|key| self.is_unchecked(*key));
         granted
     }
@@ -320,6 +326,7 @@ impl QueuedTickets {
     fn filter_resumed(&mut self, part: &mut v1::SessionResumed) {
         let v1::SessionResumed { session, held, queued, finished, acked, .. } = part;
         finished.iter().for_each(|ticket| self.forget((*session, *ticket)));
+
         let mut passes = |ticket: u64, outcome: Outcome| {
             let passes = self.passes((*session, ticket), &outcome);
             finished.extend((!passes && ticket >= *acked).then_some(ticket));
