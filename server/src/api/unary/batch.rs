@@ -92,6 +92,7 @@ impl BatchCall {
             );
             return Err(status::invalid(problem));
         }
+
         let shed = self.to_shed(&request);
         if shed.len() == count && !shed.contains(&false) {
             self.counts.iter().for_each(|counts| {
@@ -99,6 +100,7 @@ impl BatchCall {
             });
             return Err(status::busy());
         }
+
         // A single operation is forwarded as the equivalent unary call.
         let (call, relay) = (Arc::new(self), (count > 1).then(Arc::<BatchRelay>::default));
         let running = (0..).zip(request.operations).map(|(index, operation)| {
@@ -112,6 +114,7 @@ impl BatchCall {
                 BatchResult { index, outcome: Some(outcome) }
             }
         });
+
         let mut responses = responses(running.collect(), relay).boxed();
         let first = responses.next().await;
         let mut is_open = vec![true; count];
@@ -127,6 +130,7 @@ impl BatchCall {
         let Some(raft) = self.calls.raft.get().filter(|_| pacing::age() > AGE_MAX) else {
             return Vec::new();
         };
+
         let is_new =
             |table: MidBatchView<'_>, operation: &BatchOperation| match &operation.operation {
                 Some(Operation::Lock(LockRequest { resource_id: name, .. })) => {
@@ -148,6 +152,7 @@ impl BatchCall {
     ) -> Result<Outcome, Status> {
         let operation = operation
             .ok_or_else(|| status::invalid("operations: each must have lock, unlock or renew"))?;
+
         let (method, room, name, owner) = match &operation {
             Operation::Lock(lock) => {
                 ("Lock", &self.room.acquires, &lock.resource_id, &lock.client_id)
@@ -159,8 +164,10 @@ impl BatchCall {
                 ("Renew", &self.room.others, &renew.resource_id, &renew.client_id)
             }
         };
+
         let counted = self.counts.as_ref().map(|counts| counts.begin(method));
         CallSubject::set(counted.as_ref().and_then(|call| call.subject.as_ref()), name, owner);
+
         let (calls, requester, options) =
             (&self.calls, &self.requester, CallOptions { batch, ..self.options });
         let permit = (!is_first).then(|| room.try_acquire()).transpose();
@@ -177,6 +184,7 @@ impl BatchCall {
                 calls.renew(requester, request, options).await.map(Outcome::Renew)
             }
         };
+
         if let Some(mut counted) = counted {
             counted.code = outcome.as_ref().map_or_else(Status::code, |_| Code::Ok);
         }
@@ -196,6 +204,7 @@ fn in_background(
 ) -> impl Stream<Item = BatchResponse> {
     // Sending never blocks: the channel has room for one result per operation.
     let (sender, mut receiver) = mpsc::channel(BATCH_OPERATIONS_MAX);
+
     let task = AbortOnDropHandle::new(pacing::spawn(async move {
         let room = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
         while let Some(response) = responses.next().await {
@@ -203,6 +212,7 @@ fn in_background(
                 response.results.iter().map(metadata_bytes).sum::<usize>().min(UNREAD_BYTES_MAX);
             let reserved =
                 timeout(UNREAD_LIMIT, room.clone().acquire_many_owned(bytes as u32)).await;
+
             close(&mut is_open, &response);
             let is_stalled = reserved.is_err();
             let _ = sender.send((response, reserved.ok())).await;
@@ -212,6 +222,7 @@ fn in_background(
             }
         }
     }));
+
     stream::poll_fn(move |context| {
         let _owned = &task;
         receiver.poll_recv(context).map(|next| next.map(|(response, _reserved)| response))
@@ -249,11 +260,13 @@ fn responses(
                 return Poll::Ready(Some(BatchResponse { results }));
             }
         }
+
         // By now, every operation that must be forwarded has been queued in `relay`.
         while let Some(call) = relay.as_ref().and_then(|relay| relay.next_call()) {
             forwarded.push(call.send());
         }
         while let Poll::Ready(Some(())) = forwarded.poll_next_unpin(context) {}
+
         match (results.is_empty(), running.is_empty()) {
             (false, _) => Poll::Ready(Some(BatchResponse { results })),
             (true, true) => Poll::Ready(None),

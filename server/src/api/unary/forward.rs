@@ -50,7 +50,10 @@ macro_rules! batchable {
                 if let Outcome::$variant(response) = outcome { Some(response) } else { None }
             }
 
-            async fn send(leader: Channel, request: Request<Self>) -> Result<Response<Self::Response>, Status> {
+            async fn send(
+                leader: Channel,
+                request: Request<Self>,
+            ) -> Result<Response<Self::Response>, Status> {
                 RaftLockClient::new(leader).$method(request).await
             }
         }
@@ -84,6 +87,7 @@ pub async fn forward<Q: Batchable>(
             Ok(Err(_)) | Err(_) => return Err(status::outcome_unknown()),
         }
     }
+
     link.call(kind, request, limit, Q::send).await
 }
 
@@ -141,6 +145,7 @@ impl ForwardedBatch {
         };
         let (operations, mut senders): (Vec<_>, Vec<_>) =
             self.operations.into_iter().map(parts).unzip();
+
         let call = async |leader, request| deliver_results(leader, request, &mut senders).await;
         let sent = self.cancel.run_until_cancelled(self.link.call(
             kind,
@@ -156,6 +161,7 @@ impl ForwardedBatch {
             Ok(BatchSupport::Present) => Some(status::outcome_unknown()),
             Err(status) => Some(status),
         };
+
         for sender in senders.into_iter().flatten() {
             let _ = sender.send(rest.clone().map(Err));
         }
@@ -178,6 +184,7 @@ async fn deliver_results(
         }
         responses => responses?.into_inner(),
     };
+
     let mut missing = senders.len();
     while let Some(response) = responses.message().await? {
         missing = missing.saturating_sub(response.results.len());
@@ -187,6 +194,7 @@ async fn deliver_results(
             // not been read to the end.
             let _ = responses.message().await;
         }
+
         let has_metadata = response.results.iter().any(|result| metadata_bytes(result) > 0);
         for result in response.results {
             let sender = senders.get_mut(result.index as usize).and_then(Option::take);
@@ -196,6 +204,7 @@ async fn deliver_results(
                 outcome => Ok(outcome),
             }));
         }
+
         // Results can be large, so let the operations consume them before the next message
         // is decoded.
         if has_metadata {

@@ -48,6 +48,7 @@ impl UnaryCalls {
         let machine =
             self.raft.get().filter(|_| request.wait_ms > 0).map(|raft| raft.machine().clone());
         let mut call = WaitingCall { request, machine };
+
         let response = async {
             match self.admit(requester, &mut call).await? {
                 (_, Admitted::AsHolder(denial)) => {
@@ -145,9 +146,11 @@ impl UnaryCalls {
         let (resource_id, client_id) = (request.resource_id.clone(), request.client_id.clone());
         let response =
             self.try_lock(v1::LockRequest { wait_ms: 0, answer_ms: 0, ..request }, options).await?;
+
         if response.message == convert::ALREADY_HELD {
             return Ok(response);
         }
+
         if response.success {
             let fencing_token = response.fencing_token;
             let unlock =

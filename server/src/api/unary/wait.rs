@@ -122,6 +122,7 @@ pub async fn lock(
             "answer_ms: long polling requires state machine version 2 (`rules` in `raftlock status`); retry without answerMs",
         ));
     }
+
     let WaitingCall { mut request, machine } = call;
     let id = (&request.client_id, &request.resource_id, &request.request_id);
     let id = (access.limits_streams() && !request.request_id.is_empty())
@@ -130,6 +131,7 @@ pub async fn lock(
         && machine.zip(request.command()).is_some_and(|(machine, command)| {
             !machine.read_unsynchronized(|table| table.would_wait(&command))
         });
+
     let slot = match (!seems_available).then(|| access.place(Operation::Lock, id)) {
         Some(Ok(slot)) => slot,
         None | Some(Err(_)) => {
@@ -145,12 +147,14 @@ pub async fn lock(
             slot.map_err(|denial| status::access_denied(&denial))?
         }
     };
+
     let (response, expiry) = match requester {
         Requester::Trusted => (send(edge, &mut request, options).await?, None),
         Requester::Client(_) => {
             Box::pin(send_while_permitted(edge, requester, &mut request, options)).await?
         }
     };
+
     if let Some(slot) = slot.filter(|_| response.queued) {
         slot.reserve_for_next_poll();
     }
@@ -179,11 +183,13 @@ async fn send_while_permitted(
             Some(jwt) => Box::pin(send_until_expiry(edge, jwt, request, options)).await,
         }
     };
+
     let denial = tokio::select! {
         biased;
         response = waiting => return response,
         denial = requester.refused(&scope) => denial,
     };
+
     if let Some(batch) = options.batch {
         batch.cancel_calls();
     }
@@ -205,6 +211,7 @@ async fn send_until_expiry(
     options: CallOptions<'_>,
 ) -> Result<(LockResponse, Option<AccessDenied>), Status> {
     let (mut last_poll, began) = (LockRequest { answer_ms: 1, ..request.clone() }, Instant::now());
+
     // The first call stays open until this function returns.
     let mut waiting = pin!(send(edge, request, options));
     let denial = tokio::select! {
@@ -212,11 +219,13 @@ async fn send_until_expiry(
         response = &mut waiting => return Ok((response?, None)),
         denial = jwt.expired() => denial,
     };
+
     // Without a request ID, the lock table could not tell that the last poll continues the
     // first call.
     if last_poll.request_id.is_empty() {
         return Err(status::access_denied(&denial));
     }
+
     let waited_ms = began.elapsed().as_millis() as i64;
     last_poll.wait_ms = (last_poll.wait_ms - waited_ms).max(1);
     last_poll.schedule = schedule::after(last_poll.schedule, began.elapsed());
@@ -259,16 +268,20 @@ async fn follow_leaders(
     let wait = Duration::from_millis(request.wait_ms.clamp(0, convert::WAIT_MS_CEILING) as u64);
     let began = Instant::now();
     let end = began + options.limit.unwrap_or(wait + OUTCOME_WAIT);
+
     let mut route = edge.route();
     if let Route::Nowhere(why) = route {
-        return Err(why.status()); // The client has no queue position to lose, and can try another server immediately.
+        // The client has no queue position to lose, and can try another server immediately.
+        return Err(why.status());
     }
+
     let first_schedule = request.schedule;
     let mut find_by = None;
     loop {
         let tried = Instant::now();
         let response = lock_at(edge, route, request, end - tried, options.batch).await;
         let now = Instant::now();
+
         match response {
             Err(status) if is_without_leader(&status) && now < end => {
                 let find_by = match find_by {
@@ -286,6 +299,7 @@ async fn follow_leaders(
             }
             response => return response,
         }
+
         // Keep `wait_ms` positive. With 0, the call would return immediately, while the earlier
         // attempt stayed in the queue.
         if !wait.is_zero() {
@@ -311,7 +325,9 @@ async fn lock_at(
         Route::There(relay) => {
             tokio::select! {
                 biased;
-                response = Box::pin(forward(relay, batch, CallKind::Wait, request.clone(), Some(limit))) => response,
+                response = Box::pin(
+                    forward(relay, batch, CallKind::Wait, request.clone(), Some(limit))
+                ) => response,
                 () = edge.stopping() => Err(NoRouteReason::Stopping.status()),
             }
         }
