@@ -80,11 +80,13 @@ impl OpenWaits {
         let mut all = lock(&self.0);
         let calls = all.get_mut(key).expect("the call was opened, and is closed once");
         calls.open -= 1;
+
         if calls.open == 0 {
             let deferred = calls.deferred.filter(|_| interrupted.is_some());
             all.remove(key);
             return [interrupted, deferred.map(|(_, call)| call)];
         }
+
         match kind {
             WaitKind::LongPoll => {
                 calls.deferred = calls.deferred.max(interrupted.map(|call| (arrival, call)));
@@ -180,11 +182,13 @@ impl Drop for Abandon<'_> {
         let Some(ProposedCall { owner, name, request_id, id, open }) = self.call.take() else {
             return;
         };
+
         let interrupted = self.is_armed.then_some(id);
         let calls = match open {
             Some((key, arrival, kind)) => self.waits.close(&key, arrival, interrupted, kind),
             None => [interrupted, None],
         };
+
         let grace = if self.kind == Some(WaitKind::LongPoll) { ABANDON_GRACE } else { self.grace };
         for call in calls.into_iter().flatten() {
             let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());

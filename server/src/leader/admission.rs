@@ -39,6 +39,7 @@ impl LocalLeader {
             Command::Acquire { names, .. } => names.first(),
             _ => None,
         };
+
         match self.raft.machine().read_unsynchronized(|table| table.no_room_for_mark(name?)) {
             Some(full) if !self.is_repeat(command) => {
                 let message =
@@ -58,6 +59,7 @@ impl LocalLeader {
             _ if grows_table(command) => CommandClass::New,
             _ => return Ok(CommandClass::Upkeep),
         };
+
         if self.proposer.has_room(class) {
             Ok(class)
         } else if self.is_repeat(command) {

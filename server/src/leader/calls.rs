@@ -71,6 +71,7 @@ impl LocalLeader {
         let me = request.client_id.clone();
         let rules = self.raft.machine().read_unsynchronized(|table| table.rules());
         let command = convert::renew_command(request, rules).map_err(status::rejected)?;
+
         match self.propose(command, limit).await? {
             CallResult::Outcome(Outcome::Renewed { remaining_ms, version, .. }) => {
                 Ok(v1::RenewResponse {
@@ -108,6 +109,7 @@ impl LocalLeader {
         limit: Option<Duration>,
     ) -> Result<v1::AnnotateResponse, Status> {
         let command = convert::unary_annotate_command(request).map_err(status::rejected)?;
+
         // Check the state machine version before proposing, because a follower that runs an older
         // release could not decode the command.
         self.raft
@@ -117,6 +119,7 @@ impl LocalLeader {
         if !self.has_room_for(&command) {
             return Err(status::disk_low());
         }
+
         let (success, message) = match self.propose(command, limit).await? {
             CallResult::Outcome(Outcome::Annotated { .. }) => (true, "Metadata updated"),
             CallResult::Outcome(Outcome::UnaryNotHolder { .. }) => (false, "Lock not held by you"),
@@ -153,6 +156,7 @@ impl LocalLeader {
     pub async fn get(&self, request: v1::GetLockRequest) -> Result<v1::GetLockResponse, Status> {
         let name = convert::name(&request.resource_id).map_err(status::rejected)?;
         self.read_point().await?;
+
         let (machine, token) = (self.raft.machine(), Token::new(request.fencing_token));
         let read = |table: &LockTable, max| {
             let view = match request.fencing_token {
@@ -172,11 +176,14 @@ impl LocalLeader {
                 dated.map(|holder| (holder.token, table.lease_version(&name, holder.token)));
             (view, dated)
         };
+
+        // Try a small read first, so that most locks avoid the queue of large reads.
         let (mut view, mut dated) = machine.read(|table| read(table, SMALL_VIEW_MAX + 1)).await;
         if view.holders.len().max(view.waiters.len()) > SMALL_VIEW_MAX {
             (view, dated) =
                 self.large_read(&self.large_gets, |table| read(table, VIEW_MAX)).await?;
         }
+
         let mut response = convert::lock_view(&name, view);
         if let Some((holder, (token, version))) = response.holders.first_mut().zip(dated) {
             holder.ages = Some(v1::HoldAges {
@@ -200,6 +207,7 @@ impl LocalLeader {
         if request.waited_for {
             return self.list_waited_for(request, size as usize).await;
         }
+
         let summary = if request.with_marks {
             convert::lock_summary_with_mark
         } else {
@@ -207,11 +215,13 @@ impl LocalLeader {
         };
         let after = Some(request.page_token.as_str()).filter(|token| !token.is_empty());
         self.read_point().await?;
+
         if !request.holder.is_empty() {
             let read = |table: &LockTable| {
                 table.list_held_by(&request.holder, &request.prefix, after, SCANNED_MAX)
             };
             let (found, last) = self.large_read(&self.listings, read).await?;
+
             let (found, last) = match found.get(size as usize) {
                 Some(_) => (
                     &found[..size as usize],
@@ -219,6 +229,7 @@ impl LocalLeader {
                 ),
                 None => (&found[..], last),
             };
+
             let locks =
                 convert::that_fit(found.iter().cloned().map(summary), convert::RESPONSE_BYTES_MAX);
             let next_page_token = match locks.last() {
@@ -227,6 +238,7 @@ impl LocalLeader {
             };
             return Ok(v1::ListLocksResponse { locks, next_page_token });
         }
+
         let page = self
             .large_read(&self.listings, |table| table.list(&request.prefix, after, size as usize))
             .await?;
@@ -253,10 +265,12 @@ impl LocalLeader {
                     .ok_or_else(|| status::invalid("page_token: not valid for this listing"))?,
             ),
         };
+
         self.read_point().await?;
         let read =
             |table: &LockTable| table.waited_for(&request.prefix, after, size, LISTED_PER_LOCK_MAX);
         let (found, next) = self.large_read(&self.listings, read).await?;
+
         let lines =
             found.iter().map(|(cursor, view)| convert::waited_for(&cursor.name, view.clone()));
         let locks = convert::that_fit(lines, convert::RESPONSE_BYTES_MAX);
@@ -303,11 +317,13 @@ impl LocalLeader {
     ) -> Result<CallResult, Status> {
         let (sender, outcome) = oneshot::channel();
         let origin = Origin::Call(Caller { result_sender: sender, queued: None });
+
         let class = self.classify(&command).map_err(|why| self.not_proposed(why))?;
         let origin = self
             .within_quota(&mut command, origin)
             .map_err(|over| status::limited(self.reject(over)))?;
         self.submit_call(command, origin, class).map_err(|why| self.not_proposed(why))?;
+
         let settled =
             tokio::time::timeout(limit.unwrap_or(OUTCOME_WAIT), self.settled(outcome)).await;
         settled.unwrap_or_else(|_| Err(status::outcome_unknown()))
@@ -331,10 +347,12 @@ impl LocalLeader {
             |table: MidBatchView<'_>| (may_linger(table, &command), table.successor(&command));
         let (can_wait, successor) = self.raft.machine().read_unsynchronized(read);
         let next = successor.and_then(|session| self.streams.unpark_only_call(session));
+
         let taken = match can_wait || next.is_some() {
             true => self.proposer.submit_lingering(command, origin, class),
             false => self.proposer.submit(command, origin, class),
         };
+
         if let Some(next) = next {
             let _ = next.result_sender.send(CallResult::UpNext);
         }

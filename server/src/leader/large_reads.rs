@@ -48,6 +48,7 @@ impl LargeReads {
         if *within_share > Instant::now() + BURST {
             sleep_until(*within_share - BURST).await;
         }
+
         let began = Instant::now();
         let (result, took) = read.await;
         // A longer time means that the process was paused, which must not delay later reads.

@@ -86,9 +86,11 @@ impl Ledgers {
         origin: Origin,
     ) -> Result<Origin, OverQuota> {
         let Some(principal) = limited_principal(table, file, command) else { return Ok(origin) };
+
         let mut ledgers = lock(&self.0);
         let ledger = ledgers.entry(principal.name().to_owned()).or_default();
         ledger.tidy(table);
+
         if let Some(problem) = ledger.check(&Account { table, file, principal }, command) {
             let earlier = ledger.in_flight(command).map(|earlier| &earlier.command);
             let known = match earlier {
@@ -100,6 +102,7 @@ impl Ledgers {
                 _ => return Err(OverQuota { principal: principal.clone(), problem }),
             }
         }
+
         ledger.note_receipts(table, principal, command);
         Ok(ledger.reserve(table, command, origin))
     }
@@ -251,11 +254,13 @@ impl Ledger {
     /// Returns the error message if the command would exceed a quota.
     fn check(&mut self, account: &Account<'_>, command: &Command) -> Option<String> {
         let Account { table, file, principal } = *account;
+
         let earlier = self.in_flight(command).map(|earlier| earlier.size).unwrap_or_default();
         let record =
             self.size(table, command).unwrap_or_default() - stored(table, command).max(earlier);
         let adds_receipt = self.adds_receipt(table, command);
         let receipt = Growth { locks: 0, bytes: if adds_receipt { RECEIPT_BYTES } else { 0 } };
+
         let (policy, growth) = (operation(command)?.policy(), record + receipt);
         let growth = Growth {
             locks: if policy.counts_toward(Quota::Locks) { growth.locks } else { 0 },
@@ -264,6 +269,7 @@ impl Ledger {
         if growth == Growth::default() {
             return None;
         }
+
         if adds_receipt
             && matches!(command, Command::UnaryUnlock { .. })
             && self.stray_ids.len() >= STRAY_IDS_MAX
@@ -272,6 +278,7 @@ impl Ledger {
                 "{principal} has reached its limit of {STRAY_IDS_MAX} Unlock calls per minute for unknown request IDs"
             ));
         }
+
         let counts = usage(table, file, principal);
         let used = |ledger: &Ledger| Growth {
             locks: counts.locks,
@@ -279,6 +286,7 @@ impl Ledger {
         };
         let (in_flight, _) = self.reserved.reserve(Growth::default());
         let problem = over(principal, used(self), in_flight + growth, growth)?;
+
         if self.tickets.len() <= RECOUNTED_MAX {
             self.sweep_tickets(table);
         }
@@ -298,6 +306,7 @@ impl Ledger {
             .iter()
             .filter(|(key, it)| it.are_in_flight() && Some(*key) != own.as_ref());
         let this = (command, self.size(table, command).unwrap_or_default());
+
         let mut replaced = BTreeSet::new();
         let mut sum = Growth::default();
         for (command, size) in others.map(|(_, it)| (&it.command, it.size)).chain([this]) {
@@ -344,6 +353,7 @@ impl Ledger {
         let (Some(size), Some(key)) = (self.size(table, command), RecordKey::of(command)) else {
             return origin;
         };
+
         let own = self
             .requests
             .get(&key)
@@ -353,6 +363,7 @@ impl Ledger {
             key,
             Attempts { command: command.clone(), size, reserved: Arc::downgrade(&own) },
         );
+
         let origin = Origin::Limited(Box::new(origin), own.reserve(size).1);
         Origin::Limited(Box::new(origin), self.reserved.reserve(size).1)
     }
@@ -360,11 +371,13 @@ impl Ledger {
     /// Removes expired request IDs, completed requests and the tickets of ended sessions.
     fn tidy(&mut self, table: MidBatchView<'_>) {
         while self.stray_ids.pop_front_if(|finished| finished.elapsed() >= ID_KEPT).is_some() {}
+
         if self.sweep_in == 0 {
             self.requests.retain(|_, attempts| attempts.are_in_flight());
             self.sweep_in = self.requests.len() / 4 + 16;
         }
         self.sweep_in -= 1;
+
         if self.tickets_swept.is_none_or(|swept| swept.elapsed() >= SWEEP_INTERVAL) {
             self.sweep_tickets(table);
         }
@@ -400,6 +413,7 @@ fn over(principal: &Principal, used: Growth, pending: Growth, growth: Growth) ->
             }
         });
     }
+
     let max = table.memory.map(|memory| memory.0)?;
     let in_words = || {
         format!(

@@ -41,12 +41,14 @@ impl LocalLeader {
     ) -> Result<v1::LockResponse, Status> {
         let wait = Duration::from_millis(request.wait_ms.max(0) as u64);
         let limit = limit.unwrap_or(OUTCOME_WAIT + wait);
+
         let kind = if request.answer_ms > 0 { WaitKind::LongPoll } else { WaitKind::Whole };
         let mut abandon =
             Abandon::new(&self.proposer, &self.waits, (!wait.is_zero()).then_some(kind), grace);
         if is_from_gateway(request) {
             abandon.disarm();
         }
+
         let response =
             tokio::time::timeout(limit, self.lock_or_wait(request, wait, &mut abandon)).await;
         abandon.skip_delay();
@@ -72,11 +74,13 @@ impl LocalLeader {
         let call = CallId::new(random_u64());
         let poll = (request.answer_ms > 0).then(|| Duration::from_millis(request.answer_ms as u64));
         let (mut wait_ms, mut waited) = (request.wait_ms, Duration::ZERO);
+
         loop {
             let schedule = schedule::after(request.schedule, waited);
             let attempt = v1::LockRequest { wait_ms, schedule, ..request.clone() };
             let command =
                 convert::lock_command(attempt, self.default_ttl, call).map_err(status::rejected)?;
+
             let (sender, outcome) = oneshot::channel();
             let (queued, session) = (wait_ms > 0).then(oneshot::channel).unzip();
             let is_first = !abandon.has_proposed();
@@ -93,14 +97,18 @@ impl LocalLeader {
             {
                 return Ok(blocked);
             }
+
             let result = tokio::select! {
                 biased;
                 result = self.settled(outcome) => result,
-                Some(session) = queued_at(poll.map(|poll| started + poll), session) => return Ok(self.keep_queue_position(session)),
+                Some(session) = queued_at(poll.map(|poll| started + poll), session) => {
+                    return Ok(self.keep_queue_position(session))
+                }
             };
             if result.is_err() && is_first {
                 abandon.disarm(); // There is nothing to release.
             }
+
             waited = started.elapsed();
             match next_step(result?, poll.is_some())? {
                 LockStep::Respond(response) => return Ok(response),
@@ -150,6 +158,7 @@ impl LocalLeader {
             unreachable!("a Lock call proposes only UnaryLock commands")
         };
         let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
+
         // Check quotas even when proposing again: if the table has dropped the waiter, the command
         // is a new request.
         let origin = match self.within_quota(&mut command, Origin::Call(caller)) {
@@ -163,6 +172,7 @@ impl LocalLeader {
                 };
             }
         };
+
         match class {
             Some(class) => {
                 self.submit_call(command, origin, class).map_err(|why| self.not_proposed(why))?;

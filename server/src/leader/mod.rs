@@ -104,8 +104,10 @@ impl LocalLeader {
                 last_resumes.insert(resume.session, at);
             }
         }
+
         // One ReadIndex serves all resumes of the message.
         let readable = last_resumes.is_empty() || self.may_resume().await;
+
         let mut intake = Intake { leader: self, stream, over_quota: Vec::new() };
         for (at, op) in message.ops.into_iter().enumerate() {
             if let Some(op) = op.op
@@ -115,6 +117,7 @@ impl LocalLeader {
                 self.resume(stream, &resume, &secret, readable).await;
             }
         }
+
         if !intake.over_quota.is_empty() {
             self.respond_over_quota(stream, intake.over_quota).await;
         }
@@ -214,6 +217,7 @@ impl Leader for Intake<'_> {
             // No retry delay: waiting does not free a disk, so the caller should see the error.
             return Err(convert::error(reason::DISK_LOW, status::DISK_LOW.to_owned()));
         }
+
         let class = self.leader.classify(&command).map_err(not_taken_error)?;
         let session =
             if let Origin::Session { session, .. } = origin { Some(session) } else { None };
@@ -340,6 +344,7 @@ fn take_renewal(leader: &mut impl Leader, stream: StreamId, renew: &v1::RenewSes
             return;
         }
     };
+
     let sessions = renew.sessions.iter().map(|session| SessionId::new(*session));
     let attached = |session: &SessionId| leader.streams().is_attached(stream, *session);
     let (ours, others): (Vec<SessionId>, Vec<SessionId>) = sessions.partition(attached);
@@ -387,6 +392,7 @@ pub fn respond_to_resume(
     if !table.is_session(session, secret) && !is_older() {
         return streams.push(stream, convert::lost(resume.key, session, Reason::Expired));
     }
+
     // The response lists all of the session's requests and can be large. To save memory,
     // `streams.resume` reuses an earlier response that is still queued for the client. It returns
     // false in that case, and also if it cannot attach the session.
