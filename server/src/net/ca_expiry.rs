@@ -24,6 +24,7 @@ pub fn ca_expiry(
     let (own, intermediates) = chain.split_first()?;
     let (own, algorithms) =
         (EndEntityCert::try_from(own).ok()?, tls::provider().signature_verification_algorithms.all);
+
     let has_signed = |ca: &CertificateDer<'_>| {
         webpki::anchor_from_trusted_cert(ca).is_ok_and(|anchor| {
             let usage = KeyUsage::server_auth();
@@ -39,6 +40,7 @@ pub fn ca_expiry(
             .is_ok()
         })
     };
+
     let pem = raftlock::small_file::read(&directory.join("ca.crt")).ok()?;
     let cas =
         CertificateDer::pem_slice_iter(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem))

@@ -84,6 +84,7 @@ impl DnsCache {
                 Ok(found) => found,
                 Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out")),
             };
+
             let took = started.elapsed();
             if took >= SLOW_LOOKUP && slow_lookups.pass().is_some() {
                 tracing::warn!(
@@ -94,6 +95,7 @@ impl DnsCache {
                     "slow DNS lookup: check that each DNS server of this host responds"
                 );
             }
+
             Ok(found?.into_iter().take(ADDRESSES_MAX).collect())
         })
     }
@@ -110,6 +112,7 @@ impl Net for DnsCache {
                 for address in addresses.drain(..) {
                     attempts.push(async move { self.net.dial(&address).await });
                 }
+
                 let looked_up = async {
                     sleep(REDIAL_EVERY).await;
                     self.addresses(name).await.unwrap_or_default()
@@ -144,6 +147,7 @@ pub fn cached_resolver(resolve: Resolve) -> Resolve {
         if name.parse::<SocketAddr>().is_ok() {
             return resolve(name);
         }
+
         let mut entry = names.refresh(&name, || {
             let lookup = timeout(environment::LOOKUP_LIMIT, resolve(name.clone()));
             lookup
@@ -152,6 +156,7 @@ pub fn cached_resolver(resolve: Resolve) -> Resolve {
                 })
                 .boxed()
         });
+
         // If the previous lookup failed, wait for the new one, however slow. A CLI command can do
         // nothing without an address.
         entry.previous = entry.previous.filter(Result::is_ok);
@@ -176,16 +181,19 @@ impl CachedNames {
             Some(known) if known.lookup.peek().is_none() => return known.clone(),
             known => known.and_then(|known| known.lookup.peek().cloned()),
         };
+
         if previous.is_none() && names.len() >= NAMES_MAX {
             let oldest =
                 names.iter().min_by_key(|(_, known)| known.started).map(|(name, _)| name.clone());
             names.remove(&oldest.expect("the map is full"));
         }
+
         let last_known = previous.clone().and_then(Result::ok);
         let lookup =
             look_up().map(|found| found.or_else(|error| last_known.ok_or_else(|| Arc::new(error))));
         let lookup = lookup.boxed().shared();
         tokio::spawn(lookup.clone());
+
         let entry = CachedName { lookup, started: Instant::now(), previous };
         names.insert(name.to_owned(), entry.clone());
         entry

@@ -78,6 +78,7 @@ impl Net for TcpNet {
                     "the host name resolved to no addresses",
                 ));
             }
+
             let dials = found.into_iter().map(|at| Box::pin(connect(at)));
             let (stream, _) = futures_util::future::select_ok(dials).await?;
             stream.set_nodelay(true)?;
@@ -133,6 +134,7 @@ impl Listen for TcpPort {
             // Windows versions before 1709 lack some of these socket options.
             close_when_dead(&stream)
                 .or_else(|error| if cfg!(windows) { Ok(()) } else { Err(error) })?;
+
             let remote =
                 RemoteEnd { address: Some(peer.ip().to_canonical()), ..RemoteEnd::default() };
             Ok((Box::new(stream) as Connection, remote))

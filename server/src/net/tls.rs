@@ -108,6 +108,7 @@ impl NodeTls {
                 "must contain only letters, digits and dashes, because it is used in certificates"
                     .to_owned(),
         })?;
+
         let (path, expected, has_tokens) =
             (directory.clone(), peer_name.clone(), config.auth.is_some());
         let seen = Arc::<SeenCertificates>::default();
@@ -121,6 +122,7 @@ impl NodeTls {
         let directory = TlsDirectory::open(directory, load);
         let directory =
             directory.map_err(|error| ConfigError { field: "tls", problem: error.to_string() })?;
+
         let threads = |count| {
             let threads = DedicatedRuntime::for_handshakes(count);
             threads.map_err(|error| ConfigError {
@@ -128,6 +130,7 @@ impl NodeTls {
                 problem: format!("failed to start a handshake thread: {error}"),
             })
         };
+
         Ok(Some(Arc::new(NodeTls {
             directory,
             start_check,
@@ -201,6 +204,7 @@ impl NodeTls {
     async fn dial(&self, net: &dyn Net, address: &str) -> io::Result<Connection> {
         let config = self.directory.current().await.dial.clone();
         let connection = net.dial(address).await?;
+
         let greeted = async {
             let mut connection =
                 BufReader::new(tls::connect(connection, config, self.peer_name.clone()).await?);
@@ -216,6 +220,7 @@ impl NodeTls {
                 Err(error) => Err(tls::in_words(error)),
             }
         };
+
         match greeted.await {
             Err(error) if self.is_optional => {
                 // Do not reword: the documentation tells operators to search for this text.
@@ -240,6 +245,7 @@ impl NodeTls {
                 return Ok(stream);
             }
         }
+
         let configs = self.directory.current().await;
         let config = match callers {
             Callers::Clients => configs.accept_clients.clone(),
@@ -257,12 +263,14 @@ impl NodeTls {
                 return Err(error);
             }
         };
+
         let presented =
             stream.get_ref().1.peer_certificates().and_then(<[CertificateDer<'_>]>::split_first);
         if let Some((own, intermediates)) = presented.filter(|_| callers == Callers::Clients) {
             let verify = |at| configs.clients.verify_client_cert(own, intermediates, at);
             self.seen.note(own, || client_certificates::expiry(verify));
         }
+
         let names = presented.map(|(own, _)| names(own));
         // DNS names are case-insensitive. Wildcards are deliberately not expanded, so that a client
         // with a wildcard certificate cannot pass as a peer.
@@ -272,6 +280,7 @@ impl NodeTls {
                 format!("the peer's certificate is not valid for {}", self.peer_name.to_str());
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, error));
         }
+
         // Cannot fail, because each connection has only one handshake.
         let _ = remote.certificate.set(names);
         Ok(Box::new(stream))
@@ -329,10 +338,12 @@ impl NodeTlsConfigs {
         };
         let (chain, key) = files.identity()?.ok_or_else(missing)?;
         let (own, intermediates) = chain.split_first().ok_or_else(missing)?;
+
         let (clients, now) = (files.client_verifier(true)?, UnixTime::now());
         let servers = files.server_verifier()?;
         let as_server = servers.verify_server_cert(own, intermediates, peer_name, &[], now);
         as_server.map_err(|error| tls::wrong_certificate(&error))?;
+
         let certificate_end = client_certificates::expiry(|at| {
             servers.verify_server_cert(own, intermediates, peer_name, &[], at)
         });
@@ -340,6 +351,7 @@ impl NodeTlsConfigs {
             .into_iter()
             .chain(ca_expiry(directory, &chain, &*servers, peer_name))
             .min();
+
         let as_client = clients.verify_client_cert(own, intermediates, now);
         as_client.map_err(|error| tls::wrong_certificate(&error))?;
 
@@ -358,6 +370,7 @@ impl NodeTlsConfigs {
             accept.send_tls13_tickets = 0;
             io::Result::Ok(Arc::new(accept))
         };
+
         Ok(Arc::new(NodeTlsConfigs {
             accept: accept(clients.clone(), &[HTTP2])?,
             accept_clients: accept(files.client_verifier(!has_tokens)?, &[HTTP2, HTTP1])?,
@@ -413,8 +426,10 @@ impl Listen for TlsPort {
             let (stream, remote) = self.port.accept().await?;
             let (tls, callers, from) = (self.tls.clone(), self.callers, remote.clone());
             let accepted = tls.clone().accept(stream, callers, remote.clone());
+
             let queued = self.queue.join();
             let accepted = futures_util::future::lazy(|_| queued.start()).and_then(|()| accepted);
+
             let handshake = async move {
                 let mut counted = CountedHandshake { tls: tls.clone(), callers, result: "broken" };
                 let threads = match callers {
@@ -422,6 +437,7 @@ impl Listen for TlsPort {
                     Callers::Anybody => Some(&tls.for_probes),
                     Callers::Peers => None,
                 };
+
                 let accepted = with_presented_names(accepted);
                 let (accepted, presented) = match threads {
                     Some(threads) => {
@@ -430,6 +446,7 @@ impl Listen for TlsPort {
                     None => accepted.await,
                 };
                 counted.result = result(&accepted, &from);
+
                 accepted.map_err(|error| {
                     let error = tls::in_words(error);
                     let address = from.address.map(tracing::field::display);
@@ -439,13 +456,21 @@ impl Listen for TlsPort {
                         && let Some(left_out) = tls.rejection_log.pass()
                     {
                         let names = presented.map(|names| names.join(", "));
-                        tracing::warn!(target: AUDIT, address, names, left_out, %error, "a TLS handshake failed");
+                        tracing::warn!(
+                            target: AUDIT,
+                            address,
+                            names,
+                            left_out,
+                            %error,
+                            "a TLS handshake failed"
+                        );
                     } else {
                         tracing::debug!(address, %error, "TLS handshake failed");
                     }
                     error
                 })
             };
+
             let connection = HandshakingConnection::Handshake(handshake.boxed());
             Ok((Box::new(connection) as Connection, remote))
         })
@@ -473,6 +498,7 @@ impl HandshakingConnection {
                 return Poll::Ready(Err(error));
             }
         }
+
         match self {
             HandshakingConnection::Open(connection) => Poll::Ready(Ok(Pin::new(connection))),
             HandshakingConnection::Handshake(_) => unreachable!("the handshake has completed"),
