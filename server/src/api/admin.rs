@@ -90,16 +90,20 @@ impl AdminService {
             other_cluster: self.bootstrap.other_cluster().unwrap_or_default(),
             ..Default::default()
         };
+
         let counters = status.counters.insert(self.proposer.counters());
         status.no_new_locks = self.bootstrap.why_no_cluster();
+
         let Some(raft) = self.raft.get() else { return status };
         raft.machine().count(counters);
+
         let leadership = raft.leadership().borrow().clone();
         let positions = raft.positions();
         // Right after startup, Raft reports the state of a new learner instead of the stored one.
         if positions.members.is_empty() && self.bootstrap.started_with_log() {
             return status;
         }
+
         let leader_id = leadership.leader.as_ref().map_or(0, |(id, _)| *id);
         if let Some(node) = &mut status.node {
             node.role = leadership.role.to_owned();
@@ -109,6 +113,7 @@ impl AdminService {
             status.leader_name = leader.name;
             status.leader_address = leader.client_address;
         }
+
         status.term = leadership.term;
         status.last_log_index = positions.last_log;
         status.commit_index = positions.committed;
@@ -116,6 +121,7 @@ impl AdminService {
         status.applied_index = raft.machine().applied().borrow().map_or(0, |id| id.index);
         status.snapshot_index = positions.snapshot;
         status.purged_index = positions.purged;
+
         let leads = leadership.role == "leader";
         raft.machine().read_unsynchronized(|table| {
             let counts = table.counts();
@@ -138,15 +144,18 @@ impl AdminService {
                     .collect();
             }
         });
+
         // `raftlock health` matches this text.
         let deleted = disk.deleted_file.as_ref().map(|file| format!("{file} was deleted"));
         status.no_new_locks =
             self.bootstrap.pending_takeover().or(deleted).or(status.no_new_locks.take());
+
         let membership = raft.membership();
         if let Some(next) = membership.rules().filter(|next| *next > status.rules) {
             status.rules_next = next;
             status.rules_next_in_ms = self.rules.left(&membership).as_millis() as u64;
         }
+
         let views = self.roster.views();
         let views = views.borrow();
         let members = positions.members.into_iter().map(|at| {
@@ -185,6 +194,7 @@ impl AdminService {
             }
         });
         status.members = members.collect();
+
         status.ready = self.is_ready();
         status
     }
@@ -227,6 +237,7 @@ impl Admin for AdminService {
         let requester = requester(&request)?;
         let mut request = request.into_inner();
         requester.admit(&mut request).map_err(|denial| status::access_denied(&denial))?;
+
         if let Some(mut line) = requester.audit(self.log_level.set(&request)?) {
             line.answer = Some("done".to_owned());
         }
@@ -240,12 +251,14 @@ impl Admin for AdminService {
         let remote = async |leader, request| AdminClient::new(leader).change_members(request).await;
         let change = request.get_ref().change.as_ref().map(in_words).unwrap_or_default();
         let audited = requester(&request)?.audit(change);
+
         // This call may wait for a learner to catch up, yet it uses `CallKind::Write`. A follower
         // limits how many `CallKind::Wait` calls it forwards, so clients that wait for locks could
         // crowd this call out. Membership changes are too rare to need a limit.
         let response =
             execute(&self.edge, CallKind::Write, request, LocalLeader::change_members, remote)
                 .await;
+
         if let Some(mut line) = audited {
             line.answer = match &response {
                 Ok(_) => Some("done".to_owned()),
@@ -271,6 +284,7 @@ fn no_new_locks(table: MidBatchView<'_>, disk_is_low: bool) -> String {
         return "the leader is low on disk space".to_owned();
     }
     let Some(full) = table.no_room() else { return String::new() };
+
     let largest =
         table.teams().filter(|(name, _)| !name.is_empty()).max_by_key(|(_, counts)| counts.bytes);
     let largest = largest.map(|(name, counts)| {

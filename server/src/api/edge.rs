@@ -146,6 +146,7 @@ impl Edge {
             Route::There(relay) => relay.read_index().await?,
             Route::Nowhere(why) => return Err(why.status()),
         };
+
         let mut applied = machine.applied();
         let caught_up = applied.wait_for(|applied| applied.is_some_and(|id| id.index >= index));
         if tokio::time::timeout(CATCH_UP_LIMIT, caught_up).await.is_err() {

@@ -52,6 +52,7 @@ impl Health for QuorumHealth {
         if is_connection_thread() {
             let _ = self.raft_runtime.spawn(async {}).await;
         }
+
         let mut response = self.readiness.check(request).await?;
         if self.raft.get().is_some_and(RaftHandle::is_quorum_overdue) {
             response.get_mut().set_status(ServingStatus::NotServing);

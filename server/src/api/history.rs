@@ -27,9 +27,11 @@ pub async fn read(
         "" => None,
         name => Some(convert::name(name).map_err(status::rejected)?.to_string()),
     };
+
     let machine = raft.ok_or_else(|| NoRouteReason::Starting.status())?.machine();
     let (past, applied) = (machine.past(), machine.applied().borrow().map_or(0, |id| id.index));
     let lag = past.lag(applied);
+
     let until_ms = if request.until_ms == 0 { i64::MAX } else { request.until_ms };
     let filter = HoldFilter {
         name,
@@ -44,6 +46,7 @@ pub async fn read(
     } else {
         past.read(filter).await
     };
+
     let wanted = found.holds.len().min(most as usize);
     let holds = found.holds.iter().take(wanted).cloned().map(past_hold);
     let holds = convert::that_fit(holds, RESPONSE_BYTES_MAX);

@@ -139,6 +139,7 @@ impl RaftLock for LockService {
             &request.get_ref().resource_id,
             &request.get_ref().client_id,
         );
+
         // Check that the cluster's state machine version supports this method before forwarding. If
         // it does not, the leader may run an older release and respond with UNIMPLEMENTED, which
         // `relay.rs` would mistake for a broken connection.
@@ -149,6 +150,7 @@ impl RaftLock for LockService {
         {
             return self.respond(Err(status::rejected(unsupported)));
         }
+
         let remote = async |leader, request| RaftLockClient::new(leader).annotate(request).await;
         execute(&self.edge, CallKind::Write, request, LocalLeader::annotate, remote).await
     }
@@ -239,12 +241,14 @@ fn open_session(
 ) -> Result<Response<Responses<SessionResponse>>, Status> {
     let (requester, forwards) =
         (requester(&request)?, !request.metadata().contains_key(NO_FORWARD_KEY));
+
     let leader = match edge.route() {
         Route::Here(_) => None,
         Route::There(relay) if forwards => relay.leader.1.client_address.parse().ok(),
         Route::There(relay) => return Err(status::not_leader(Some(&relay.leader))),
         Route::Nowhere(why) => return Err(why.status()),
     };
+
     let responses: Responses<_> =
         Box::pin(edge.clone().stream(request.into_inner(), requester, raft, forwards)?);
     let mut opened = Response::new(responses);

@@ -45,9 +45,11 @@ impl LogLevel {
                 "this server is embedded in an application, which controls the log level",
             ));
         };
+
         let mut expiry = lock(&self.expiry);
         *expiry = None;
         control.set_level(change.map(|(level, _)| level));
+
         let Some((level, duration)) = change else { return Ok("log-level reset".to_owned()) };
         *expiry = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::time::sleep(duration).await;
@@ -63,6 +65,7 @@ fn parse(request: &SetLogLevelRequest) -> Result<Option<(Level, Duration)>, Stri
     if request.level.is_empty() {
         return Ok(None);
     }
+
     let Some(level) =
         LEVELS.into_iter().find(|level| level.as_str().eq_ignore_ascii_case(&request.level))
     else {
@@ -71,6 +74,7 @@ fn parse(request: &SetLogLevelRequest) -> Result<Option<(Level, Duration)>, Stri
                 .to_owned(),
         );
     };
+
     let duration = Duration::from_millis(request.duration_ms.try_into().unwrap_or(0));
     if duration.is_zero() || duration > DURATION_MAX {
         return Err(format!(

@@ -83,6 +83,7 @@ impl PeerService {
         let envelope = bytes.and_then(|bytes| Envelope::decode(bytes).ok());
         let checked = member.links.guard.check_forwarded(envelope.as_ref());
         checked.map_err(|rejection| member.rejection_status(&rejection))?;
+
         // The follower has already authorized the client.
         request.extensions_mut().insert(Requester::Trusted);
         Ok(request)
@@ -141,6 +142,7 @@ fn rejection_status(rejection: &PeerRejection, stale_proof: Option<peer::StaleSt
         PeerRejection::AbsurdBoot { .. } => (Code::FailedPrecondition, reason::ABSURD),
         PeerRejection::Store(error) => return status::not_serving(&error.to_string()),
     };
+
     let mut status = with_reason(code, reason, rejection.to_string(), None);
     if let Some(proof) = stale_proof {
         let bytes = MetadataValue::from_bytes(&proof.encode_to_vec());
@@ -199,12 +201,14 @@ async fn append_replies(
     let member = context.member(first.envelope.as_ref()).await?;
     let envelope = member.envelope(first.envelope.as_ref());
     let leader = first.envelope.as_ref().map_or(0, |envelope| envelope.sender);
+
     let (raft, links) = (member.raft.clone(), member.links.links.clone());
     let (open, closed) = oneshot::channel::<()>();
     tokio::spawn(async move {
         let _ = closed.await;
         raft.on_append_stream_closed(leader, &links).await;
     });
+
     let rest = stream::try_unfold(Box::new((incoming, context.clone())), |mut state| async move {
         let (incoming, context) = &mut *state;
         let Some(request) = incoming.message().await.map_err(unread)? else { return Ok(None) };
@@ -252,6 +256,7 @@ impl Peer for PeerService {
             (self.0.member(request.envelope.as_ref()).await?, request.pre_vote);
         let envelope = member.envelope(request.envelope.as_ref());
         let reply = member.raft.handle_vote(request).await?;
+
         if is_pre_vote && !reply.granted {
             // The pre-vote shows that a peer has lost the leader. The leader may have crashed
             // without this server noticing yet, so check whether its port still accepts
@@ -298,6 +303,7 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::LeadStream>, Status> {
         let request = request.into_inner();
         let member = self.0.member(request.envelope.as_ref()).await?;
+
         if !request.checks_rights && self.0.acl.as_ref().is_some_and(|acl| acl.is_strict()) {
             let message = "the leader uses an ACL file, but this server has none: start this server with --auth";
             return Err(with_reason(
@@ -307,6 +313,7 @@ impl Peer for PeerService {
                 None,
             ));
         }
+
         let (mut route, mut leadership) = (member.edge.watch_route(), member.raft.leadership());
         let me = member.raft.me();
         let is_elected =
@@ -319,6 +326,7 @@ impl Peer for PeerService {
             }
             () = tokio::time::sleep(SERVES_WITHIN) => return Err(status::no_leader()),
         }
+
         let reply = peer::LeadReply { envelope: member.envelope(request.envelope.as_ref()) };
         let until_it_ends = stream::unfold((Some(reply), route), |(reply, mut route)| async {
             if reply.is_none() {
@@ -356,6 +364,7 @@ impl Peer for PeerService {
             let is_alone = matches!(&members[..], [only] if only.id == member.raft.me());
             serves = is_alone || member.edge.is_ready();
         }
+
         let reply = self.0.bootstrap.hello(request.into_inner().proposal, members, serves).await;
         reply.map(Response::new).map_err(|error| status::not_serving(&error.to_string()))
     }
@@ -366,6 +375,7 @@ impl Peer for PeerService {
     ) -> Result<Response<peer::JoinReply>, Status> {
         let request = request.into_inner();
         let us = self.0.membership()?;
+
         let (ours, theirs) = (&self.0.bootstrap.cluster_name, &request.cluster_name);
         if ours != theirs {
             let message = format!(
@@ -373,9 +383,11 @@ impl Peer for PeerService {
             );
             return Err(with_reason(Code::PermissionDenied, reason::WRONG_CLUSTER, message, None));
         }
+
         let Some(peer::Member { id, node: Some(node) }) = request.member else {
             return Err(status::invalid("member: must identify the joining server"));
         };
+
         let cluster_id = us.links.identity().cluster.to_bytes();
         let reply = match us.members.join(id, node).await {
             Ok(()) => peer::JoinReply { joined: true, leader: None, cluster_id },
@@ -398,6 +410,7 @@ impl Peer for PeerService {
         let member = self.0.member(request.envelope.as_ref()).await?;
         let sender = request.envelope.as_ref().map_or(0, |envelope| envelope.sender);
         member.members.ask_at(members::introduced(request.envelope.as_ref(), request.me.as_ref()));
+
         // A sender that is told `removed` treats that as permanent, so the response must never rest
         // on stale state. The sender must be absent from both the applied membership and the latest
         // one, which may be uncommitted. `read_point` (ReadIndex) then confirms that this server is
@@ -407,6 +420,7 @@ impl Peer for PeerService {
                 || member.raft.membership().members.contains_key(&sender)
         };
         let removed = !listed() && member.raft.read_point().await.is_ok() && !listed();
+
         let leader =
             member.raft.leadership().borrow().leader.clone().filter(|_| !removed && !listed());
         Ok(Response::new(peer::PingReply {
@@ -433,10 +447,12 @@ async fn receive_snapshot(
             })?
             .map_err(unread)
     };
+
     let Some(first) = chunk(incoming).await? else { return Ok(()) };
     let member = context.member(first.envelope.as_ref()).await?;
     let envelope = member.envelope(first.envelope.as_ref());
     let mut reception = member.raft.receive_snapshot(&first).await?;
+
     let progress = |next_chunk| {
         Ok(peer::SnapshotReply { envelope: envelope.clone(), next_chunk, ..Default::default() })
     };
@@ -447,6 +463,7 @@ async fn receive_snapshot(
         reception.take(request).await?;
         let _ = replies.send(progress(reception.next_chunk)).await;
     }
+
     let next_chunk = reception.next_chunk;
     let vote = reception.install().await?;
     let done = peer::SnapshotReply {

@@ -23,6 +23,7 @@ pub fn all(raft: &RaftHandle, acl: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<T
     let file = acl.map(Acl::current);
     let seen = tls.map(|tls| tls.seen.ends()).unwrap_or_default();
     let ends = file.as_ref().map(|file| file.certificate_ends(seen)).unwrap_or_default();
+
     let mut rows = Vec::new();
     raft.machine().read_unsynchronized(|table| {
         let principals =
@@ -34,6 +35,7 @@ pub fn all(raft: &RaftHandle, acl: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<T
                 Some(principal.clone()),
             ));
         }
+
         if file.as_ref().is_none_or(|file| !file.has_anonymous()) {
             let named: BTreeSet<&str> = file.iter().flat_map(|file| file.named()).collect();
             let mut others: Vec<(&str, TeamCounts)> =
@@ -47,6 +49,7 @@ pub fn all(raft: &RaftHandle, acl: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<T
             rows.extend(others.into_iter().map(|(name, counts)| (name.to_owned(), counts, None)));
         }
     });
+
     rows.sort_by(|(name, counts, _), (other, others, _)| {
         others.bytes.cmp(&counts.bytes).then_with(|| name.cmp(other))
     });
@@ -72,6 +75,7 @@ fn usage(
         sessions: counts.sessions,
         ..Default::default()
     };
+
     if let (Some(principal), Some(acl)) = (principal, acl) {
         let table = principal.table();
         usage.locks_max = table.locks.map_or(0, NonZeroU64::get);

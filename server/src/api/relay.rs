@@ -123,6 +123,7 @@ impl RelayLink {
         let (envelope, has_acl_file) = (links.identity().envelope(target), shared.has_acl_file);
         let request = peer::LeadRequest { envelope, checks_rights: has_acl_file };
         let lead = async |mut peer: crate::peers::links::Peer| peer.client.lead(request).await;
+
         // Unary calls use a separate connection (`Lane::Forward`), so open it now. Otherwise the
         // first forwarded call would wait for the dial, which takes three round trips with TLS.
         links.links.dial_ahead(Lane::Forward, address);
@@ -141,11 +142,13 @@ impl RelayLink {
                 });
             }
         };
+
         let reply = leading.message().await.ok().flatten().ok_or(ConnectError::Unconfirmed)?;
         links
             .check(address, target, reply.envelope.as_ref())
             .await
             .map_err(|_| ConnectError::Unconfirmed)?;
+
         let (broken, abandoned) = (CancellationToken::new(), CancellationToken::new());
         Ok((
             Arc::new(RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() }),
@@ -190,14 +193,17 @@ impl RelayLink {
         };
         let no_response =
             if kind == CallKind::Read { status::no_leader } else { status::outcome_unknown };
+
         let (links, address) = (&self.shared.links.links, &self.leader.1.peer_address);
         let dialled = self.abandoned.run_until_cancelled(links.peer(Lane::Forward, address)).await;
         let peer = dialled.and_then(Result::ok).ok_or_else(status::no_leader)?;
+
         let mut request = self.request(message);
         // Without a deadline, the leader applies the same default timeouts as for its own clients.
         if let Some(limit) = limit {
             request.set_timeout(limit);
         }
+
         let response =
             self.abandoned.run_until_cancelled(call(peer.channel.clone(), request)).await;
         match response.ok_or_else(no_response)? {
@@ -251,10 +257,12 @@ impl RelayLink {
         // Open the stream only at its first request. Otherwise a new leader would receive all
         // streams of all followers simultaneously.
         let Some(first) = requests.recv().await else { return Ok(()) };
+
         let dialled = self.shared.links.links.peer(Lane::Relay, &self.leader.1.peer_address).await;
         let channel = dialled.map_err(|_| status::no_leader())?.channel;
         let request = self.request(stream::iter([first]).chain(ReceiverStream::new(requests)));
         let mut responses = RaftLockClient::new(channel).session(request).await?.into_inner();
+
         while let Some(response) = responses.message().await? {
             for event in response.events.into_iter().filter_map(|event| event.event) {
                 // `Draining` asks the leader's own clients to switch servers. This server's clients

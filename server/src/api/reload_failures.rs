@@ -17,6 +17,7 @@ pub fn all(acl: Option<&Acl>, tls: Option<&NodeTls>) -> Vec<ReloadFailure> {
         failures.extend(acl.invalid_file().map(|path| failure("auth", path, true)));
         failures.extend(acl.jwts().invalid_files().map(|path| failure("jwks", path, false)));
     }
+
     if let Some(tls) = tls {
         let prevents_start = tls.start_check.has_failed();
         if prevents_start || tls.are_files_wrong() {

@@ -64,11 +64,14 @@ pub async fn watch(
     let access = requester.access().map_err(|denial| status::access_denied(&denial))?;
     access.admit(&mut request, None).map_err(|denial| status::access_denied(&denial))?;
     let locks = watched_locks(&request)?;
+
     let slot = access.place(Operation::Watch, None).inspect_err(|denial| access.note(denial));
     let slot = slot.map_err(|denial| status::too_many_watches_of(&denial))?;
+
     let raft = raft.ok_or_else(|| NoRouteReason::Starting.status())?;
     let machine = edge.caught_up(Some(raft)).await?;
     let watcher = machine.watch(&locks).ok_or_else(status::too_many_watches)?;
+
     let ended = ended(edge.clone(), edge.register_watch(), requester, request).boxed();
     let listing = Listing::After(None);
     let watch = LockWatch { machine, locks, watcher, listing, ended, _slot: slot };
@@ -124,6 +127,7 @@ impl LockWatch {
                 // that its state is current.
                 let _ = tokio::time::timeout(SILENCE_MAX, watcher.changed()).await;
             }
+
             let changed =
                 watcher.next(LOCKS_MAX).map_err(|ChangesMissed| status::changes_missed())?;
             let listed = match listing {
@@ -133,6 +137,7 @@ impl LockWatch {
                 }
             };
             tokio::time::sleep_until(machine.turn_to_watch(listed.max(changed.len()))).await;
+
             let response = match listing {
                 // Continue the listing, unless enough changes are waiting to fill a message. Those
                 // are sent first, so that the watcher does not fall behind during a long listing.
@@ -152,6 +157,7 @@ impl LockWatch {
             };
             Ok(response)
         };
+
         tokio::select! {
             biased;
             status = ended => Err(status),
@@ -189,6 +195,7 @@ fn list(
                 .collect()
         }
     };
+
     let states = states(table, &names);
     let (complete, last) =
         (states.len() == names.len(), names.get(states.len().saturating_sub(1)).cloned());
