@@ -48,15 +48,18 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let lock = shown(args.resource, target).await?;
         return if args.json { print::json(&as_json(&lock)) } else { print_lock(&lock) };
     };
+
     let request =
         GetLockRequest { resource_id: args.resource, fencing_token, ..Default::default() };
     let lock = ask(request, target).await?;
     let is_held = lock.holders.iter().any(|holder| !holder.done);
+
     match (args.json, is_held) {
         (true, _) => print::json(&as_json(&lock))?,
         (false, true) => print_lock(&lock)?,
         (false, false) => {}
     }
+
     let not_held = || {
         Failure::NotAcquired(format!(
             "fencing token {fencing_token} does not hold {}",
@@ -146,6 +149,7 @@ async fn waiters(first: &GetLockResponse, target: &Target) -> Result<Vec<LockWai
             }
         }
     }
+
     reversed.reverse();
     Ok(reversed)
 }
@@ -176,6 +180,7 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
             done.owner, done.fencing_token
         ));
     }
+
     match (lock.holder_count, lock.queue_length) {
         (0, 0) => return print::line(format_args!("{name} is free")),
         (0, waiting) => print::line(format_args!("{name} is free, {waiting} waiting"))?,
@@ -186,6 +191,7 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
             print::line(format_args!("{name} has {holders} holders, {waiting} waiting"))?
         }
     }
+
     if !lock.holders.is_empty() {
         let rows = lock.holders.iter().map(|holder| {
             let token = holder.fencing_token.to_string();
@@ -202,12 +208,14 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
         print::table(["HOLDER", "TOKEN", "SINCE", "REMAINING", "MODE", "METADATA"], rows)?;
         print_omitted(lock.holder_count, lock.holders.len(), "holders")?;
     }
+
     for holder in lock.holders.iter().filter(|holder| !holder.revoked_by.is_empty()) {
         let LockHolder { owner, revoked_by, revoked_reason, .. } = holder;
         let reason =
             if revoked_reason.is_empty() { String::new() } else { format!(": {revoked_reason}") };
         print::line(format_args!("{owner}'s lease was revoked by {revoked_by}{reason}"))?;
     }
+
     if !lock.waiters.is_empty() {
         let rows = lock.waiters.iter().map(|waiter| {
             let mode = print::mode(waiter.mode()).to_owned();
@@ -222,6 +230,7 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
         print::table(["PLACE", "WAITER", "SINCE", "MODE"], rows)?;
         print_omitted(lock.queue_length, lock.waiters.len(), "waiters")?;
     }
+
     Ok(())
 }
 

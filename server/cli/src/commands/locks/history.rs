@@ -68,7 +68,12 @@ pub struct Args {
     #[arg(long, value_name = "TIME", value_parser = timestamp::parse, conflicts_with = "since")]
     at: Option<i64>,
     /// Show the N most recent grants, up to 1000.
-    #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "100",
+        value_parser = clap::value_parser!(u32).range(1..=1000)
+    )]
     limit: u32,
     /// Print a JSON object.
     #[arg(long)]
@@ -86,6 +91,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         most: args.limit,
         only_lost: false,
     };
+
     let asked = ask_each(&request, target).await;
     let missing: Vec<String> = asked
         .iter()
@@ -100,11 +106,13 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         .filter(|(_, response)| is_unreadable(response))
         .map(|(name, _)| name.clone())
         .collect();
+
     let responses = calls::successful_responses(asked)?;
     let mut holds = merged(&responses, args.limit as usize);
     let responses = most_complete(responses);
     let timed_out = responses.iter().all(|response| response.timed_out);
     let unreadable = responses.iter().all(|response| response.unreadable);
+
     // Past and current holds share --limit. If the user named a lock, its current holds take
     // priority. Otherwise current holds get only the room that the past holds leave.
     let room = args.limit as usize - if args.resource.is_some() { 0 } else { holds.len() };
@@ -117,24 +125,35 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         now => (now?, Ok(())),
     };
     let current_unknown = outcome.is_err();
+
     holds.drain(..(holds.len() + now.len()).saturating_sub(args.limit as usize));
     holds.extend(now);
     let limit_reached = holds.len() >= args.limit as usize;
+
     let unseen = unseen(&responses, request.since_ms, request.until_ms);
     let since = responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
     let only_lost = responses.iter().all(|response| response.only_lost);
     let left_out: u64 =
         responses.iter().map(|response| response.left_out).min().unwrap_or_default();
+
     if args.json {
         let holds: Vec<Value> = holds.iter().map(|hold| json::as_json("PastHold", hold)).collect();
         let unseen: Vec<Value> =
             unseen.iter().map(|span| json::as_json("TimeSpan", span)).collect();
         print::json(&json!({
-            "holds": holds, "reaches_back_ms": since, "only_lost": only_lost, "left_out": left_out, "unseen": unseen,
-            "current_unknown": current_unknown, "timed_out": timed_out, "unreadable": unreadable, "limit_reached": limit_reached,
+            "holds": holds,
+            "reaches_back_ms": since,
+            "only_lost": only_lost,
+            "left_out": left_out,
+            "unseen": unseen,
+            "current_unknown": current_unknown,
+            "timed_out": timed_out,
+            "unreadable": unreadable,
+            "limit_reached": limit_reached,
         }))?;
         return outcome;
     }
+
     match holds.is_empty() {
         true if request.until_ms != 0 && request.until_ms < since => {
             print::line("Unknown: these servers' history does not go back that far")?
@@ -166,6 +185,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             }
         }
     }
+
     print::line("")?;
     if limit_reached {
         print::line(format_args!(
@@ -181,6 +201,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if holds.iter().any(|hold| hold.start_estimated || hold.end_estimated) {
         print::line("~ marks an estimate: the real time may be earlier.")?;
     }
+
     if timed_out {
         print::line(
             "The search timed out, so grants may be missing. Narrow it with NAME, --prefix, --since or --at.",
@@ -199,6 +220,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             "Only lost and revoked grants are recorded. To record all grants, use `raftlock serve --history 256MiB`.",
         )?;
     }
+
     print::line(format_args!("History starts at {}.", utc(since)))?;
     if left_out > 0 {
         print::line(format_args!(
@@ -215,6 +237,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if !missing.is_empty() {
         print::line(format_args!("No response from {}.", missing.join(", ")))?;
     }
+
     outcome
 }
 
@@ -246,6 +269,7 @@ pub fn merged(responses: &[HistoryResponse], most: usize) -> Vec<PastHold> {
             *best = hold;
         }
     }
+
     let mut holds: Vec<PastHold> = all.into_values().cloned().collect();
     holds.sort_by_key(|hold| (span(hold).to_ms, hold.fencing_token));
     holds.split_off(holds.len().saturating_sub(most))
@@ -270,6 +294,7 @@ pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Ve
         let before = TimeSpan { from_ms: i64::MIN, to_ms: response.reaches_back_ms };
         std::iter::once(before).chain(response.gaps.iter().copied()).collect()
     };
+
     let reaches_back =
         responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
     let asked = TimeSpan { from_ms: since_ms.max(reaches_back), to_ms: i64::MAX };
@@ -283,6 +308,7 @@ pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Ve
         });
         both.filter(|span| span.from_ms < span.to_ms).collect()
     });
+
     unseen.sort_by_key(|span| span.from_ms);
     if let Some(last) = unseen.iter().position(|span| until_ms != 0 && span.to_ms > until_ms) {
         unseen.truncate(last + 1);
@@ -309,10 +335,12 @@ async fn current_holds(
             && holder.owner.starts_with(&args.holder)
             && args.at.is_none_or(|at| now - holder.held_ms <= at)
     };
+
     if let Some(name) = &args.resource {
         let holders = get::holders(name, target).await?.into_iter().filter(is_match);
         return Ok(holders.take(most).map(|holder| hold(name, holder)).collect());
     }
+
     let (prefix, holder) = (args.prefix.clone(), args.holder.clone());
     let mut next = ListLocksRequest { prefix, holder, page_size: 1_000, ..Default::default() };
     let mut found = Vec::new();
@@ -328,11 +356,13 @@ async fn current_holds(
                 holders.into_iter().filter(is_match).map(|holder| hold(&lock.resource_id, holder)),
             );
         }
+
         next.page_token = page.next_page_token;
         if next.page_token.is_empty() {
             break;
         }
     }
+
     found.truncate(most);
     Ok(found)
 }
@@ -343,6 +373,7 @@ fn row(hold: &PastHold) -> [String; 7] {
     let held = print::brief_ms(if is_over { to_ms } else { print::unix_ms() } - from_ms);
     let time =
         |unix_ms, is_estimated| format!("{}{}", if is_estimated { "~" } else { "" }, utc(unix_ms));
+
     [
         print::name(&hold.resource_id),
         time(from_ms, hold.start_estimated),

@@ -77,6 +77,7 @@ enum Source {
 /// Requests the locks page by page, and prints each page when it arrives.
 pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
     args.prefix = args.prefix_flag.take().unwrap_or(args.prefix);
+
     let source = match &args.stopped {
         Some(dir) => {
             let server = StoppedServer::read(dir).await?;
@@ -86,6 +87,7 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
                     dir.display()
                 ));
             }
+
             if args.commands {
                 // Honor only an explicit --json. A user who has RAFTLOCK_JSON set still expects
                 // `--commands > FILE` to write a shell script.
@@ -98,9 +100,11 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
         }
         None => Source::Servers(Box::new(target?)),
     };
+
     let (mut rows, mut array) = (Rows::new(HEADINGS), JsonArray::default());
     let mut waited_for = Rows::new(WAITING_HEADINGS);
     let (mut left, mut any) = (args.limit.unwrap_or(u64::MAX), false);
+
     let Args { prefix, waiting, holder, .. } = args;
     let mut next = ListLocksRequest { prefix, waited_for: waiting, holder, ..Default::default() };
     loop {
@@ -112,6 +116,7 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
             Source::Servers(target) => page(&next, target).await?,
             Source::Stopped(server) => server.page(&next),
         };
+
         let locks = page.locks.iter().take(usize::try_from(left).unwrap_or(usize::MAX));
         left -= locks.len() as u64;
         any |= locks.len() > 0;
@@ -121,11 +126,13 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
             false if locks.len() > 0 => rows.print(locks.map(row))?,
             false => Reader::IsThere,
         };
+
         next.page_token = page.next_page_token;
         if next.page_token.is_empty() || left == 0 || reader == Reader::HasLeft {
             break;
         }
     }
+
     if let Source::Stopped(server) = &source
         && server.has_cluster_data()
     {
@@ -136,6 +143,7 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
             "note: PREFIX is not a pattern, so `*` is matched literally; pass only the start of the lock name",
         );
     }
+
     match (args.json, any) {
         (true, _) => array.end(),
         (false, true) => Ok(()),
@@ -160,18 +168,23 @@ async fn longest_queues(
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let mut locks: Vec<LockSummary> = Vec::new();
     next.page_size = PAGE_SIZE;
+
     loop {
         let page = ask(&next, target).await?;
+
         // A server of an older release ignores `waited_for`, and returns all locks in name order. A
         // lock without waiters reveals such a server, and all pages must then be read.
         let is_ordered = page.locks.iter().all(|lock| lock.queue_length > 0);
         let last = page.locks.last().filter(|_| is_ordered);
+        // An unread lock is at most in the last lock's group, such as 4 to 7 waiters.
         let later_max = last.map_or(u32::MAX, |last| u32::MAX >> last.queue_length.leading_zeros());
+
         locks.extend(page.locks.into_iter().filter(|lock| lock.queue_length > 0));
         next.page_token = page.next_page_token;
         if locks.len() < limit && !next.page_token.is_empty() {
             continue;
         }
+
         locks.sort_by_key(|lock| Reverse((lock.queue_length, lock.waiting_ms)));
         locks.truncate(limit);
         if next.page_token.is_empty()
@@ -190,6 +203,7 @@ pub async fn page(
     target: &Target,
 ) -> Result<ListLocksResponse, Failure> {
     let mut page = ask(request, target).await?;
+
     let is_match = |owner: &str| owner.starts_with(&request.holder);
     for lock in page.locks.iter_mut().filter(|lock| lock.holder_count > 1 && !is_match(&lock.owner))
     {
@@ -199,6 +213,7 @@ pub async fn page(
             (lock.remaining_ms, lock.held_ms) = (matching.remaining_ms, matching.held_ms);
         }
     }
+
     page.locks.retain(|lock| is_match(&lock.owner));
     Ok(page)
 }
@@ -215,6 +230,7 @@ fn waited_for_row(lock: &LockSummary) -> [String; 6] {
     let held = |text: String| if lock.holder_count > 0 { text } else { "-".to_owned() };
     let others = lock.holder_count.saturating_sub(1);
     let others = if others > 0 { format!(" and {others} more") } else { String::new() };
+
     [
         print::name(&lock.resource_id),
         lock.queue_length.to_string(),

@@ -29,6 +29,7 @@ impl StoppedServer {
         let state = read.map_err(|error| {
             Failure::Other(format!("cannot read data directory {}: {error}", dir.display()))
         })?;
+
         if let Some(corruption) = &state.corruption {
             print::aside(format_args!("warning: recent changes may be missing: {corruption}"));
         }
@@ -63,6 +64,7 @@ impl StoppedServer {
                 "--grant-after below covers only the leases that this server knew of. If necessary, raise it to",
             ),
         };
+
         print::aside(format_args!(
             "This server stopped {} ago. The list shows the locks as of its last contact with the cluster.\n\
              {basis} the longest TTL plus lock delay that your clients use.\n\

@@ -37,7 +37,14 @@ pub struct Args {
     #[command(flatten)]
     lease: LeaseArgs,
     /// How long to wait for the lock, up to 10m. Default: do not wait.
-    #[arg(long, value_name = "TIME", default_value = "0", hide_default_value = true, value_parser = values::duration, allow_negative_numbers = true)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "0",
+        hide_default_value = true,
+        value_parser = values::duration,
+        allow_negative_numbers = true
+    )]
     wait: Duration,
     #[command(flatten)]
     hold: HoldArgs,
@@ -66,6 +73,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         metadata: args.hold.metadata.into_iter().collect(),
         ..LockRequest::default()
     };
+
     let is_retry = Cell::new(false);
     let result = calls::idempotent(target, wait, async |mut attempt: calls::Attempt| {
         is_retry.set(attempt.is_retry);
@@ -81,11 +89,13 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
         Ok(response)
     });
+
     let unknown = format!(
         "{resource} may be held by {} until its lease expires; check with `raftlock get`",
         target.id
     );
     let result = result.await;
+
     let is_denied = matches!(
         result,
         Ok(LockResponse { success: false, .. }) | Err(calls::NoResponse::Rejected(_))
@@ -95,6 +105,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             "an attempt got no response and could not be canceled: {unknown}"
         )));
     }
+
     if let Err(calls::NoResponse::Rejected(status)) = &result
         && let Some(limit) = wait_limit_ms(status.message())
     {
@@ -103,6 +114,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             "--wait must be at most {limit}, got {wait}; `raftlock run` can wait longer"
         )));
     }
+
     let response = result.map_err(|reason| reason.into_failure(&unknown))?;
     if args.json {
         print::json(&json::about(&resource, "LockResponse", &response))?;
@@ -166,6 +178,7 @@ fn not_acquired(name: &str, id: &str, response: &LockResponse) -> String {
             )
         }
     };
+
     if response.queue_length > 0 {
         text += &format!("; {} waiting", response.queue_length);
     }

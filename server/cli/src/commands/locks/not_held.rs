@@ -14,12 +14,14 @@ fn reworded(name: &str, id: &str, message: &str) -> Option<String> {
     let (state, rest) = message.strip_prefix("Lock not held by you: ")?.rsplit_once(" ms more")?;
     let (state, left) = state.rsplit_once(" for ")?;
     let left = print::brief_ms(left.parse().ok()?);
+
     if let Some(owner) = state.strip_prefix("its work was done by ") {
         let owner = owner.strip_suffix(", and it stays closed")?;
         return Some(format!(
             "Lock not held by you: {name} was marked done by {owner}; the mark expires in {left}"
         ));
     }
+
     let owner = state.strip_prefix("held by ")?.strip_suffix(',')?;
     let hint = match id.split_once('/') {
         _ if !rest.is_empty() => {

@@ -57,10 +57,12 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         fencing_token: args.token.unwrap_or(0),
         ..RenewRequest::default()
     };
+
     let response = match args.extend_only || ttl.is_none() {
         true => renew(target, RenewRequest { at_least_ms: ttl_ms, ..hold }).await?,
         false => set_ttl(hold, ttl_ms, async |request| renew(target, request).await).await?,
     };
+
     let (name, message, left) =
         (&resource, &response.message, print::brief_ms(response.remaining_ms));
     if response.success && args.extend_only && response.remaining_ms < ttl_ms {
@@ -69,6 +71,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
              `raftlock status`); until the cluster is upgraded, use --ttl without it"
         )));
     }
+
     if args.json {
         print::json(&json::about(name, "RenewResponse", &response))?;
     } else if response.success {

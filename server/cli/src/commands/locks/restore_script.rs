@@ -29,12 +29,14 @@ pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item
             .filter(move |(name, _)| state.is_stricter(name) == stricter);
         chosen.map(|(name, value)| format!("raftlock limits {name} {value}"))
     };
+
     let next_page = |page: &Vec<LockSummary>| {
         Some(state.locks(prefix, Some(&page.last()?.resource_id), PAGE_SIZE))
     };
     let locks =
         std::iter::successors(Some(state.locks(prefix, None, PAGE_SIZE)), next_page).flatten();
     let marks = locks.filter(|lock| lock.done).filter_map(|lock| done_mark(state, &lock));
+
     let voters = state.voters().filter(|voters| *voters != VOTERS_DEFAULT);
     // The voter count comes last, because that command fails if too few servers have joined the
     // new cluster.
@@ -78,10 +80,12 @@ fn done_mark(state: &LastState, lock: &LockSummary) -> Option<String> {
             "warning: the script cannot restore {what}; use the API for that"
         ))
     };
+
     if name.contains('\0') {
         omit(format!("the done mark of {name:?}"));
         return None;
     }
+
     let mut command = format!("raftlock once {}", retention(state, lock));
     match lock.owner.contains('\0') {
         true => omit(format!("the owner {:?} of {name:?}", lock.owner)),
@@ -94,5 +98,6 @@ fn done_mark(state: &LastState, lock: &LockSummary) -> Option<String> {
             false => command += &format!(" --metadata={}", shell::word(&entry)),
         }
     }
+
     Some(format!("{command} -- {} true", shell::word(name)))
 }

@@ -41,7 +41,13 @@ pub struct Args {
     ///
     /// Until the mark expires, nobody can acquire the lock, and clients that try are told that the
     /// work is done. Exclusive locks only.
-    #[arg(long, value_name = "TIME", default_value = "0", hide_default_value = true, value_parser = values::duration)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "0",
+        hide_default_value = true,
+        value_parser = values::duration
+    )]
     keep: Duration,
     /// Print the response as JSON.
     #[arg(long)]
@@ -55,6 +61,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         Some(token) => Some(token),
         None => token_held(&args.resource, target).await?,
     };
+
     let request = UnlockRequest {
         resource_id: args.resource.clone(),
         client_id: target.id.clone(),
@@ -62,6 +69,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         keep_ms: lock::millis(args.keep),
         ..UnlockRequest::default()
     };
+
     let is_retry = Cell::new(false);
     let release = async |mut attempt: calls::Attempt| {
         is_retry.set(attempt.is_retry);
@@ -74,6 +82,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     };
     let unknown = format!("{} may have been released; check with `raftlock get`", args.resource);
     let mut response = result.map_err(|reason| reason.into_failure(&unknown))?;
+
     if is_retry.get()
         && !response.success
         && args.keep.is_zero()
@@ -90,6 +99,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         // Do not reword this message: scripts match it.
         response = UnlockResponse { success: true, message: "Lock released".to_owned() };
     }
+
     if args.json {
         print::json(&json::about(&args.resource, "UnlockResponse", &response))?;
     } else if response.success {
@@ -110,11 +120,13 @@ async fn token_held(resource: &str, target: &Target) -> Result<Option<u64>, Fail
         let before = holder.owner.strip_suffix(target.id.as_str());
         before.is_some_and(|before| before.is_empty() || before.ends_with('/'))
     };
+
     let mut held = match get::holders(resource, target).await {
         Ok(holders) => holders.into_iter().filter(is_mine),
         // Let the `Unlock` call report the missing permission, because its error is clearer.
         Err(Failure::NotAllowed(_)) => return Ok(None),
         Err(failure) => return Err(failure),
     };
+
     Ok(held.next().filter(|_| held.next().is_none()).map(|only| only.fencing_token))
 }

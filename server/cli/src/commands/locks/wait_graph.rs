@@ -72,15 +72,18 @@ impl WaitGraph {
             page_size: PAGE_SIZE,
             ..Default::default()
         };
+
         loop {
             let page = list::page(&next, target).await?;
             let waited_for = page.locks.into_iter().filter(|lock| lock.queue_length > 0);
             locks.extend(waited_for.map(|lock| (lock.resource_id.clone(), lock)));
+
             next.page_token = page.next_page_token;
             if next.page_token.is_empty() {
                 break;
             }
         }
+
         let locks =
             stream::iter(locks.into_values()).map(|lock| in_full(lock, target)).buffered(READS_MAX);
         Ok(WaitGraph::of(locks.try_collect().await?))
@@ -113,6 +116,7 @@ impl WaitGraph {
         target: &Target,
     ) -> Result<Deadlocks<'a>, Failure> {
         let found = self.cycles(locks.iter().flat_map(blockers).map(Blocker::owner));
+
         let youngest = found
             .iter()
             .flatten()
@@ -121,6 +125,7 @@ impl WaitGraph {
         let youngest =
             youngest.map_or(CYCLE_AGE_MIN, |ms| Duration::from_millis(ms.max(0).cast_unsigned()));
         tokio::time::sleep(CYCLE_AGE_MIN.saturating_sub(youngest)).await;
+
         let mut deadlocks =
             Deadlocks { cycles: Vec::new(), is_incomplete: found.len() >= CYCLES_MAX };
         for cycle in found {
@@ -141,6 +146,7 @@ impl WaitGraph {
                 Vec::from_iter(visited.insert(start).then(|| (start, self.links(start))));
             // `path[n]` leads from `stack[n]` to `stack[n + 1]`.
             let (mut path, mut depths) = (Vec::new(), BTreeMap::from([(start, 0)]));
+
             while let Some((owner, links)) = stack.last_mut().filter(|_| cycles.len() < CYCLES_MAX)
             {
                 let Some(link) = links.next() else {
@@ -149,6 +155,7 @@ impl WaitGraph {
                     path.pop();
                     continue;
                 };
+
                 let next = link.blocker.owner();
                 if let Some(&begins) = depths.get(next) {
                     let cycle: Vec<_> = path[begins..].iter().copied().chain([link]).collect();
@@ -171,6 +178,7 @@ pub fn blockers(lock: &GetLockResponse) -> impl Iterator<Item = Blocker<'_>> {
     let (mode, head) = (lock.holders.first().map(LockHolder::mode), lock.waiters.first());
     let fitting =
         head.filter(|head| mode.is_none_or(|mode| mode == head.mode() && mode != Mode::Exclusive));
+
     // A response does not show how many permits the first waiter needs, so a semaphore's holders
     // may block it too.
     let holders =
@@ -246,6 +254,7 @@ async fn is_still_there(cycle: &[WaitLink<'_>], target: &Target) -> Result<bool,
         });
         Ok(blocks && lock.waiters.iter().any(|waiter| is_same(link.waiter, waiter)))
     };
+
     stream::iter(cycle).map(is_unchanged).buffered(READS_MAX).try_all(std::future::ready).await
 }
 

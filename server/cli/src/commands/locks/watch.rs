@@ -45,12 +45,14 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         Some(name) => client.watch(name),
         None => client.watch_all(args.prefix.unwrap_or_default()),
     };
+
     let mut reader_leaves = pin!(print::reader_leaves());
     loop {
         let lock = tokio::select! {
             lock = watch.next() => lock?,
             () = &mut reader_leaves => return Ok(()),
         };
+
         let now = print::in_utc(Duration::ZERO);
         let reader = match args.json {
             true => print::one_of_many(as_json(&lock, &now))?,
@@ -78,6 +80,7 @@ fn in_words(lock: &LockInfo) -> String {
             format!("{count} holders, the newest is {}, token {}", newest.owner, newest.token)
         }
     };
+
     if let Some(newest) = lock.holders.last() {
         newest.metadata.iter().for_each(|(key, value)| words += &format!(", {key}={value}"));
         if let Some(revocation) = &newest.revocation {
@@ -100,6 +103,7 @@ fn as_json(lock: &LockInfo, now: &str) -> Value {
             "revoked_by": holder.revocation.as_ref().map_or("", |revocation| &revocation.by),
         })
     });
+
     json!({
         "time": now,
         "name": lock.name,

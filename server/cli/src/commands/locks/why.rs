@@ -53,6 +53,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         OptionFuture::from(args.resource.map(read))
     );
     let named = named.transpose()?;
+
     let graph = match graph {
         Err(Failure::NotAllowed(_)) if named.is_some() => {
             print::aside(
@@ -62,8 +63,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
         graph => graph?,
     };
+
     let roots = named.as_ref().map_or(&graph.locks[..], |(_, lock)| std::slice::from_ref(lock));
     let deadlocks = graph.deadlocks(roots, target).await?;
+
     if let Some((shown, lock)) = &named {
         get::print_lock(shown)?;
         let waits = explain(lock, &graph, &deadlocks.cycles)?;
@@ -71,12 +74,14 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             suggest(waits.last().map_or(lock, |link| link.lock))?;
         }
     }
+
     for (at, cycle) in deadlocks.cycles.iter().enumerate() {
         if named.is_some() || at > 0 {
             print::line("")?;
         }
         print_deadlock(cycle)?;
     }
+
     if deadlocks.is_incomplete {
         print::line(format_args!(
             "The search stopped after {CYCLES_MAX} cycles, so there may be more deadlocks. Run it again, or narrow it with NAME or --prefix."
@@ -98,18 +103,21 @@ fn explain<'a>(
     let key =
         |link: &WaitLink<'a>| (&link.waiter.owner, &link.lock.resource_id, link.blocker.owner());
     let deadlocked: BTreeSet<_> = deadlocks.iter().flatten().map(key).collect();
+
     let mut visited = BTreeSet::new();
     let roots =
         blockers(lock).map(|blocker| blocker.owner()).filter(|owner| visited.insert(*owner));
     let roots: Vec<&str> = roots.collect();
     let mut stack: Vec<Box<dyn Iterator<Item = WaitLink<'_>>>> =
         vec![Box::new(roots.into_iter().flat_map(|owner| graph.links(owner)))];
+
     let mut printed = Vec::new();
     while let Some(links) = stack.last_mut() {
         let Some(link) = links.find(|link| !deadlocked.contains(&key(link))) else {
             stack.pop();
             continue;
         };
+
         match printed.len() {
             0 => print::line("")?,
             LINES_MAX => {
@@ -118,6 +126,7 @@ fn explain<'a>(
             }
             _ => {}
         }
+
         printed.push(link);
         print::line(format_args!("{:indent$}{link}", "", indent = 2 * (stack.len() - 1)))?;
         if visited.insert(link.blocker.owner()) {
@@ -131,9 +140,11 @@ fn explain<'a>(
 fn suggest(lock: &GetLockResponse) -> Result<(), Failure> {
     let oldest = lock.holders.iter().find(|holder| !holder.done && holder.revoked_by.is_empty());
     let Some(holder) = oldest else { return Ok(()) };
+
     let flags = format!("--token {} --reason stuck", holder.fencing_token);
     let others = if lock.holder_count > 1 { ", one of several holders," } else { "" };
     let revoke = shell::command("revoke", &lock.resource_id, &flags);
+
     print::line("")?;
     print::line(format_args!(
         "Check whether {}{others} is making progress. If it is stuck: {revoke}",
@@ -149,6 +160,7 @@ fn print_deadlock(cycle: &[WaitLink<'_>]) -> Result<(), Failure> {
     if cycle.len() > LINES_MAX {
         print::line(format_args!("  and {} more", cycle.len() - LINES_MAX))?;
     }
+
     let (name, holder) = newest_hold(cycle).expect("every reported cycle has a holder");
     let flags = format!("--token {} --reason deadlock", holder.fencing_token);
     print::line(format_args!("To break the deadlock: {}", shell::command("revoke", name, &flags)))

@@ -61,6 +61,7 @@ pub async fn execute(
     let holders = holds.iter().map(|hold| &*hold.owner).collect::<BTreeSet<_>>().len();
     let count = holds.len();
     let what = format!("{} from {}", counted(count, "lock"), counted(holders, "holder"));
+
     if holds.is_empty() {
         return Err(Failure::NotAcquired("no matching locks are held".to_owned()));
     }
@@ -72,12 +73,17 @@ pub async fn execute(
             first.owner
         )));
     }
+
     let RevokeCounts { revoked, gone, longest } = revoke_all(holds, &options, target).await?;
     if options.json {
-        return print::json(
-            &json!({ "revoked": revoked, "already_free": gone, "holders": holders, "ends_in_ms": longest }),
-        );
+        return print::json(&json!({
+            "revoked": revoked,
+            "already_free": gone,
+            "holders": holders,
+            "ends_in_ms": longest
+        }));
     }
+
     let they = if count == 1 { "it" } else { "they" };
     let free = match longest {
         0 => ", effective immediately".to_owned(),
@@ -103,6 +109,7 @@ async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRe
         page_size: 1_000,
         ..Default::default()
     };
+
     loop {
         let page = list::page(&next, target).await?;
         for lock in
@@ -116,6 +123,7 @@ async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRe
                 });
                 continue;
             }
+
             let all = get::holders(&lock.resource_id, target).await?.into_iter();
             holds.extend(all.map(|one| HoldToRevoke {
                 name: lock.resource_id.clone(),
@@ -123,11 +131,13 @@ async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRe
                 owner: one.owner,
             }));
         }
+
         next.page_token = page.next_page_token;
         if next.page_token.is_empty() {
             break;
         }
     }
+
     holds
         .retain(|hold| if *exact { hold.owner == *holder } else { hold.owner.starts_with(holder) });
     Ok(holds)
@@ -152,6 +162,7 @@ async fn revoke_all(
 ) -> Result<RevokeCounts, Failure> {
     let (revoker, mut counts, mut has_explained) =
         (Revoker::new(target), RevokeCounts::default(), false);
+
     // The first round has a single call, which opens the connection that the concurrent calls of
     // later rounds share.
     let mut round = holds.split_off(holds.len() - 1);
@@ -171,6 +182,7 @@ async fn revoke_all(
             let response = revoker.ask(request, &hold.owner).await;
             (hold, Some(response))
         };
+
         let mut responses = stream::iter(round).map(&attempt).buffer_unordered(CONCURRENCY);
         while let Some((hold, response)) = responses.next().await {
             match response {
@@ -197,6 +209,7 @@ async fn revoke_all(
                 None => holds.push(hold),
             }
         }
+
         if !at_limit.borrow().is_empty() {
             tokio::time::sleep(PAUSE).await;
         }
@@ -217,6 +230,7 @@ impl RevokeCounts {
             Some(ms) => (self.revoked, self.longest) = (self.revoked + 1, self.longest.max(ms)),
             None => self.gone += 1,
         }
+
         if (self.revoked + self.gone).is_multiple_of(1_000) {
             print::aside(format_args!("revoked {} so far", self.revoked + self.gone));
         }

@@ -60,6 +60,7 @@ impl Revoker<'_> {
                 Ok(Err(_)) | Err(_) => drop(self.connection.take()),
             }
         }
+
         let result =
             calls::idempotent(self.target, Duration::ZERO, async |mut attempt: Attempt| {
                 is_retry.set(is_retry.get() || attempt.is_retry);
@@ -75,6 +76,7 @@ impl Revoker<'_> {
                 response
             });
         let response = result.await?;
+
         if response.success || !is_retry.get() {
             return Ok(response);
         }

@@ -59,7 +59,12 @@ pub struct Args {
     reason: String,
     /// Fencing token of the grant to revoke. Required if the lock has multiple holders. Default:
     /// the current holder's fencing token.
-    #[arg(long, value_name = "TOKEN", value_parser = values::fencing_token, conflicts_with_all = ["prefix", "holder", "all"])]
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        value_parser = values::fencing_token,
+        conflicts_with_all = ["prefix", "holder", "all"]
+    )]
     token: Option<u64>,
     /// Free the lock immediately instead of waiting for its lease to expire.
     ///
@@ -97,6 +102,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         )
         .await;
     };
+
     let holder = match args.token {
         Some(_) => None,
         None => only_holder(name, target).await?,
@@ -124,6 +130,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             }
         }
     };
+
     if args.json {
         print::json(&json::about(name, "RevokeResponse", &response))?;
     } else if response.success {
