@@ -51,6 +51,7 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     if args.file == Path::new("-") {
         return save(&mut io::stdout()).await.map(drop);
     }
+
     let failed =
         |error: io::Error| Failure::Other(format!("cannot write {}: {error}", args.file.display()));
     // Write through a symbolic link, and never replace a device.
@@ -59,13 +60,16 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
     let directory = directory
         .ok_or_else(|| failed(io::Error::other("not a regular file; for stdout, use -")))?;
     check_destination(&path, directory).map_err(failed)?;
+
     let mut temporary =
         NamedTempFile::with_prefix_in(".raftlock-backup-", directory).map_err(failed)?;
     let count = save(&mut temporary).await?;
+
     temporary.as_file().sync_all().map_err(failed)?;
     temporary.persist(&path).map_err(|error| failed(error.error))?;
     #[cfg(unix)]
     fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+
     print::line(format_args!("Saved {} (done marks: {count})", args.file.display()))
 }
 
@@ -87,6 +91,7 @@ fn check_destination(path: &Path, directory: &Path) -> io::Result<()> {
             "a recovery wipes this data directory; choose a path outside it",
         ));
     }
+
     let has_content = fs::metadata(path).is_ok_and(|file| file.len() > 0);
     if has_content && BackupReader::open(BufReader::new(fs::File::open(path)?)).is_err() {
         return Err(io::Error::other("the file exists, and is not a backup; choose another name"));
@@ -100,6 +105,7 @@ async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Fa
         "If the quorum is lost, stop a server and use --stopped DIR.",
     )
     .await?;
+
     let mut limits = status.limits;
     for (name, default) in Config::new("", "").limits.by_name() {
         limits.retain(|other, value| other != name || value != default);
@@ -110,6 +116,7 @@ async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Fa
         last_token: status.last_token,
         limits,
     };
+
     let mut listing = MarkListing::new(target);
     write(&header, async || Ok(listing.next_page().await?.map(|page| (page, unix_ms()))), output)
         .await
@@ -123,6 +130,7 @@ async fn from_stopped(dir: &Path, output: &mut dyn Write) -> Result<u64, Failure
             dir.display()
         )));
     }
+
     let StoppedServer(state) = server;
     let written = state.written.duration_since(UNIX_EPOCH).unwrap_or_default();
     let time_ms = state.as_of().unwrap_or(written).as_millis() as i64;
@@ -130,6 +138,7 @@ async fn from_stopped(dir: &Path, output: &mut dyn Write) -> Result<u64, Failure
         state.changed_limits().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
     let header =
         BackupHeader { raftlock_backup: FORMAT, time_ms, last_token: state.last_token(), limits };
+
     let mut after: Option<String> = None;
     let next_page = async || {
         let page = state.locks_with_marks(after.as_deref(), PAGE_SIZE as usize);
@@ -147,6 +156,7 @@ async fn write(
 ) -> Result<u64, Failure> {
     let failed = |error| Failure::Other(format!("cannot write the backup: {error}"));
     let (mut output, progress) = (BufWriter::new(output), super::progress(None));
+
     file::write_line(&mut output, header).map_err(failed)?;
     while let Some((page, time_ms)) = next_page().await? {
         for lock in page.into_iter().filter(|lock| lock.done) {
@@ -154,6 +164,7 @@ async fn write(
             progress.inc(1);
         }
     }
+
     file::write_end(&mut output, progress.position()).map_err(failed)?;
     Ok(progress.position())
 }

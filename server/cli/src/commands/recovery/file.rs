@@ -58,6 +58,7 @@ impl SavedMark {
             (KEEP_MIN..=KEEP_MAX).contains(&Duration::from_millis(run.period_ms))
                 && run.min_gap_ms < run.period_ms
         };
+
         if !(1..=NAME_BYTES_MAX).contains(&self.name.len()) {
             Some(format!("the name must have 1 to {NAME_BYTES_MAX} bytes"))
         } else if !(1..=OWNER_BYTES_MAX).contains(&self.owner.len()) {
@@ -102,6 +103,7 @@ impl<R: BufRead> BackupReader<R> {
             [0x1f, 0x8b, ..] => return Err("the file is compressed; run gunzip first".into()),
             _ => {}
         }
+
         let mut reader = BackupReader { input, line: 0, last_name: String::new(), count: 0 };
         let foreign = "not a file from `raftlock backup`";
         let header =
@@ -131,6 +133,7 @@ impl<R: BufRead> BackupReader<R> {
                 .next_value()?
                 .map_or(Ok(None), |_| Err(self.at_line("data after the end of the backup")));
         }
+
         let mark: SavedMark = self.parse(value)?;
         if let Some(problem) = mark.problem() {
             return Err(self.at_line(problem));
@@ -141,6 +144,7 @@ impl<R: BufRead> BackupReader<R> {
                 mark.name, self.last_name
             )));
         }
+
         self.last_name.clone_from(&mark.name);
         self.count += 1;
         Ok(Some(mark))
@@ -160,6 +164,7 @@ impl<R: BufRead> BackupReader<R> {
                 return Err(self.at_line(format!("longer than {LINE_BYTES_MAX} bytes")));
             }
         }
+
         let value = serde_json::from_slice(&line).map_err(|error| match error.is_eof() {
             true => format!("line {} is truncated", self.line),
             false => self.at_line(format!("invalid JSON or UTF-8 at column {}", error.column())),

@@ -98,6 +98,7 @@ impl<'a> MarkWriter<'a> {
         {
             self.flush().await?;
         }
+
         self.pending_bytes += bytes;
         self.pending.push(mark);
         Ok(())
@@ -111,6 +112,7 @@ impl<'a> MarkWriter<'a> {
             let held = self.acquire().await?;
             self.check_owner(&held).await?;
             self.mark_done(held).await?;
+
             if self.pending.is_empty() {
                 self.pending_bytes = 0;
                 return Ok(());
@@ -131,6 +133,7 @@ impl<'a> MarkWriter<'a> {
     async fn acquire(&mut self) -> Result<Vec<PendingMark>, Failure> {
         let marks = std::mem::take(&mut self.pending);
         let outcomes = self.send(&marks, |mark| Operation::Lock(mark.lock(self.ttl_ms))).await?;
+
         let (mut held, mut is_blocked) = (Vec::new(), false);
         for (mark, outcome) in marks.into_iter().zip(outcomes) {
             match outcome {
@@ -156,6 +159,7 @@ impl<'a> MarkWriter<'a> {
                 other => self.retry(mark, other),
             }
         }
+
         self.held_retries += u32::from(is_blocked);
         Ok(held)
     }
@@ -164,6 +168,7 @@ impl<'a> MarkWriter<'a> {
     /// certificate.
     async fn check_owner(&mut self, held: &[PendingMark]) -> Result<(), Failure> {
         let Some(first) = held.first().filter(|_| !self.is_owner_checked) else { return Ok(()) };
+
         let holders = get::holders(&first.saved.name, self.target).await?;
         match holders.iter().find(|holder| holder.fencing_token == first.token) {
             Some(holder) if holder.owner != first.saved.owner => {
@@ -190,6 +195,7 @@ impl<'a> MarkWriter<'a> {
                 other => self.retry(mark, other),
             }
         }
+
         // At the limit on done marks, the locks stay held. If this release fails too, their
         // leases expire.
         self.send(&rejected, |mark| mark.unlock(0)).await.map(drop)
@@ -220,11 +226,13 @@ impl<'a> MarkWriter<'a> {
         if marks.is_empty() {
             return Ok(Vec::new());
         }
+
         let call =
             calls::idempotent(self.target, BATCH_TIME, async |mut attempt: calls::Attempt| {
                 let operations =
                     marks.iter().map(|mark| BatchOperation { operation: Some(operation(mark)) });
                 let request = attempt.request(BatchRequest { operations: operations.collect() });
+
                 let (mut responses, mut outcomes) =
                     (attempt.client.batch(request).await?.into_inner(), BTreeMap::new());
                 while let Some(response) = responses.message().await? {
@@ -235,6 +243,7 @@ impl<'a> MarkWriter<'a> {
                             .map(|result| (result.index as usize, result.outcome)),
                     );
                 }
+
                 let all: Option<Vec<Outcome>> =
                     (0..marks.len()).map(|index| outcomes.remove(&index)?).collect();
                 all.map(Response::new).ok_or_else(|| Status::unknown("the response is incomplete"))

@@ -28,6 +28,7 @@ async fn serving_status(target: &Target, advice: &str) -> Result<StatusResponse,
         )),
         other => other,
     })?;
+
     let status = crate::commands::cluster::members::best_view(target).await?;
     match status.limits.is_empty() {
         true => {
@@ -45,6 +46,7 @@ fn progress(total: Option<u64>) -> ProgressBar {
         }
         None => (ProgressBar::no_length(), "{spinner} {human_pos} done marks, {elapsed}"),
     };
+
     bar.set_style(ProgressStyle::with_template(template).expect("the template is valid"));
     bar.enable_steady_tick(Duration::from_millis(200));
     bar.with_finish(ProgressFinish::AndClear)

@@ -55,6 +55,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             .map_err(|_| invalid("a pipe cannot be validated first; save it to a file".into()))?;
         BackupReader::open(BufReader::new(&file)).map_err(invalid)
     };
+
+    // Validate the whole file first, so that an invalid file changes nothing in the cluster.
     let (header, mut whole) = open()?;
     while whole.next_mark().map_err(invalid)?.is_some() {}
 
@@ -84,6 +86,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let (mut marks, mut existing) = (open()?.1, MarkListing::new(target));
     let (mut writer, progress) =
         (MarkWriter::new(target, &status.limits), super::progress(Some(whole.count)));
+
     let copy = async {
         while let Some(mark) = marks.next_mark().map_err(invalid)? {
             if mark.expires_ms <= unix_ms() {
@@ -104,6 +107,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     print::line(format_args!(
         "Done marks: {restored} restored, {already_done} already done, {expired} expired, {failed} failed"
     ))?;
+
     let incomplete = "the restore is incomplete; keep clients out, fix the cause, and run it again";
     copied.inspect_err(|_| print::aside(incomplete))?;
     if failed > 0 {
@@ -123,20 +127,24 @@ fn check_cluster(
     if let Some(name) = header.limits.keys().find(|name| !status.limits.contains_key(*name)) {
         return Err(format!("the cluster has no limit {name:?}; upgrade the servers"));
     }
+
     let mut limits = Limits::standard();
     for (name, value) in limits.by_name() {
         *value = *header.limits.get(name).or(status.limits.get(name)).unwrap_or(value);
     }
     Settings { limits, voters: 1 }.check().map_err(|why| why.to_string())?;
+
     if status.rules < RULES_MIN {
         return Err(format!(
             "the cluster has state machine version {}, but a restore needs {RULES_MIN}; bootstrap it with current servers",
             status.rules
         ));
     }
+
     if status.last_token >= header.last_token {
         return Ok(());
     }
+
     // A new cluster's first fencing token also allows for 2^20 grants per second.
     let since = (age_ms.cast_unsigned() / 1_000).saturating_mul(1 << 20);
     let floor = header.last_token.saturating_add(TOKENS_LATER).saturating_add(since);
