@@ -50,6 +50,7 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
         view.members.iter().filter(|member| member.state != "dead" && problem(member).is_some()),
     );
     affected.sort_by_key(|member| (member.leader, &member.name));
+
     let voters = || view.members.iter().filter(|member| member.role == "voter");
     let is_up = |member: &MemberStatus| {
         member.state == "alive" && member.disk_problem != "stalled" && member.lag <= Some(LAG_MAX)
@@ -61,6 +62,7 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
         others().all(is_up)
             && 2 * others().filter(|voter| voter.disk_problem != "slow").count() > voters().count()
     };
+
     // A graceful shutdown copies the open WAL into its database, so that repair needs no
     // healthy voter.
     let lacks_only_wal =
@@ -70,6 +72,7 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
         false => has_copy && is_damaged(member) && is_spare(member),
     };
     let next = affected.iter().find(|member| may_stop(member)).map(|member| member.id);
+
     // With only its own report, each server would name itself as the next.
     let is_reported = |member: &&MemberStatus| {
         statuses.iter().filter_map(own_member).any(|own| own.id == member.id)
@@ -103,6 +106,7 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
         }
         _ => "it does not count toward fault tolerance. Use a faster disk, or raise --election-max",
     };
+
     let warning = |member: &MemberStatus| {
         let file = deletion(member, statuses).map(|why| format!(" ({why})")).unwrap_or_default();
         Some(format!("{} {}: {}{file}", member.name, problem(member)?, advice(member)))

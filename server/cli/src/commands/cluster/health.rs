@@ -76,6 +76,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if may_recheck && restart_check::objections(&statuses, first).is_empty() {
         statuses = restart_check::ask_again(target.clone(), &statuses).await;
     }
+
     if args.json {
         print::json(&Value::Array(statuses.iter().map(as_json).collect()))?;
     }
@@ -84,6 +85,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             print::line(in_words(healthy))?;
         }
     }
+
     let view = restart_check::newest_view(&statuses);
     for member in view.iter().flat_map(|status| &status.members) {
         if member.role == "voter" && member.state == "dead" {
@@ -96,6 +98,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if let Some(note) = view.and_then(tolerance::note) {
         print::aside(format_args!("note: {note}"));
     }
+
     // Without a leader, a stalled disk may be the reason.
     let any_view = || {
         statuses
@@ -111,11 +114,13 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     {
         print::aside(format_args!("warning: {warning}"));
     }
+
     for server @ (address, _) in &statuses {
         for warning in own_warnings(server) {
             print::aside(format_args!("warning: {address}: {warning}"));
         }
     }
+
     if let Some(percent) = statuses
         .iter()
         .filter_map(done_marks_percent)
@@ -127,6 +132,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
              or raise sessions_max or table_bytes_max with `raftlock limits`"
         ));
     }
+
     let mut problems = if args.before_restart {
         let mut objections = restart_check::objections(&statuses, first);
         // A rollback may be what repairs the files, so they must not block it.
@@ -138,6 +144,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let unhealthy = statuses.iter().filter(|server| !is_healthy(server)).map(in_words);
         unhealthy.chain(status::split_brain(&statuses)).collect()
     };
+
     let full =
         statuses.iter().find_map(|(_, response)| response.as_ref().ok().and_then(no_new_locks));
     match (full, args.new_locks) {
@@ -147,6 +154,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
         (None, _) => {}
     }
+
     match status::not_allowed(&statuses) {
         Some(denied) => Err(denied),
         None if problems.is_empty() => Ok(()),
@@ -188,5 +196,16 @@ fn timing_warning((_, response): &ServerStatus) -> Option<&str> {
 fn as_json(server: &ServerStatus) -> Value {
     let (address, response) = server;
     let leader = response.as_ref().map(|status| status.leader_name.clone()).unwrap_or_default();
-    json!({ "endpoint": address, "healthy": is_healthy(server), "leader_name": leader, "no_new_locks": response.as_ref().ok().and_then(no_new_locks), "timing_warning": timing_warning(server), "done_marks_percent": done_marks_percent(server), "disk_problem": disks::own_member(server).map(|member| &member.disk_problem).filter(|problem| !problem.is_empty()), "error": response.as_ref().err().map(Failure::to_string) })
+    json!({
+        "endpoint": address,
+        "healthy": is_healthy(server),
+        "leader_name": leader,
+        "no_new_locks": response.as_ref().ok().and_then(no_new_locks),
+        "timing_warning": timing_warning(server),
+        "done_marks_percent": done_marks_percent(server),
+        "disk_problem": disks::own_member(server)
+            .map(|member| &member.disk_problem)
+            .filter(|problem| !problem.is_empty()),
+        "error": response.as_ref().err().map(Failure::to_string)
+    })
 }

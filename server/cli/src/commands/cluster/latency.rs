@@ -22,6 +22,7 @@ pub fn warnings(statuses: &[ServerStatus]) -> Vec<String> {
         .filter_map(|view| quorum_round_trip_us(view, &views))
         .min()
         .unwrap_or_default();
+
     let warning = |view: &StatusResponse| {
         let own_us = quorum_round_trip_us(view, &views)
             .filter(|us| *us > SLOW_FACTOR * best_us + MARGIN_US)?;
@@ -35,6 +36,7 @@ pub fn warnings(statuses: &[ServerStatus]) -> Vec<String> {
                 "Check its network and CPU. If the server is deliberately remote, start it with --last-resort-leader"
             }
         };
+
         let [own_ms, best_ms] = [own_us, best_us].map(|us| us as f64 / 1e3);
         Some(format!(
             "{} {} is slow: its round trip to a quorum takes {own_ms:.1}ms, and the fastest voter's takes {best_ms:.1}ms. {advice}",
@@ -50,12 +52,14 @@ fn quorum_round_trip_us(view: &StatusResponse, views: &[&StatusResponse]) -> Opt
     let voters = || view.members.iter().filter(|member| member.role == "voter");
     let id = view.node.as_ref()?.id;
     voters().find(|voter| voter.id == id)?;
+
     // Use the longer of the two directions. A throttled server pings only while it runs, so its own
     // times can look normal.
     let inbound = |from: u64| {
         let peer = views.iter().find(|peer| is_from(peer, from))?;
         peer.members.iter().find(|member| member.id == id)?.round_trip_us
     };
+
     let mut round_trips =
         Vec::from_iter(voters().filter_map(|voter| voter.round_trip_us.max(inbound(voter.id))));
     round_trips.sort_unstable();

@@ -45,6 +45,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         let value = read(&name, &value).map_err(Failure::Usage)?;
         return members::change(Change::Limit(SetLimit { name, value }), false, target).await;
     }
+
     let limits = members::best_view(target).await?.limits;
     if args.json {
         return print::json(&json!(limits));

@@ -56,12 +56,14 @@ pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<
             brief(duration)
         )));
     }
+
     let name = format!("{level:?}").to_lowercase();
     let (level, result) = match level {
         LevelChoice::Reset => (String::new(), "restored the configured log level".to_owned()),
         _ => (name.clone(), format!("log level is {name} for {}", brief(duration))),
     };
     let request = SetLogLevelRequest { level, duration_ms: duration.as_millis() as i64 };
+
     let call = async |channel| {
         AdminClient::new(channel).set_log_level(request.clone()).await.map_err(explain)
     };
@@ -69,6 +71,7 @@ pub async fn execute(Args { level, duration }: Args, target: &Target) -> Result<
     if responses.iter().all(|(_, response)| response.is_err()) {
         return calls::successful_responses(responses).map(drop);
     }
+
     let mut changed = Vec::new();
     for (endpoint, response) in responses {
         match response {

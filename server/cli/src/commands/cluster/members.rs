@@ -120,7 +120,11 @@ fn awaited(change: &Change, view: &StatusResponse) -> String {
     if !view.ready {
         return "a leader with a quorum".to_owned();
     }
-    let is_new = |member: &&MemberStatus| matches!(change, Change::Replace(ReplaceMember { new, .. }) if [&member.name, &member.id.to_string()].contains(&new));
+
+    let is_new = |member: &&MemberStatus| {
+        matches!(change, Change::Replace(ReplaceMember { new, .. })
+            if [&member.name, &member.id.to_string()].contains(&new))
+    };
     match view.members.iter().filter(is_new).find(|member| member.role == "learner") {
         Some(MemberStatus { name, state, .. }) if state != "alive" => {
             format!("{name}, which is {state}")
@@ -154,11 +158,13 @@ pub async fn request_change(
 async fn show(args: &Args, target: &Target) -> Result<(), Failure> {
     let mut view = best_view(target).await?;
     view.members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+
     if args.json {
         return print::json(&Value::Array(
             view.members.iter().map(status::member_as_json).collect(),
         ));
     }
+
     if view.members.is_empty() {
         return print::line("No members: the server has not joined a cluster yet");
     }
@@ -176,6 +182,7 @@ pub async fn best_view(target: &Target) -> Result<StatusResponse, Failure> {
     let Some(newest) = views.max_by_key(|view| (view.term, is_leaders(view))) else {
         return Err(status::no_status_failure(&statuses));
     };
+
     if !is_leaders(newest)
         && !newest.leader_address.is_empty()
         && let Ok(leaders) = calls::status(target, &newest.leader_address).await

@@ -25,6 +25,7 @@ const VOTERS_MIN: usize = 3;
 /// after that peer's last response.
 pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<ServerStatus> {
     tokio::time::sleep(Duration::from_secs(2)).await;
+
     // An endpoint that was allowed to be down would only time out again, so repeat its error.
     let error = |(name, response): &ServerStatus| {
         Some((name.clone(), response.as_ref().err()?.to_string()))
@@ -35,6 +36,7 @@ pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<Serv
             Some((_, why)) => Box::pin(std::future::ready(Err(std::io::Error::other(why.clone())))),
             None => dial(to),
         });
+
     status::ask_all(&target).await
 }
 
@@ -63,6 +65,7 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
             objection(voter, statuses, guessed).or_else(|| broken_links(voter, &voters, statuses))
         })
         .collect();
+
     // A slow voter matters only if a restart would make the quorum depend on it. If the quorum
     // already does, the restart may be the one that sets longer timeouts.
     let needs_slow =
@@ -73,6 +76,7 @@ pub fn objections(statuses: &[ServerStatus], first: Option<&str>) -> Vec<String>
     objections.extend(
         others.filter_map(|voter| Some(format!("voter {} {}", voter.name, disks::problem(voter)?))),
     );
+
     if voters.len() < VOTERS_MIN {
         let count = voters.len();
         objections.push(format!(
@@ -178,6 +182,7 @@ fn broken_links(
             .flat_map(|view| &view.members);
         seen.any(|member| member.id == voter.id && member.state == "dead")
     };
+
     let others: Vec<&str> =
         voters.iter().filter(|other| misses_voter(other)).map(|other| &*other.name).collect();
     (!others.is_empty()).then(|| {

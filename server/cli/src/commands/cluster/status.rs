@@ -42,11 +42,13 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if args.json {
         print::json(&Value::Array(statuses.iter().map(as_json).collect()))?;
     }
+
     let responses: Vec<&StatusResponse> =
         statuses.iter().filter_map(|(_, response)| response.as_ref().ok()).collect();
     if responses.is_empty() {
         return Err(no_status_failure(&statuses));
     }
+
     if !args.json {
         print::facts(facts(&responses))?;
         for (address, why) in statuses
@@ -56,6 +58,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             print::line(format_args!("{address}: unreachable: {why}"))?;
         }
     }
+
     split_brain(&statuses).map_or(Ok(()), |why| Err(Failure::Usage(why)))
 }
 
@@ -66,6 +69,7 @@ pub fn split_brain(statuses: &[ServerStatus]) -> Option<String> {
         statuses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
     let bootstrapped: Vec<_> =
         responses.filter(|(_, status)| !status.cluster_id.is_empty()).collect();
+
     let (first, one) = bootstrapped.first()?;
     if let Some((other, _)) =
         bootstrapped.iter().find(|(_, status)| status.cluster_id != one.cluster_id)
@@ -74,6 +78,7 @@ pub fn split_brain(statuses: &[ServerStatus]) -> Option<String> {
             "--endpoints: {first} and {other} belong to different clusters and can grant the same lock twice"
         ));
     }
+
     // A server may be reachable at several endpoints, but it advertises only one peer address. So
     // two peer addresses for one ID mean that a data directory was copied.
     let mut servers = BTreeMap::new();
@@ -121,6 +126,7 @@ fn facts(responses: &[&StatusResponse]) -> Vec<Vec<String>> {
         std::iter::once(what.to_owned()).chain(cells).collect()
     };
     let node = |response: &StatusResponse| response.node.clone().unwrap_or_default();
+
     vec![
         fact("node", &|s| node(s).name),
         fact("id", &|s| node(s).id.to_string()),
@@ -178,6 +184,7 @@ fn state_machine_version(status: &StatusResponse) -> String {
     let is_missing = |member: &&MemberStatus| member.rules < newest || member.state == "dead";
     let missing: Vec<&str> =
         status.members.iter().filter(is_missing).map(|member| &*member.name).collect();
+
     match newest > status.rules {
         false => status.rules.to_string(),
         true if missing.is_empty() => {
@@ -223,11 +230,13 @@ fn as_json((address, response): &ServerStatus) -> Value {
     };
     status.node.get_or_insert_default();
     status.counters.get_or_insert_default();
+
     let mut json = json::as_json("StatusResponse", &status);
     json["endpoint"] = json!(address);
     json["members"] = status.members.iter().map(member_as_json).collect();
     if let Value::Object(fields) = &mut json {
-        fields.retain(|name, _| !["limits", "purged_index"].contains(&name.as_str())); // `raftlock limits` prints the limits
+        // `raftlock limits` prints the limits
+        fields.retain(|name, _| !["limits", "purged_index"].contains(&name.as_str()));
     }
     json
 }

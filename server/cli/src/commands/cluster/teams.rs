@@ -43,6 +43,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let reports = ask_each(target).await?;
     let (after, busiest) = (totals(&reports), most_streams(&reports));
     let seconds = (clock.monotonic() - began).as_secs_f64();
+
     let mut principals: Vec<TeamUsage> = after.into_values().collect();
     principals
         .sort_by(|one, other| other.bytes.cmp(&one.bytes).then_with(|| one.name.cmp(&other.name)));
@@ -51,6 +52,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             principals.iter().map(|principal| json::as_json("TeamUsage", principal)).collect(),
         ));
     }
+
     let rows = principals.iter().map(|principal| {
         let requests = principal.requests
             - before
@@ -71,6 +73,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             certificate(principal.certificate_end),
         ]
     });
+
     print::table(
         [
             "TEAM",
@@ -138,6 +141,7 @@ fn totals(reports: &[TeamUsage]) -> BTreeMap<String, TeamUsage> {
             all.insert(principal.name.clone(), principal.clone());
             continue;
         };
+
         sum.streams += principal.streams;
         sum.requests += principal.requests;
         sum.refused += principal.refused;

@@ -21,6 +21,7 @@ pub struct Args {
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let (member, before) = (args.member.unwrap_or_default(), first_ready_status(target).await);
     let outcome = members::change(Change::TransferLeader(member.clone()), false, target).await;
+
     // A leader with a stalled disk cannot store the new term, so it reports a failure even if its
     // successor has taken over.
     if let (Err(Failure::Other(_)), Some(before)) = (&outcome, before)
