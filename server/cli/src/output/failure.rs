@@ -74,6 +74,7 @@ impl From<raftlock::Error> for Failure {
             }
             other => chain(other),
         };
+
         match error.kind() {
             ErrorKind::InvalidArgument => Failure::Usage(text),
             ErrorKind::Unavailable => Failure::NoLeader(text),
@@ -96,6 +97,7 @@ fn not_granted(timeout: &raftlock::WaitTimeout) -> String {
         (Some(waiter), None) => text += &format!(": {waiter} is ahead in the queue"),
         (None, _) => text += &format!(" was not granted within {}", brief(timeout.waited)),
     }
+
     if let Some(position) = timeout.place {
         text += &format!("; your queue position was {position}");
     }

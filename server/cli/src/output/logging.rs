@@ -54,6 +54,7 @@ pub fn start_adjustable(filter: &str, format: LogFormat) -> Result<Arc<dyn LogCo
         .unwrap_or(filter)
         .parse()
         .map_err(|error| Failure::Usage(format!("{FILTER_ENV}: {error}")))?;
+
     let (filter, current) = reload::Layer::new(configured.clone());
     let filtered = Registry::default().with(filter);
     let lines = tracing_subscriber::fmt::layer().with_writer(|| Stderr);
@@ -61,6 +62,7 @@ pub fn start_adjustable(filter: &str, format: LogFormat) -> Result<Arc<dyn LogCo
         LogFormat::Text => filtered.with(lines.with_ansi(std::io::stderr().is_terminal())).init(),
         LogFormat::Json => filtered.with(lines.json().flatten_event(true)).init(),
     }
+
     Ok(Arc::new(AdjustableFilter { configured, current }))
 }
 

@@ -94,6 +94,7 @@ pub fn name(name: &str) -> String {
 fn with_unseen(text: &str) -> String {
     let inner = text.trim_matches(' ');
     let from = text.len() - text.trim_start_matches(' ').len();
+
     let mut shown = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
         let is_at_edge = c == ' ' && !(from..from + inner.len()).contains(&at);
@@ -105,8 +106,17 @@ fn with_unseen(text: &str) -> String {
                 '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{180b}'
                     ..='\u{180f}'
             )
-            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}'..='\u{2065}' | '\u{206a}'..='\u{206f}' | '\u{3164}')
-            || matches!(c, '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{ffa0}' | '\u{e0000}'..='\u{e0fff}');
+            || matches!(
+                c,
+                '\u{200b}'..='\u{200f}'
+                    | '\u{2060}'..='\u{2065}'
+                    | '\u{206a}'..='\u{206f}'
+                    | '\u{3164}'
+            )
+            || matches!(
+                c,
+                '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{ffa0}' | '\u{e0000}'..='\u{e0fff}'
+            );
         match is_at_edge || is_unseen {
             true => shown += &format!("[U+{:04X}]", u32::from(c)),
             false => shown.push(c),
@@ -164,12 +174,14 @@ impl<const N: usize> Rows<N> {
             table.set_header(headings);
         }
         table.add_rows(rows.into_iter().map(|row| row.map(cell)));
+
         let now = table.column_max_content_widths();
         for (column, (width, now)) in table.column_iter_mut().zip(self.widths.iter_mut().zip(now)) {
             *width = now.max(*width);
             // The width includes the padding; see `trimmed`.
             column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(*width + 2)));
         }
+
         lines(trimmed(table))
     }
 }

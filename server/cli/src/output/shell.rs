@@ -10,6 +10,7 @@ pub fn word(text: &str) -> String {
     {
         return text.to_owned();
     }
+
     let mut quoted = String::from('\'');
     for c in text.chars() {
         match c {

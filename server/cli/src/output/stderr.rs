@@ -48,6 +48,7 @@ fn write_all(waiting: &Receiver<StderrJob>) {
         libc::sigaddset(&raw mut blocked, libc::SIGTTOU);
         libc::pthread_sigmask(libc::SIG_BLOCK, &raw const blocked, std::ptr::null_mut());
     }
+
     let mut stderr = io::stderr();
     for job in waiting {
         match job {
@@ -86,6 +87,7 @@ impl Write for Stderr {
 pub fn flush() {
     // If nothing was written, do not start the thread.
     let Some(jobs) = LazyLock::get(&JOBS) else { return };
+
     let (done, is_done) = sync_channel(1);
     let mut job = StderrJob::Flush(done);
     for _ in 0..FLUSH_TRIES {
