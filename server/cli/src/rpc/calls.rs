@@ -201,6 +201,7 @@ pub async fn statuses(
             Err(why) => silent.push((endpoint, Err(why))),
         }
     }
+
     let mut all: Vec<_> = responses.into_values().collect();
     silent.retain(|(endpoint, _)| {
         is_missed(endpoint, all.iter().map(|(reached, _)| reached.as_str()))
@@ -234,6 +235,7 @@ async fn concurrently<A>(
         Ok(channel) => (endpoint, call(channel).await),
         Err(why) => (endpoint, Err(Failure::NoLeader(why.to_string()))),
     };
+
     loop {
         tokio::select! {
             biased;
@@ -256,6 +258,7 @@ pub fn successful_responses<A>(
             Err(rejection) => return Err(rejection),
         }
     }
+
     match responses.is_empty() {
         false => Ok(responses),
         true => Err(Failure::NoLeader(format!("no server responded{silent}"))),
@@ -335,6 +338,7 @@ impl Rounds<'_> {
         let mut dials = Dials::new(&self.target.environment, &self.target.endpoints, limit);
         let mut abandoned = VecDeque::new();
         let is_probed = self.is_idempotent && self.lasts.is_zero();
+
         while let Some((endpoint, channel)) = self.next_connection(&mut dials).await {
             let left = dials.left();
             let started = Instant::now();
@@ -350,7 +354,9 @@ impl Rounds<'_> {
                         () = until_unhealthy(channel), if is_probed => {
                             abandoned.truncate(ABANDONED_MAX - 1);
                             abandoned.push_front(response);
-                            Err(AttemptError::Unknown("no response, and the server failed a health check".into()))
+                            Err(AttemptError::Unknown(
+                                "no response, and the server failed a health check".into()
+                            ))
                         }
                     }
                 }
@@ -361,6 +367,7 @@ impl Rounds<'_> {
                 }
                 Err(why) => Err(AttemptError::NotDone(why.to_string())),
             };
+
             match outcome {
                 Ok(response) => return Ok(response),
                 Err(AttemptError::Rejected(status)) => return Err(NoResponse::Rejected(status)),
@@ -373,12 +380,14 @@ impl Rounds<'_> {
                     }
                 }
             }
+
             let extension = self.take_extension(started.elapsed());
             dials.extend(extension);
             limit += extension;
             self.may_change = true;
             self.next_round = self.next_round.min(Instant::now() + ROUND_PAUSE);
         }
+
         let is_late = self.may_change || dials.left() < LAST_MOMENT;
         Err(self.given_up(is_late.then_some(limit)))
     }
@@ -397,6 +406,7 @@ impl Rounds<'_> {
                 },
                 () = sleep_until(self.next_round), if has_time => {}
             }
+
             dials.start_round();
             (self.may_change, self.next_round) = (false, Instant::now() + REDIAL_DELAY);
         }

@@ -146,6 +146,7 @@ impl Dials {
         let (now, endpoint) = (Instant::now(), endpoint(&target));
         self.next_at = now + HEAD_START;
         let is_first = self.dialed.insert(endpoint.clone(), Some(now)).is_none();
+
         let until = now + DIAL_LIMIT.min(if is_first { self.limit } else { self.left() });
         let environment = self.environment.clone();
         self.dialing
@@ -176,6 +177,7 @@ async fn open(
         Ok(connection) => connection?,
         Err(_) => return Err(io::Error::other(format!("connection timed out after {limit}"))),
     };
+
     let channel = timeout_at(
         until,
         raftlock::channel(connection, &target, environment.auth_token.as_ref(), PING),
