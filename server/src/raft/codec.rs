@@ -118,6 +118,7 @@ pub fn membership_from_wire(membership: peer::Membership) -> Result<Membership, 
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
+
     let configs: Vec<BTreeSet<u64>> =
         configs.into_iter().map(|set| set.ids.into_iter().collect()).collect();
     Membership::new(configs, nodes).map_err(|_| Malformed::Missing("membership.nodes"))

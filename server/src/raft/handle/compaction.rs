@@ -24,6 +24,7 @@ pub async fn run(raft: &RaftHandle, log_bytes: u64) {
     let (mut covered, mut has_replaced_damage) = (raft.positions().snapshot, false);
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
+
         let Some(none_under_way) = raft.machine().transfers().none() else { continue };
         let (now, is_damaged) = (raft.positions(), raft.machine().store().damage().is_some());
         if now.snapshot > covered {
@@ -36,6 +37,7 @@ pub async fn run(raft: &RaftHandle, log_bytes: u64) {
             }
         }
         drop(none_under_way);
+
         let due = with_jitter(log_bytes.max(raft.snapshot_bytes() / 2), raft.me());
         let is_early = is_damaged && !has_replaced_damage;
         let is_due = now.applied > now.snapshot

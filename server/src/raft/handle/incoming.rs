@@ -70,6 +70,7 @@ impl RaftHandle {
     ) -> BoxStream<'static, Result<append_reply::Result, E>> {
         let rejected: Arc<OnceLock<E>> = Arc::default();
         let (this, first_rejected) = (self.clone(), rejected.clone());
+
         let mut fatal = self.fatal();
         let has_stopped = async move { drop(fatal.wait_for(Option::is_some).await) };
         let wanted =
@@ -78,6 +79,7 @@ impl RaftHandle {
                 let converted = converted.map(|request| this.batch_commits(request, apply_at));
                 ready(converted.map_err(|why| first_rejected.set(why)).ok())
             });
+
         let results = self.raft.stream_append(wanted);
         let results = results.map(|result| Ok(append_to_wire(result.map_err(stopped)?)));
         let last = stream::once(async move { rejected.get().cloned().map(Err) });
@@ -107,6 +109,7 @@ impl RaftHandle {
     ) -> Result<AppendEntriesRequest<Types>, MessageRejected> {
         let vote = self.checked_vote(request.vote)?;
         self.ranks.note_leader_contact();
+
         let marks = self.machine().marks();
         if let Some(mark) = request.mark {
             marks.announced(vote.leader_id.node_id, mark);
@@ -114,6 +117,7 @@ impl RaftHandle {
         if marks.has_diverged() {
             return Err(stopped("the lock table differs from the leader's"));
         }
+
         let leader_commit = codec::log_id_maybe(request.commit)?;
         self.machine().note_commit_index(leader_commit.map_or(0, |id| id.index));
         let prev_log_id = codec::log_id_maybe(request.prev)?;
@@ -133,17 +137,20 @@ impl RaftHandle {
         let vote = self.checked_vote(request.vote)?;
         let last_log = codec::log_id_maybe(request.last_log)?;
         let mut wanted = VoteRequest::new(vote, last_log);
+
         // A transfer overrides only the lease of the leader that started it, so a delayed request
         // cannot depose a newer leader. The request does not name that leader, but the candidate
         // had caught up with it, so that leader wrote `last_log`.
         let author =
             last_log.map(|last| Vote::new_committed(last.leader_id.term, last.leader_id.node_id));
         wanted.leadership_transfer_from = author.filter(|_| request.leadership_transfer);
+
         let voted = match request.pre_vote {
             true => self.raft.pre_vote(wanted).await,
             false => self.raft.vote(wanted).await,
         };
         let voted = voted.map_err(stopped)?;
+
         // A last-resort or corrupt server normally lets others campaign first. But if it has a
         // newer log than the candidate, it may be the only server that can win, so it campaigns
         // immediately. This cannot disturb a live leader: openraft ignores the trigger if this
@@ -153,6 +160,7 @@ impl RaftHandle {
         if is_waiting && request.pre_vote && last_log < voted.last_log_id {
             self.raft.trigger().elect(true).await.map_err(stopped)?;
         }
+
         // Check this last, because the request may have waited behind the write of a vote.
         let is_too_soon =
             request.pre_vote && self.machine().pre_vote_pause().is_active(self.ranks.disk().fsync);
@@ -172,8 +180,10 @@ impl RaftHandle {
         if request.to == self.me() && self.disk_is_low() {
             return Err(MessageRejected::DiskLow);
         }
+
         let from = self.checked_vote(request.from_leader)?;
         let last_log = codec::log_id_maybe(request.last_log)?;
+
         if request.to == self.me() && from.committed {
             // openraft takes over only after an append has shown that this server has the leader's
             // log. A server that has just restarted may have received none yet, and a leader sends
@@ -188,6 +198,7 @@ impl RaftHandle {
             let _ =
                 tokio::time::timeout(self.election_max, self.raft.append_entries(heartbeat)).await;
         }
+
         // The target must store its vote before it asks for ours.
         self.machine().pre_vote_pause().begin(self.ranks.disk().fsync);
         let transfer = TransferLeaderRequest::new(from, request.to, last_log);
@@ -212,6 +223,7 @@ impl RaftHandle {
         let vote = self.checked_vote(first.vote)?;
         let info = first.meta.clone().ok_or(Malformed::Missing("meta"))?;
         codec::snapshot_meta_from_wire(&info)?;
+
         let under_way = self.machine().transfers().begin().await;
         let store = self.machine().store().clone();
         let begun = store.begin_snapshot(&info.id, info.encode_to_vec().into()).await?;
@@ -261,8 +273,10 @@ impl Reception {
             return Err(MessageRejected::Damaged { chunk: request.chunk });
         }
         if request.chunk != self.next_chunk {
-            return Ok(()); // in a resumed transfer, the sender may not know yet which chunks are here
+            // In a resumed transfer, the sender may not know yet which chunks are here.
+            return Ok(());
         }
+
         let SnapshotRef { store, info } = &self.snapshot;
         store.append_chunk(&info.id, request.chunk, request.data).await?;
         self.next_chunk += 1;
@@ -273,10 +287,12 @@ impl Reception {
     pub async fn install(self) -> Result<peer::Vote, MessageRejected> {
         let SnapshotRef { store, info } = &self.snapshot;
         store.finish_snapshot(&info.id).await?;
+
         let (index, bytes) = (info.last_log.map_or(0, |id| id.index), info.bytes);
         let snapshot =
             Snapshot { meta: codec::snapshot_meta_from_wire(info)?, snapshot: self.snapshot };
         let vote = self.raft.install_snapshot(self.vote, snapshot).await?;
+
         tracing::info!(index, bytes, "snapshot received from the leader");
         Ok(codec::vote(vote))
     }

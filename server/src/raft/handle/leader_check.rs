@@ -72,6 +72,7 @@ impl RaftHandle {
         // Run one check at a time. Each of the leader's streams can trigger a check, and so can
         // each follower's vote request.
         let Ok(mut checking) = self.leader_check.try_lock() else { return };
+
         let mut leadership = self.leadership();
         let Leadership { leader: Some((leader, member)), term, .. } =
             leadership.borrow_and_update().clone()
@@ -82,6 +83,7 @@ impl RaftHandle {
             return;
         }
         let Some(round_trip) = time_to_refusal(&member.peer_address, links).await else { return };
+
         // Drop the leader's lease. openraft does that whenever it is told of a leadership transfer,
         // so fake a transfer from the old leader to itself.
         let vote = Vote::new_committed(term, leader);
@@ -93,6 +95,7 @@ impl RaftHandle {
         {
             return; // Raft has stopped
         }
+
         tracing::info!(leader = member.name, "the leader's process is gone");
         if let Some(witness) = self.machine().witness() {
             witness.leader_gone();
@@ -107,12 +110,14 @@ impl RaftHandle {
         let has_new_leader = |now: &Leadership| {
             now.leader.as_ref().is_some_and(|(id, _)| (*id, now.term) != (leader, term))
         };
+
         // A server of a worse rank takes its turn after all the others, or not at all.
         let skipped = if self.ranks.own() > LeaderRank::Normal { voters.len() - 1 } else { 0 };
         let turn_number = u32::try_from(position + skipped).unwrap_or(u32::MAX).saturating_add(1);
         let fsync = self.machine().store().fsync_times().mean();
         let turn = ELECTION_STAGGER + (round_trip + fsync) * STEPS_PER_ELECTION;
         let mut wait = ELECTION_STAGGER / 2 + turn.saturating_mul(turn_number - 1);
+
         for tried in 0..TRIES {
             if tokio::time::timeout(wait, leadership.wait_for(has_new_leader)).await.is_ok() {
                 // Release the mutex, so that another call can check the new leader if it dies too.
@@ -121,6 +126,7 @@ impl RaftHandle {
                 if tokio::time::timeout(STABLE_AFTER, lost).await.is_err() {
                     return;
                 }
+
                 let Ok(again) = self.leader_check.try_lock() else { return };
                 checking = again;
             } else if self.ranks.own() >= LeaderRank::LowDisk

@@ -105,10 +105,12 @@ impl RaftHandle {
         if is_known(&self.addresses.borrow()) {
             return;
         }
+
         let listed = self.membership().members;
         if !listed.contains_key(&id) {
             return; // Not a member yet. The server resends its addresses several times per second.
         }
+
         self.addresses.send_if_modified(|book| {
             let is_newer = !is_known(book);
             if is_newer {
@@ -134,6 +136,7 @@ impl RaftHandle {
             }
             (*id, listed, now)
         });
+
         // A higher boot counter alone does not count as a change.
         let moved =
             now.filter(|(_, listed, now)| Member { boot: listed.boot, ..now.clone() } != **listed);
@@ -187,10 +190,12 @@ impl RaftHandle {
         // With `retain`, openraft keeps all former voters as learners. Without it, openraft removes
         // them all. So one change is enough if they are exactly the servers in `out`.
         let retain = stepping_down != out;
+
         if membership.voters != voters {
             self.change(serving, membership.at, ChangeMembers::ReplaceAllVoters(voters), retain)
                 .await?;
         }
+
         if !out.is_empty() && (retain || stepping_down.is_empty()) {
             let now = self.membership();
             self.change(serving, now.at, ChangeMembers::RemoveNodes(out), true).await?;
@@ -209,6 +214,7 @@ impl RaftHandle {
             Precondition::CommittedLeaderId { committed_leader_id: serving.leader },
             Precondition::LastMembershipLogId { last_membership_log_id: decided_on },
         ];
+
         let changing = self.raft.change_membership_if(change, retain, preconditions);
         match tokio::time::timeout(CHANGE_LIMIT, changing).await {
             Ok(Ok(_)) => Ok(()),

@@ -138,8 +138,10 @@ impl RaftHandle {
     ) -> io::Result<RaftHandle> {
         let me = links.identity().me;
         let addresses = watch::Sender::new(AddressBook::from([(me, member)]));
+
         let openraft_config = openraft_config(config, links.identity().cluster.to_string());
         let openraft_config = openraft_config.validate().map_err(io::Error::other)?;
+
         let heartbeats = Arc::new(Heartbeats::new(config));
         let confirmations = Arc::new(Confirmations::default());
         let acknowledged = Acknowledged::default();
@@ -153,9 +155,11 @@ impl RaftHandle {
             acknowledged: acknowledged.clone(),
             confirmations: confirmations.clone(),
         };
+
         let raft =
             Raft::new(me, Arc::new(openraft_config), network, machine.log(), machine.clone()).await;
         let raft = raft.map_err(io::Error::other)?;
+
         let (leadership_tx, leadership) = watch::channel(Leadership::default());
         let (fatal_tx, fatal) = watch::channel(None);
         let quorum = QuorumContact::new(config.election_max);
@@ -167,6 +171,7 @@ impl RaftHandle {
             links: links.links.clone(),
         };
         tokio::spawn(follow(raft.clone(), addresses.subscribe(), check, leadership_tx, fatal_tx));
+
         Ok(RaftHandle {
             raft,
             machine,
@@ -244,6 +249,7 @@ impl RaftHandle {
         let write =
             self.raft.write(EncodedBatch(batch)).with_leader(serving.leader).responder(responder);
         write.await.map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
+
         match outcome.await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(match forward.reason {
@@ -397,16 +403,19 @@ async fn follow(
                 return;
             }
             let (leader, serves) = (now.vote.leader_id, may_serve(me, &now, now.last_applied));
+
             // The standing matters even before this leader serves, because its first entry may
             // never be committed.
             let standing = check.update(me, &now, &book);
             let losses = check.quorum.losses();
             let serving =
                 (serves && standing.may_serve()).then_some(ServingTerm { leader, losses });
+
             publish(&leadership, &now, &book, serving, !standing.may_serve());
             let follows = leadership.borrow().leader.as_ref().is_some_and(|(id, _)| *id != me);
             (standing.changes_in, serving.is_some() || follows)
         };
+
         let next_metrics = async {
             if is_steady {
                 let _ = tokio::time::timeout(METRICS_PAUSE, vote.changed()).await;
@@ -443,6 +452,7 @@ fn publish(
         ServerState::Learner => "learner",
         _ => "follower",
     };
+
     leadership.send_if_modified(|old| {
         if lost_quorum && old.serving.is_some() {
             tracing::warn!(
@@ -450,6 +460,7 @@ fn publish(
                 "this leader has lost its quorum: not serving until the quorum is restored"
             );
         }
+
         let same_leader = old.leader.as_ref().map(|(id, member)| (*id, member)) == leader;
         let same = same_leader && (old.serving, old.term, old.role) == (serving, term, role);
         if !same {

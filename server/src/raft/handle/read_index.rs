@@ -25,6 +25,7 @@ impl RaftHandle {
         if self.leadership.borrow().serving.is_none() {
             return Err(ReadError::NotLeader);
         }
+
         // Register the read first, so that the heartbeats that openraft sends for it count as
         // confirmations.
         let read = self.confirmations.begin_read();
@@ -40,6 +41,7 @@ impl RaftHandle {
             }
             Err(RaftError::Fatal(fatal)) => return Err(ReadError::Stopped(fatal.to_string())),
         };
+
         // The same limit as openraft's own wait for a quorum.
         let confirmed = tokio::time::timeout(self.election_max, self.confirmed(leader, read)).await;
         confirmed.unwrap_or(Err(ReadError::NoQuorum))
@@ -62,6 +64,7 @@ impl RaftHandle {
                     return Ok(());
                 }
             }
+
             tokio::select! {
                 biased;
                 _ = confirmations.changed() => {}

@@ -104,6 +104,7 @@ impl RaftHandle {
         if is_alone || leadership.borrow().serving.is_none() {
             return;
         }
+
         let Ok(Some(target)) = timeout(limit, search).await else {
             tracing::warn!(
                 "cannot transfer leadership: every other voter is unreachable, lagging, stalled or low on disk space"
@@ -113,6 +114,7 @@ impl RaftHandle {
         if self.raft.trigger().transfer_leader(target).await.is_err() {
             return;
         }
+
         let moved =
             leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(leader, _)| *leader != me));
         // The election's four fsyncs may each queue behind another write, and `limit` allows for
@@ -136,6 +138,7 @@ impl RaftHandle {
             let candidates = self.without_stopping(eligible());
             let mut targets = self.transfer_targets();
             targets.retain(|target| candidates.contains(&target.id));
+
             match transfer_readiness(&targets, candidates.len(), last_log) {
                 TransferReadiness::Ready(target) => return Some(target),
                 TransferReadiness::SecondBest(target) => {
@@ -205,6 +208,7 @@ impl RaftHandle {
                 is_connected,
             })
         });
+
         // The limit must be generous. `silence` counts from when the last acknowledged heartbeat
         // was sent, so even for a healthy voter it grows to two round trips before the next
         // acknowledgement arrives.
@@ -228,6 +232,7 @@ fn transfer_readiness(
             TransferReadiness::Behind
         };
     };
+
     let has_last_resort = targets
         .iter()
         .any(|target| matches!(target.rank, LeaderRank::LastResort | LeaderRank::Corrupt));

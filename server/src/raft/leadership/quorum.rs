@@ -152,6 +152,7 @@ impl QuorumContact {
     ) -> Standing {
         let (now, silence_max) = (Instant::now(), self.election_max * ELECTIONS_IN_SILENCE);
         let (heartbeat_limit, cut_off_limit) = (self.heartbeat_limit(), self.cut_off_limit());
+
         self.leadership.take_if(|known| known.leader != leader);
         let current = self.leadership.get_or_insert(CurrentLeadership {
             leader,
@@ -163,6 +164,7 @@ impl QuorumContact {
             was_silent: false,
             response_due: now + heartbeat_limit,
         });
+
         let silence = responses.silence.unwrap_or(now - current.began);
         let silent_in = silence_max.saturating_sub(silence);
         if std::mem::replace(
@@ -172,15 +174,18 @@ impl QuorumContact {
         {
             self.may_yield_early_at = self.may_yield_early_at.max(now + RECOVERY_TIME);
         }
+
         let progress = progress(current.first_index);
         if std::mem::replace(&mut current.progress, progress) != progress || progress.is_none() {
             (current.waits_since, current.yields) = (now, 0);
         }
+
         // Time without a quorum does not count. That is not this leader's fault, and `heartbeat.rs`
         // already permits an election.
         if std::mem::replace(&mut current.was_silent, silent_in.is_zero()) || current.was_silent {
             current.waits_since = current.waits_since.max(now);
         }
+
         let limit =
             match responses.is_cut_off && now >= self.may_yield_early_at && current.yields == 0 {
                 true => cut_off_limit,
@@ -189,6 +194,7 @@ impl QuorumContact {
                         * (1 << current.yields.min(STALL_DOUBLINGS_MAX))
                 }
             };
+
         if now >= current.waits_since + limit {
             tracing::warn!(
                 "this leader has committed nothing for {limit:?}, although a quorum is responding: letting another server take over. \
@@ -198,6 +204,7 @@ impl QuorumContact {
             current.yields = current.yields.saturating_add(1);
             self.may_yield_early_at = now + EARLY_YIELD_BACKOFF;
         }
+
         let is_yielding = now < current.waits_since;
         let changes_in = match is_yielding {
             true => Some(current.waits_since - now),
@@ -210,6 +217,7 @@ impl QuorumContact {
             is_yielding,
             changes_in,
         };
+
         self.losses += u64::from(!standing.may_serve() && !self.lost);
         self.lost = !standing.may_serve();
         standing

@@ -190,6 +190,7 @@ impl Ranks {
             || lock(&self.stalled_at).is_some_and(|at| at.elapsed() < STALLED_FOR);
         let corrupt = disk == DiskState::Corrupt;
         let stopping = self.stopping.load(Ordering::Relaxed);
+
         AppendReply {
             disk_low: self.disk_is_low(),
             corrupt,

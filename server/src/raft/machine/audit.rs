@@ -13,7 +13,8 @@ pub(super) fn log_revocations(index: u64, outputs: &[Output]) {
         let (name, holder, by) = (name.as_str(), owner.as_str(), revocation.by.as_str());
         let reason = revocation.reason.as_ref().map(|reason| reason.as_str());
         tracing::warn!(
-            target: AUDIT, name, token = token.get(), holder, by, reason, ends_in_ms, index, "lock revoked"
+            target: AUDIT, name, token = token.get(), holder, by, reason, ends_in_ms, index,
+            "lock revoked"
         );
     }
 }
@@ -28,7 +29,8 @@ pub(super) fn log_early_runs(index: u64, early_runs: &[EarlyRun]) {
             (early.name.as_str(), early.mark_owner.as_str(), early.owner.as_str());
         let (min_gap_ms, new_min_gap_ms) = (early.mark_run.min_gap_ms, early.run.min_gap_ms);
         tracing::warn!(
-            target: AUDIT, name, token = early.token.get(), holder, by, min_gap_ms, new_min_gap_ms, index,
+            target: AUDIT, name, token = early.token.get(), holder, by,
+            min_gap_ms, new_min_gap_ms, index,
             "done mark cleared early"
         );
     }

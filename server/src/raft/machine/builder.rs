@@ -59,10 +59,12 @@ impl SnapshotBuilder {
     async fn build(&mut self) -> io::Result<Snapshot> {
         let _under_way = self.machine.transfers().begin().await;
         let store = self.machine.store().clone();
+
         let index = self.meta.last_log_id.map_or(0, |id: LogId| id.index);
         let id = format!("{index:020}-{:016x}", random_u64());
         let mut info = codec::snapshot_meta(&id, &self.meta, 0, 0);
         store.begin_snapshot(&id, info.encode_to_vec().into()).await?;
+
         let mut applied = self.machine.applied();
         loop {
             let began = Instant::now();
@@ -73,9 +75,11 @@ impl SnapshotBuilder {
                 return current(&store)?.ok_or_else(missing);
             };
             let Some(chunk) = chunk else { break };
+
             info.bytes += chunk.len() as u64;
             store.append_chunk(&id, info.chunks, chunk.into()).await?;
             info.chunks += 1;
+
             // Lets other tasks run even in a simulation, where no time passes and the pause below
             // is zero.
             tokio::task::yield_now().await;
@@ -84,10 +88,12 @@ impl SnapshotBuilder {
                 tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
         }
+
         self.finished = true;
         store.finish_snapshot(&id).await?;
         make_current(&store, &info).await?;
         tracing::info!(index, bytes = info.bytes, "snapshot taken");
+
         // If a newer snapshot was installed meanwhile, that one stays current.
         let newest = current(&store)?;
         Ok(newest

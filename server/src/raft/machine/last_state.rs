@@ -50,14 +50,17 @@ impl LastState {
             corruption.get_or_insert(error);
             Ok(())
         })?;
+
         let past = Past::new(SystemClock::shared(), None);
         let mut machine =
             Machine::new(store.clone(), Default::default(), past.into(), None, RULES_NEWEST);
+
         let mut next = 0;
         if let Some(snapshot) = machine.get_current_snapshot().await? {
             machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
             next = snapshot.meta.last_log_id.map_or(0, |last| last.index + 1);
         }
+
         let end = store.log_state().last.map_or(next, |last| last + 1);
         let mut log = LogStore(store, Default::default(), Default::default());
         let entries = log.entries_stream(next..end).await;

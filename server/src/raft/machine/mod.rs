@@ -125,6 +125,7 @@ impl Machine {
         let logged_before = store.log_state().last.unwrap_or_default();
         let mut state = MachineState::default();
         state.table.note_ended(past.wants_all());
+
         Machine(Arc::new(MachineShared {
             logged_before,
             committed_before: OnceLock::new(),
@@ -254,6 +255,7 @@ impl Machine {
         into.flushes = log.commits;
         into.flushed_us = log.committing.as_micros() as u64;
         into.wal_bytes = log.wal_bytes;
+
         let state = self.lock();
         into.applied_batches = state.applied_batches;
         into.applied_us = state.applying.as_micros() as u64;
@@ -366,6 +368,7 @@ impl Machine {
             io::Error::other(format!("log entry {id} is not a valid lock table batch: {error}"))
         })?;
         self.check_version(batch.rules)?;
+
         let (stamp, wall_ms) = (batch.stamp, batch.wall_ms);
         // The lock history records new entries. It also records those that were committed while
         // this server was down, provided that they carry the leader's timestamp.
@@ -374,6 +377,7 @@ impl Machine {
         let awaited = self.0.streams.expects(stamp);
         let (budget, mut yields) =
             if awaited { (STEP_BUDGET, false) } else { (STEP_BUDGET_UNAWAITED, true) };
+
         // Each command has one outcome; events are few.
         let mut outputs: Vec<Output> = Vec::with_capacity(batch.commands.len());
         let token_before = {
@@ -384,6 +388,7 @@ impl Machine {
             begun.map_err(|error| io::Error::other(format!("log entry {id}: {error}")))?;
             token_before
         };
+
         let applied = loop {
             {
                 let mut state = self.lock();
@@ -393,9 +398,11 @@ impl Machine {
                         log_revocations(id.index, &outputs);
                         log_early_runs(id.index, &early_runs);
                     }
+
                     // Add the batch to the table's running hash, so that different commands are
                     // detected even if their outputs match.
                     state.table.hash_entry(&[id.index, crc32c::crc32c(bytes).into()]);
+
                     // Grants are counted by how far the fencing token advanced. Skip a cluster's
                     // first batch, which only initializes it.
                     if awaited && token_before > 0 {
@@ -403,25 +410,30 @@ impl Machine {
                             .activity
                             .add(state.table.last_token().get() - token_before, &outputs);
                     }
+
                     let revoked_marks = revoked_marks(&outputs);
                     // Under the table's lock, so that no reader sees effects before the streams
                     // have the outputs.
                     self.0.streams.deliver(stamp, outputs);
                     state.applied = Some(id);
+
                     self.0.watches.changed(&state.table.take_changes());
                     self.0.ages.note_apply(
                         id.index,
                         state.table.last_token(),
                         state.table.last_lease_version(),
                     );
+
                     let tokens = (token_before, state.table.last_token().get());
                     let (now, ended) = (state.table.now(), state.table.take_ended());
                     break AppliedBatch { wall_ms, now, tokens, ended, revoked_marks, is_recorded };
                 }
             }
+
             tokio::task::yield_now().await;
             yields = yields && yield_thread(YIELD_LIMIT);
         };
+
         self.0.past.note(&applied);
         #[cfg(debug_assertions)]
         self.check(id);
@@ -462,6 +474,7 @@ impl RaftStateMachine<Types> for Machine {
                     None
                 }
             };
+
             let fingerprint = {
                 let mut state = self.lock();
                 state.applied = Some(id);
@@ -469,6 +482,7 @@ impl RaftStateMachine<Types> for Machine {
                     state.applied_batches += 1;
                     state.applying += began.elapsed();
                 }
+
                 let fingerprint = state.table.fingerprint();
                 if let Some(witness) = self.witness() {
                     let (index, term, leader) = (id.index, id.leader_id.term, id.leader_id.node_id);
@@ -482,10 +496,12 @@ impl RaftStateMachine<Types> for Machine {
                 }
                 fingerprint
             };
+
             if id.index.is_multiple_of(MARK_EVERY) {
                 self.0.marks.applied(id.index, fingerprint);
             }
             self.0.applied.send_replace(Some(id));
+
             if let Some(responder) = responder {
                 // If no other batch is in flight, yield so that the responses are written before
                 // openraft and the proposer run.
@@ -503,6 +519,7 @@ impl RaftStateMachine<Types> for Machine {
         let begun = state.table.snapshot_begin();
         begun.expect("openraft calls this between two applies, so no batch is half done");
         state.bytes_since_snapshot = 0;
+
         let meta =
             SnapshotMeta { last_log_id: state.applied, last_membership: state.membership.clone() };
         SnapshotBuilder {
@@ -522,12 +539,14 @@ impl RaftStateMachine<Types> for Machine {
         if !snapshot.store.is(store) {
             snapshot::copy_into(store, &snapshot).await?;
         }
+
         let corrupt = |chunk: u64, error: lock_table::DecodeError| {
             let id = &info.id;
             io::Error::other(format!(
                 "cannot read chunk {chunk} of snapshot {id}: {error}; replace this server. {CHECK_QUORUM_FIRST}"
             ))
         };
+
         let mut restore = Restore::new();
         for number in 0..info.chunks {
             let chunk = store.read_chunk(&info.id, number).await?;
@@ -536,24 +555,29 @@ impl RaftStateMachine<Types> for Machine {
         }
         let table = restore.finish().map_err(|error| corrupt(info.chunks, error))?;
         self.check_version(table.rules())?;
+
         if store.current_snapshot().is_none_or(|current| current.id != info.id) {
             snapshot::make_current(store, info).await?;
         }
         self.note_removed(&meta.last_membership).await?;
+
         let mut state = self.lock();
         state.generation += 1;
         state.table = table;
         state.table.note_changes(self.0.watches.replaced());
         state.table.note_ended(self.0.past.wants_all());
+
         match meta.last_log_id {
             Some(last) if state.applied.is_none() && last.index < self.0.logged_before => {
                 self.0.past.restored()
             }
             _ => self.0.past.skipped(),
         }
+
         state.applied = meta.last_log_id;
         state.membership = meta.last_membership.clone();
         state.bytes_since_snapshot = 0;
+
         if let (Some(witness), Some(last)) = (self.witness(), meta.last_log_id) {
             witness.installed(last.index, state.table.fingerprint());
         }

@@ -31,6 +31,7 @@ pub async fn note(
     let left: BTreeSet<u64> = now.membership().nodes().map(|(id, _)| *id).collect();
     let mut ids = noted(store);
     let known = ids.len();
+
     // Skips IDs that are already recorded, because old memberships are replayed after a restart.
     let gone = before.membership().nodes().map(|(id, _)| *id).filter(|id| !left.contains(id));
     let gone: Vec<u64> = gone.filter(|id| !ids.contains(id)).collect();
@@ -38,6 +39,7 @@ pub async fn note(
     if ids.len() == known {
         return Ok(());
     }
+
     ids.drain(..ids.len().saturating_sub(REMEMBERED_MAX));
     let bytes: Bytes = ids.into_iter().flat_map(u64::to_be_bytes).collect();
     store.put_value(REMOVED_MEMBERS, bytes).await

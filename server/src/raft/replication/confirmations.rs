@@ -68,6 +68,7 @@ impl Confirmations {
                     .get(voter)
                     .is_some_and(|(accepted, upto)| *accepted == leader && *upto >= read)
         };
+
         voter_sets
             .iter()
             .all(|voters| voters.iter().filter(has_confirmed).count() > voters.len() / 2)

@@ -37,6 +37,7 @@ where
             {
                 return Some((overdue?.1, (requests, log, None)));
             }
+
             let (number, mut next) = requests.next().await?;
             while next.entries.is_empty() {
                 match timeout(COMMIT_LINGER, requests.next()).await {
@@ -44,6 +45,7 @@ where
                     Ok(None) | Err(_) => break,
                 }
             }
+
             // A new leader probes with a stream of one request, and replicates only after that
             // stream has closed.
             let last_sent =

@@ -203,6 +203,7 @@ impl PeerNetwork {
     ) -> RpcResult<AppendResult<Types>> {
         self.check(reply.envelope.as_ref()).await?;
         self.factory.ranks.note_peer(self.target, &reply);
+
         let result = append_result(reply.result, ours.leader_id.term).map_err(rejected)?;
         match &result {
             Ok(Some(matched)) => self.factory.acknowledged.note(self.target, ours, matched.index),
@@ -214,6 +215,7 @@ impl PeerNetwork {
             }
             _ => {}
         }
+
         // A conflict also shows that the follower accepts this leader.
         if !matches!(result, Err(AppendError::HigherVote(_))) {
             self.factory.confirmations.note(self.target, ours.leader_id, read);
@@ -232,17 +234,20 @@ impl PeerNetwork {
                 "this leader has no quorum",
             )));
         }
+
         self.look_up();
         let (ours, prev) = (rpc.vote, rpc.prev_log_id);
         let floor = self.factory.acknowledged.by(self.target, ours);
         let read = self.factory.confirmations.newest_read();
         let request = append_request(self.envelope(), rpc, self.factory.machine.marks().newest());
+
         let send = || {
             let request = request.clone();
             let call = |mut peer: Peer| async move { peer.client.append_once(request).await };
             self.call(Lane::Control, RPCTypes::AppendEntries, limit, call)
         };
         let reply = self.factory.heartbeats.resend_while_late(send).await?;
+
         match self.appended(reply, ours, floor, read).await? {
             // A request without a previous log id cannot conflict. openraft would panic on such
             // a reply.
@@ -263,8 +268,10 @@ impl PeerNetwork {
         let floor = self.factory.acknowledged.by(self.target, ours);
         let (envelope, marks) = (self.envelope(), self.factory.machine.marks().clone());
         let confirmations = self.factory.confirmations.clone();
+
         let pending = PendingAppends::default();
         let sent = pending.clone();
+
         let (store, heartbeats) =
             (self.factory.machine.store().clone(), self.factory.heartbeats.clone());
         let must_fail = sent.clone();
@@ -282,18 +289,21 @@ impl PeerNetwork {
             }
             std::future::ready(!ends)
         });
+
         let (source, requests) =
             lend(merge_empty_appends(requests, self.factory.machine.store().clone()).boxed());
         let requests = requests.map(move |rpc| {
             lock(&sent).push_back((Instant::now(), confirmations.newest_read()));
             append_request(envelope.clone(), rpc, marks.newest())
         });
+
         let call = |mut peer: Peer| async move {
             let replies = peer.client.append(requests).await?;
             Ok::<_, tonic::Status>(replies.map(|replies| (peer, replies)))
         };
         let (lane, limit) = (self.lane, self.factory.append_limit);
         let (peer, replies) = self.call(lane, RPCTypes::AppendEntries, limit, call).await?;
+
         Ok(Replies {
             network: self,
             peer,
@@ -316,6 +326,7 @@ impl PeerNetwork {
         // Dial now, so that if this server wins, its first append does not wait for a connection
         // (three round trips with TLS).
         self.links().links.dial_ahead(Lane::Replication, &self.address);
+
         let request = peer::VoteRequest {
             envelope: self.envelope(),
             vote: Some(codec::vote(rpc.vote)),
@@ -323,6 +334,7 @@ impl PeerNetwork {
             leadership_transfer: rpc.leadership_transfer_from.is_some(),
             pre_vote,
         };
+
         let call = |mut peer: Peer| async move { peer.client.vote(request).await };
         let reply = self.call(Lane::Control, RPCTypes::Vote, limit, call).await?;
         self.check(reply.envelope.as_ref()).await?;
@@ -346,6 +358,7 @@ impl NetStreamAppend<Types> for PeerNetwork {
                 let result = self.heartbeat(first, option.hard_ttl()).await?;
                 return Ok(stream::iter([Ok(result)]).boxed());
             }
+
             let replies = self.open_stream(first.vote, stream::iter([first]).chain(input)).await?;
             Ok(stream::try_unfold(replies, Replies::next).boxed())
         })
@@ -392,22 +405,29 @@ impl NetSnapshot<Types> for PeerNetwork {
         let stored =
             |chunks| _ = lock(&self.factory.acknowledged.chunks).insert(self.target, chunks);
         let (snapshot, transfers) = (snapshot.snapshot, self.factory.machine.transfers());
+
         let transfer = async {
             let sent =
                 snapshot::send(links, self.target, address, vote, snapshot, transfers, stored)
                     .await;
             let was_guarded = self.retry_guard.take().is_some();
+
             // openraft retries a timeout immediately. A receiver that replies and then hangs would
             // starve compaction.
             if let Err(PeerCallError::Timeout { .. }) = sent {
                 tokio::time::sleep(SNAPSHOT_RETRY_PAUSE).await;
             } else if !was_guarded
-                && matches!(&sent, Err(PeerCallError::Status { status, .. }) if status.code() == tonic::Code::NotFound)
+                && matches!(
+                    &sent,
+                    Err(PeerCallError::Status { status, .. })
+                        if status.code() == tonic::Code::NotFound
+                )
             {
                 self.retry_guard = Some(transfers.begin().await);
             }
             sent
         };
+
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = transfer => match sent {
@@ -432,10 +452,12 @@ impl NetTransferLeader<Types> for PeerNetwork {
             to: *req.to_node_id(),
             last_log: last_log.map(codec::log_id),
         };
+
         let call = |mut peer: Peer| async move { peer.client.transfer_leader(request).await };
         let reply =
             self.call(Lane::Control, RPCTypes::TransferLeader, option.hard_ttl(), call).await?;
         self.check(reply.envelope.as_ref()).await?;
+
         let term = from.leader_id.term;
         match reply.result {
             Some(transfer_reply::Result::Accepted(_)) => Ok(Ok(())),
@@ -500,6 +522,7 @@ impl Replies<'_> {
                 Err(PeerCallError::Timeout { address: address.clone(), limit })
             }
         };
+
         match reply {
             Ok(Some(reply)) => {
                 let oldest = lock(&self.pending).pop_front();

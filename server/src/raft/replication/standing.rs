@@ -46,6 +46,7 @@ impl StandingCheck {
             );
             self.ranks.note_replication(standing.is_stalled);
         }
+
         self.heartbeats.note_quorum_lost(standing.is_silent && !standing.is_yielding);
         self.heartbeats.note_yielding(standing.is_yielding);
         standing
@@ -59,6 +60,7 @@ impl StandingCheck {
             let address = &newest(book, id, members.get_node(&id)?).peer_address;
             Some(responds && !self.links.receives_appends(address, self.quorum.cut_off_limit()))
         };
+
         let cut_off =
             members.voter_ids().filter(|id| *id != me && gets_only_heartbeats(*id) == Some(true));
         2 * cut_off.count() > members.voter_ids().count()
@@ -76,6 +78,7 @@ fn progress(
     if committed >= now.last_log_index || voters().count() < 2 {
         return None;
     }
+
     let needed = committed.map_or(0, |index| index + 1).max(first_index);
     let matched = |id| Some(now.replication.as_ref()?.get(&id)?.as_ref()?.index.min(needed));
     Some(CommitProgress {

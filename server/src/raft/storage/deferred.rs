@@ -37,6 +37,7 @@ impl DeferredBatches {
         if !batch.is_empty() {
             return Ok(batch);
         }
+
         if self.buffered.as_slice().last().is_none_or(|last| last.log_id.index < id.index) {
             self.buffered = self.log.read(id.index..u64::MAX).await?.into_iter();
         }

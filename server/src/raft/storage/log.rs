@@ -86,6 +86,7 @@ impl RaftLogReader<Types> for LogStore {
         if start >= end || part.first().is_some_and(|entry| entry.log_id.index == start) {
             return Ok(part);
         }
+
         // The entry at `start` is gone. That is legitimate: a replication task that openraft has
         // told to stop may still request entries that the next leader has since truncated.
         // Returning later entries would leave a gap in the follower's log, and an error would stop
@@ -113,6 +114,7 @@ impl RaftLogReader<Types> for LogStore {
                 return Err(missing(next));
             }
             next += 1;
+
             if let Payload::Normal(batch) = &mut entry.payload
                 && batch.0.len() > READ_AHEAD_BATCH_BYTES_MAX
             {
@@ -173,6 +175,7 @@ impl RaftLogStorage<Types> for LogStore {
         if let Some(((first, _), (last, _))) = rows.first().zip(rows.last()) {
             self.1.note_append(*first, *last);
         }
+
         let done = Box::new(move |result: Result<(), _>| {
             flushed.io_completed(result.map_err(io::Error::other))
         });

@@ -120,26 +120,31 @@ pub async fn send(
     let failed = |status| links.links.failed(Lane::Snapshot, address, &connection, status);
     let replies = peer.client.snapshot(ReceiverStream::new(outgoing));
     let mut replies = within(address, replies).await?.map_err(failed)?.into_inner();
+
     let (mut next_to_send, mut under_way) = (None, None);
     loop {
         let reply = within(address, replies.message()).await?.map_err(failed)?;
         let reply = reply
             .ok_or_else(|| failed(Status::aborted("the snapshot transfer ended prematurely")))?;
         links.check(address, target, reply.envelope.as_ref()).await?;
+
         if reply.vote.is_some() {
             let theirs = checked_vote(reply.vote, vote.leader_id.term);
             return theirs.map_err(|why| failed(Status::data_loss(why.to_string())));
         }
+
         if under_way.is_none() {
             under_way = Some(transfers.begin().await);
         }
         stored(reply.next_chunk);
+
         let next = next_to_send.get_or_insert(reply.next_chunk);
         while *next < info.chunks && *next < reply.next_chunk + CHUNKS_IN_FLIGHT {
             let data = store.read_chunk(&info.id, *next).await;
             let is_current = store.current_snapshot().is_some_and(|current| current.id == info.id);
             let code = if is_current { Code::DataLoss } else { Code::NotFound };
             let data = data.map_err(|error| failed(Status::new(code, error.to_string())))?;
+
             let (envelope, crc) = (envelope.clone(), crc32c::crc32c(&data));
             let request =
                 peer::SnapshotRequest { envelope, chunk: *next, data, crc, ..Default::default() };
