@@ -148,6 +148,7 @@ impl<F: FileOps> Core<F> {
         };
         db.wal_hook(Some(hook))
             .map_err(|e| StoreError::from_sqlite(F::FILE, "watching the WAL", e))?;
+
         Ok(Self {
             db: ManuallyDrop::new(db),
             file,
@@ -169,6 +170,7 @@ impl<F: FileOps> Core<F> {
         for Job { work, done } in jobs.extract_if(.., |job| !F::writes(&job.work)) {
             done(self.read(work));
         }
+
         let Some(piggyback) = piggyback else { return };
         let (works, callbacks): (Vec<_>, Vec<_>) =
             jobs.into_iter().map(|job| (job.work, job.done)).unzip();
@@ -190,6 +192,7 @@ impl<F: FileOps> Core<F> {
         if let Some(error) = self.poison.error() {
             return Err(error);
         }
+
         lock(&self.stats).jobs += 1;
         match self.file.perform(&self.db, work) {
             Err(cause @ (StoreError::Corrupt { .. } | StoreError::Io { .. })) => {
@@ -209,6 +212,7 @@ impl<F: FileOps> Core<F> {
         if let Some(cause) = &self.unwritable {
             return Err(cause.clone());
         }
+
         self.transact(works, piggyback).map_err(|cause| {
             let contained = if F::WRITES_ARE_OPTIONAL {
                 self.contain(cause.clone())
@@ -264,6 +268,7 @@ impl<F: FileOps> Core<F> {
         if let Some(error) = self.poison.error() {
             return Err(error);
         }
+
         self.begin()?;
         if self.may_clean_up
             && let Err(cause) = self.file.clean_up(&self.db)
@@ -271,6 +276,7 @@ impl<F: FileOps> Core<F> {
             self.contain(cause)?;
             self.begin()?;
         }
+
         let mut replies = Vec::with_capacity(works.len());
         for work in works {
             match self.file.perform(&self.db, work) {
@@ -278,6 +284,7 @@ impl<F: FileOps> Core<F> {
                 reply => replies.push(reply),
             }
         }
+
         self.file.write_piggyback(&self.db, piggyback)?;
         self.commit()?;
         Ok(replies)
@@ -303,6 +310,7 @@ impl<F: FileOps> Core<F> {
             let what = "the transaction is still open after COMMIT".to_owned();
             return Err(StoreError::Unfit { file: F::FILE, what });
         }
+
         self.commit_times.record(began.elapsed() + self.simulated_fsync);
         Ok(())
     }
@@ -319,6 +327,7 @@ impl<F: FileOps> Core<F> {
         let before = std::mem::replace(&mut self.frames_counted, frames);
         let written = if frames < before { frames } else { frames - before };
         lock(&self.stats).wal_bytes += written as u64 * FRAME_BYTES;
+
         let Some(mode) = checkpoint_mode(frames) else {
             return Ok(());
         };

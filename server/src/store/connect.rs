@@ -45,6 +45,7 @@ pub(super) fn connect(
         None => Connection::open_with_flags(path, flags),
     }
     .map_err(failed("opening"))?;
+
     db.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
     // Fail immediately if the file is in use: another server would keep it locked, so waiting
     // is pointless.
@@ -57,8 +58,10 @@ pub(super) fn connect(
     // Must precede the first access. SQLite then locks out other processes, needs no shared memory,
     // and avoids SQLITE_BUSY later.
     set(&db, file.name, "locking_mode", "EXCLUSIVE", &text("exclusive"))?;
+
     // Reject a foreign file or a newer format before changing anything.
     let is_new = schema::is_new(&db, file)?;
+
     // A simulated disk has no directory for the marker.
     let has_marker = file.name == schema::RAFT.name && options.vfs.is_none();
     if !is_new {
@@ -70,6 +73,7 @@ pub(super) fn connect(
     } else if has_marker {
         refusal::forget(&options.dir)?;
     }
+
     // On macOS, a plain fsync does not flush the disk's cache. Other systems ignore this setting.
     set(&db, file.name, "fullfsync", "ON", &Value::Integer(1))?;
     switch_to_wal(&db, file.name)?;
@@ -94,6 +98,7 @@ pub(super) fn connect(
         schema::create(&db, file)?;
         checkpoint(&db, file.name, "TRUNCATE")?;
     }
+
     // SQLite has checksums for WAL frames, but not for the pages of the main file, so check
     // their structure.
     schema::quick_check(&db, file.name, "1")?;

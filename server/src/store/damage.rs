@@ -27,14 +27,20 @@ impl Damage {
         let mut known = lock(&self.0);
         known.count += 1;
         if known.first.is_none() {
-            tracing::error!(%cause, "corrupt data found: do not restart this server, and run `raftlock health` for the next step");
+            tracing::error!(
+                %cause,
+                "corrupt data found: do not restart this server, and run `raftlock health` for the next step"
+            );
             known.first = Some(cause.clone());
         }
     }
 
     pub(super) fn note_permanent(&self, cause: &StoreError) {
         self.note(cause);
-        tracing::error!(%cause, "corrupt data cannot be deleted: disk usage will grow until this server is replaced");
+        tracing::error!(
+            %cause,
+            "corrupt data cannot be deleted: disk usage will grow until this server is replaced"
+        );
         lock(&self.0).is_permanent = true;
     }
 

@@ -35,11 +35,13 @@ fn make_private(dir: &Path) -> io::Result<()> {
         }
         return fs::create_dir_all(dir); // fails if the path is a file
     }
+
     if let Some(parent) = dir.parent() {
         fs::create_dir_all(parent)?;
     }
     fs::DirBuilder::new().mode(0o700).create(dir).or_else(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => Ok(()), // created concurrently; SQLite's lock admits only one store
+        // Created concurrently; SQLite's lock admits only one store.
+        io::ErrorKind::AlreadyExists => Ok(()),
         _ => Err(error),
     })
 }
@@ -79,11 +81,13 @@ impl FileLocation {
         if options.vfs.is_some() {
             return Ok(Self::Simulated);
         }
+
         make_private(&options.dir).map_err(denied(&options.dir, "creating the directory"))?;
         let dir = options
             .dir
             .canonicalize()
             .map_err(denied(&options.dir, "resolving the directory's path"))?;
+
         let magic = file_system(&dir).map_err(denied(&dir, "detecting the file system type"))?;
         match classify(magic, options.allow_volatile, dir.join(schema::RAFT.name).exists()) {
             Suitability::Fit => {}
@@ -100,6 +104,7 @@ impl FileLocation {
             Suitability::Volatile(kind) => return Err(StoreError::Volatile { dir, kind }),
             Suitability::Remote(kind) => return Err(StoreError::Remote { dir, kind }),
         }
+
         #[cfg(unix)]
         check_permissions(&dir)?;
         Ok(Self::Directory(dir))
@@ -139,6 +144,7 @@ impl FileLocation {
         if cfg!(windows) || bytes == 0 || fs::metadata(&path).is_ok_and(|m| m.len() == bytes) {
             return;
         }
+
         let room = space(dir).map_or(0, |s| s.free_bytes);
         if room < bytes.saturating_mul(2) {
             tracing::warn!(room, bytes, "not enough disk space for the ballast file");

@@ -133,6 +133,7 @@ impl StoreError {
             CannotOpen, ConstraintViolation, DatabaseBusy, DatabaseCorrupt, DatabaseLocked,
             DiskFull, NotADatabase, OutOfMemory, PermissionDenied, ReadOnly,
         };
+
         let code = match &error {
             // The store writes no row that it cannot read, and none that violates a constraint.
             FromSqlConversionFailure(..)
@@ -141,6 +142,7 @@ impl StoreError {
             | Utf8Error(..) => Some(DatabaseCorrupt),
             other => other.sqlite_error_code(),
         };
+
         let source = Arc::new(error);
         match code {
             Some(DiskFull) => Self::DiskFull { file, source },
@@ -168,6 +170,7 @@ impl StoreError {
             code == Some(rusqlite::ffi::SQLITE_IOERR_WRITE)
         };
         let kind = io::Error::from_raw_os_error(errno).kind();
+
         match self {
             Self::Io { file, source, .. }
                 if matches!(kind, ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge)
@@ -226,7 +229,10 @@ impl Poison {
             if first.is_some() {
                 return false;
             }
-            tracing::error!(%cause, "the store has stopped: no further writes are made or acknowledged");
+            tracing::error!(
+                %cause,
+                "the store has stopped: no further writes are made or acknowledged"
+            );
             *first = Some(cause.clone());
             true
         });

@@ -81,6 +81,7 @@ impl HistoryFile {
     ) -> HistoryFile {
         let path = dir.join(FILE);
         let queue = Arc::<Queue>::default();
+
         let (file, jobs) = (path.clone(), queue.clone());
         let write = move || jobs.run(&file, bytes_max, now_ms);
         let thread = std::thread::Builder::new().name("history".to_owned()).spawn(write);
@@ -95,6 +96,7 @@ impl HistoryFile {
     pub fn add(&self, at_ms: Option<i64>, holds: impl IntoIterator<Item = PastHold>) {
         let mut queued = lock(&self.queue.state);
         queued.next.seen_ms = at_ms.or(queued.next.seen_ms);
+
         let mut left_out = 0;
         for hold in holds {
             let is_short = hold.by.is_none() && hold.to_ms - hold.from_ms < SHORT_MS;
@@ -107,6 +109,7 @@ impl HistoryFile {
             queued.short += usize::from(is_short);
             queued.next.holds.push(hold);
         }
+
         drop(queued);
         self.queue.left_out.fetch_add(left_out, Ordering::Relaxed);
     }
@@ -163,6 +166,7 @@ impl HistoryFile {
                 .cloned()
                 .collect()
         };
+
         // Read the queue before the file, so that a hold which is written in between is not missed.
         let mut queued = lock(&self.queue.state);
         let (mut holds, mut gaps) = (newest(&queued.next), queued.next.gaps.clone());
@@ -170,8 +174,10 @@ impl HistoryFile {
         queued.is_asked |= !holds.is_empty();
         drop(queued);
         self.queue.wake.notify_all();
+
         holds.extend(newest(&writing));
         gaps.extend(&writing.gaps);
+
         let mut found = match read(&self.path, filter, &gaps, may_continue) {
             Ok(found) => found,
             // The thread may still have to create the file.
@@ -199,9 +205,14 @@ impl Queue {
         let report = |error: rusqlite::Error| {
             self.failures.fetch_add(1, Ordering::Relaxed);
             if warnings.pass().is_some() {
-                tracing::warn!(%error, file = FILE, "failed to write the lock history: it will have a gap");
+                tracing::warn!(
+                    %error,
+                    file = FILE,
+                    "failed to write the lock history: it will have a gap"
+                );
             }
         };
+
         let mut written_ms = None;
         loop {
             if writer.is_none() || turns % CHECK_EVERY == 0 {
@@ -211,8 +222,10 @@ impl Queue {
                     HistoryWriter::open_or_replace(path, bytes_max, &now_ms).map_err(&report).ok()
                 });
             }
+
             let (update, is_over) = self.take();
             turns += 1;
+
             let is_due =
                 !update.holds.is_empty() || !update.gaps.is_empty() || update.seen_ms != written_ms;
             if is_due
@@ -222,6 +235,7 @@ impl Queue {
                 report(error);
                 writer = None;
             }
+
             let mut queued = lock(&self.state);
             queued.writing = Arc::default();
             if writer.is_some() {
@@ -232,6 +246,7 @@ impl Queue {
                     update.gaps.iter().map(|(_, to_ms)| *to_ms).chain(update.seen_ms).max();
                 queued.next.gaps.extend(until_ms.map(|until_ms| (None, until_ms)));
             }
+
             if is_over {
                 return;
             }
@@ -247,6 +262,7 @@ impl Queue {
             .wait_timeout_while(queued, WRITE_EVERY, |queued| !queued.is_over && !queued.is_asked);
         let mut queued =
             waited.map_or_else(|poisoned| poisoned.into_inner().0, |(queued, _)| queued);
+
         (queued.short, queued.is_asked) = (0, false);
         let next = HistoryUpdate { seen_ms: queued.next.seen_ms, ..Default::default() };
         queued.writing = Arc::new(std::mem::replace(&mut queued.next, next));

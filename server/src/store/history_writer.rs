@@ -66,7 +66,12 @@ impl HistoryWriter {
         let Some(error) = opened.as_ref().err().filter(|error| is_damage(error)) else {
             return opened;
         };
-        tracing::warn!(%error, file = FILE, "the lock history is corrupt: renamed it to {FILE}.damaged and started a new one");
+
+        tracing::warn!(
+            %error,
+            file = FILE,
+            "the lock history is corrupt: renamed it to {FILE}.damaged and started a new one"
+        );
         let _ = std::fs::rename(path, format!("{}.damaged", path.display()));
         for ending in ["-wal", "-shm"] {
             let _ = std::fs::remove_file(format!("{}{ending}", path.display()));
@@ -77,6 +82,7 @@ impl HistoryWriter {
     pub fn open(path: &Path, bytes_max: u64, now_ms: i64) -> rusqlite::Result<HistoryWriter> {
         let db = Connection::open(path)?;
         db.busy_timeout(Duration::from_secs(1))?;
+
         // An fsync per commit would delay the Raft log, which is on the same disk. A power failure
         // may lose the last few seconds.
         db.execute_batch(
@@ -85,10 +91,13 @@ impl HistoryWriter {
         // Keep temporary data in memory. Dropping a large part would otherwise need a temporary
         // file (a statement journal), which cannot be created on a read-only root file system.
         db.execute_batch("PRAGMA temp_store=MEMORY")?;
+
         let health: String = db.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
         if health != "ok" {
+            // The variant only carries the text: `is_damage` treats it as corruption.
             return Err(rusqlite::Error::InvalidParameterName(health));
         }
+
         db.execute_batch(
             "BEGIN IMMEDIATE;
              CREATE TABLE IF NOT EXISTS part(number INTEGER PRIMARY KEY, bytes INTEGER NOT NULL, begins INTEGER NOT NULL);
@@ -98,6 +107,7 @@ impl HistoryWriter {
                                              PRIMARY KEY (part, token, to_ms)) WITHOUT ROWID;",
         )?;
         db.execute("INSERT OR IGNORE INTO seen VALUES (1, ?1)", [now_ms])?;
+
         let newest = db.query_row(
             "SELECT number, bytes FROM part ORDER BY number DESC LIMIT 1",
             [],
@@ -108,6 +118,7 @@ impl HistoryWriter {
         if !has_object(&writer.db, &HoldClass::Short.index(part))? {
             writer.begin_part(now_ms)?;
         }
+
         writer.db.execute_batch("COMMIT")?;
         Ok(writer)
     }
@@ -119,12 +130,14 @@ impl HistoryWriter {
                                  by_whom TEXT, reason TEXT, PRIMARY KEY (name, to_ms, token)) WITHOUT ROWID;",
             self.part
         ))?;
+
         for class in HoldClass::ALL {
             let (part, index, condition) = (self.part, class.index(self.part), class.condition());
             self.db.execute_batch(&format!(
                 "CREATE INDEX {index} ON hold{part}(to_ms, token, from_ms) WHERE {condition}"
             ))?;
         }
+
         self.db.execute("INSERT INTO part VALUES (?1, 0, ?2)", params![self.part, now_ms]).map(drop)
     }
 
@@ -136,10 +149,12 @@ impl HistoryWriter {
         if let Some(seen_ms) = update.seen_ms {
             self.db.execute("UPDATE seen SET at = ?1", [seen_ms])?;
         }
+
         self.db.execute(
             "UPDATE part SET bytes = ?1 WHERE number = ?2",
             params![self.part_bytes.cast_signed(), self.part],
         )?;
+
         if self.part_bytes > self.bytes_max / PARTS {
             self.begin_part(now_ms)?;
             self.drop_oldest()?;
@@ -155,16 +170,19 @@ impl HistoryWriter {
         let mut insert = self.db.prepare_cached(&insert)?;
         let mut flag =
             self.db.prepare_cached("INSERT OR REPLACE INTO flag VALUES (?1, ?2, ?3, ?4)")?;
+
         for hold in holds {
             let PastHold { name, owner, token, from_ms, to_ms, waited_ms, end, by, reason, flags } =
                 hold;
             let token = token.cast_signed();
             insert
                 .execute(params![name, to_ms, token, from_ms, waited_ms, owner, end, by, reason])?;
+
             // The name counts twice, because the index stores it too.
             let texts = [Some(name), Some(name), Some(owner), by.as_ref(), reason.as_ref()];
             self.part_bytes +=
                 ROW_BYTES + texts.into_iter().flatten().map(|text| text.len() as u64).sum::<u64>();
+
             if *flags != HoldFlags::default() {
                 flag.execute(params![self.part, token, to_ms, flags.bits()])?;
                 self.part_bytes += FLAG_BYTES;
@@ -183,6 +201,7 @@ impl HistoryWriter {
                 self.db.execute("INSERT INTO gap VALUES (?1, ?2)", gap)?;
             }
         }
+
         self.db
             .execute("DELETE FROM gap WHERE rowid <= (SELECT max(rowid) FROM gap) - ?1", [GAPS_MAX])
             .map(drop)
@@ -199,6 +218,7 @@ impl HistoryWriter {
             {
                 return Ok(());
             }
+
             self.db.execute_batch(&format!(
                 "DROP TABLE hold{oldest}; DELETE FROM part WHERE number = {oldest}; DELETE FROM flag WHERE part <= {oldest};"
             ))?;

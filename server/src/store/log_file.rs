@@ -73,6 +73,7 @@ impl LogFile {
             put(db, BEGIN, &first.to_le_bytes())?;
             self.begin = Some(*first);
         }
+
         let failed = |e| StoreError::from_sqlite(Self::FILE, "appending", e);
         let mut insert = db
             .prepare_cached("INSERT INTO log(idx, crc, data) VALUES(?1, ?2, ?3)")
@@ -115,6 +116,7 @@ impl LogFile {
         let (Some(floor), true) = (self.floor, self.has_purged) else {
             return Ok(());
         };
+
         let last = last_to_delete(db, to_sql(floor)?, to_sql(rows_max)?, to_sql(bytes_max)?)
             .map_err(|e| StoreError::from_sqlite(Self::FILE, "purging", e))?;
         self.has_purged = last.is_some();
@@ -129,6 +131,7 @@ impl LogFile {
         if before.is_none() {
             values(db)?;
         }
+
         let has_gap =
             |pair: &&[(u64, Bytes)]| Some(pair[0].0) > self.begin && pair[0].0 != pair[1].0 + 1;
         match rows.windows(2).find(has_gap) {
@@ -191,6 +194,7 @@ pub(super) fn checked_row(row: &Row<'_>, wanted: u64) -> Result<Bytes, StoreErro
         Ok((row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?))
     };
     let (index, crc, data) = columns().map_err(|e| bad(format!("unreadable ({e})")))?;
+
     let index = from_sql(index);
     if index != wanted {
         return Err(bad(format!("is missing, the next row is {index}")));
@@ -207,6 +211,7 @@ pub(super) fn values(db: &Connection) -> Result<BTreeMap<String, Bytes>, StoreEr
     let mut select =
         db.prepare("SELECT name, crc, data FROM value ORDER BY name").map_err(failed)?;
     let mut rows = select.query([]).map_err(failed)?;
+
     let mut values = BTreeMap::new();
     while let Some(row) = rows.next().map_err(failed)? {
         let (name, data) = checked_value(row)?;
@@ -222,6 +227,7 @@ fn checked_value(row: &Row<'_>) -> Result<(String, Bytes), StoreError> {
     let (name, crc, data) = columns().map_err(|e| {
         StoreError::bad_row(LogFile::FILE, "value", "?", format!("unreadable ({e})"))
     })?;
+
     if crc != checksum(name.as_bytes(), data) {
         return Err(StoreError::bad_row(LogFile::FILE, "value", name, "checksum mismatch"));
     }
@@ -237,6 +243,7 @@ fn read(db: &Connection, range: Range<u64>, bytes_max: usize) -> Result<Entries,
         .map_err(failed)?;
     let mut rows =
         select.query(params![to_sql(range.start)?, to_sql(range.end)?]).map_err(failed)?;
+
     let (mut found, mut bytes) = (Vec::new(), 0);
     for wanted in range {
         let Some(row) = rows.next().map_err(failed)? else {
@@ -264,6 +271,7 @@ fn last_to_delete(
         "SELECT idx, length(data) FROM log WHERE idx <= ?1 ORDER BY idx LIMIT ?2",
     )?;
     let mut rows = select.query(params![floor, rows_max])?;
+
     let (mut last, mut bytes) = (None, 0);
     while let Some(row) = rows.next()? {
         bytes += row.get::<_, i64>(1)?;

@@ -202,6 +202,7 @@ pub(crate) fn copy(dir: &Path, to: &Path) -> io::Result<SystemTime> {
             "the directory contains no server data",
         ));
     }
+
     let mut written = None;
     for file in [schema::RAFT.name, schema::SNAPSHOTS.name] {
         data_dir::check_unused(&dir.join(file))?;
@@ -215,6 +216,7 @@ pub(crate) fn copy(dir: &Path, to: &Path) -> io::Result<SystemTime> {
             }
         }
     }
+
     if dir.join(refusal::MARKER).try_exists()? {
         fs::write(to.join(refusal::MARKER), "")?;
     }
@@ -252,6 +254,7 @@ impl Store {
 
         location.sync_names()?;
         location.make_ballast(options.ballast_bytes);
+
         let (poison, damage) = Default::default();
         let inner = StoreShared {
             memory: Arc::new(Mutex::new(memory)),

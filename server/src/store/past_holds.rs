@@ -158,6 +158,7 @@ pub(super) fn read(
     db.busy_timeout(Duration::from_millis(500))?;
     // Sort in memory, because a read-only root file system has no directory for temporary files.
     db.execute_batch("PRAGMA temp_store=MEMORY; BEGIN")?;
+
     let mut parts: Vec<HistoryPart> = db
         .prepare(
             "SELECT number, begins, lead(begins) OVER (ORDER BY number) FROM part ORDER BY number",
@@ -166,16 +167,19 @@ pub(super) fn read(
             Ok(HistoryPart { number: row.get(0)?, begins_ms: row.get(1)?, ends_ms: row.get(2)? })
         })?
         .collect::<rusqlite::Result<_>>()?;
+
     let reaches_back_ms = parts.first().map_or(0, |part| part.begins_ms);
     let mut found =
         PastHolds { reaches_back_ms, gaps: gaps(&db, queued_gaps)?, ..Default::default() };
     found.gaps.retain(|(from_ms, to_ms)| from_ms < to_ms && *to_ms >= reaches_back_ms);
+
     // Search the likeliest parts first, in case the search is stopped early. That is usually newest
     // first. A search for a single moment goes oldest first, because most holds that were active at
     // that moment ended soon after it.
     if filter.since_ms != filter.until_ms {
         parts.reverse();
     }
+
     db.progress_handler(STEPS_PER_CHECK, Some(move || !may_continue()))?;
     match parts.iter().try_for_each(|part| search(&db, part, filter, &mut found)) {
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {
@@ -191,9 +195,11 @@ fn gaps(db: &Connection, queued: &[(Option<i64>, i64)]) -> rusqlite::Result<Vec<
         .prepare("SELECT begins, ends FROM gap")?
         .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?
         .collect::<rusqlite::Result<_>>()?;
+
     let seen_ms: Option<i64> =
         db.query_row("SELECT at FROM seen", [], |row| row.get(0)).optional()?;
     gaps.extend(queued.iter().filter_map(|(from_ms, to_ms)| Some((from_ms.or(seen_ms)?, *to_ms))));
+
     gaps.sort_by_key(|(from_ms, to_ms)| (*from_ms, Reverse(*to_ms)));
     gaps.dedup_by_key(|(from_ms, _)| *from_ms);
     Ok(gaps)
@@ -211,6 +217,7 @@ fn search(
         let oldest = found.holds.last().filter(|_| found.holds.len() >= filter.most);
         oldest.map_or(filter.since_ms, |hold| hold.to_ms)
     };
+
     let has_indexes = has_object(db, &HoldClass::Short.index(part.number))?;
     // Skipping a part that ended before the search range is safe only if the part's and the holds'
     // timestamps are comparable. Older releases, whose parts have no indexes, took both from one
@@ -219,6 +226,7 @@ fn search(
     if !has_indexes && part.ends_ms.is_some_and(|ends_ms| ends_ms < since_ms(found)) {
         return Ok(());
     }
+
     // If the whole part is within the time range, the time index excludes no rows. A filter by name
     // prefix is then faster with the primary key, which starts with the name. A filter by holder is
     // faster with a table scan.
@@ -229,6 +237,7 @@ fn search(
     if can_use_time && is_selective && is_in_range(found) {
         search_newest(db, part.number, filter, found)?;
     }
+
     let by_time = can_use_time && !(is_selective && is_in_range(found));
     let classes = if by_time { HoldClass::ALL.map(Some).to_vec() } else { vec![None] };
     let filter = HoldFilter { since_ms: since_ms(found), ..filter.clone() };
@@ -252,6 +261,7 @@ fn search_newest(
     if !db.prepare(&names)?.exists((&filter.prefix, after_all_with(&filter.prefix)))? {
         return Ok(());
     }
+
     for class in HoldClass::ALL {
         let source =
             format!("hold{part} INDEXED BY {} WHERE {}", class.index(part), class.condition());
@@ -279,6 +289,7 @@ fn select(
         (None, Some(_)) => "name >= :name AND name < :below",
         (None, None) => "substr(name, 1, length(:name)) = :name AND :below IS NULL",
     };
+
     let source = match class {
         // The self-join makes SQLite filter on the index first (`entry`), and fetch the full row
         // (`stored`) only for matches.
@@ -289,6 +300,7 @@ fn select(
         ),
         None => "AS stored WHERE".to_owned(),
     };
+
     let flags = match has_object(db, "flag")? {
         true => format!(
             "(SELECT bits FROM flag WHERE part = {part} AND token = hold.token AND to_ms = hold.to_ms)"
@@ -300,6 +312,7 @@ fn select(
     } else {
         i64::MAX
     };
+
     let mut rows = db.prepare(&format!(
         "SELECT *, {flags} FROM (
            SELECT name, to_ms, token, from_ms, stored.waited_ms, stored.owner, stored.how, stored.by_whom, stored.reason
@@ -309,9 +322,16 @@ fn select(
          ) AS hold"
     ))?;
     let arguments = named_params! {
-        ":name": from, ":below": below, ":since": filter.since_ms, ":last": last_ms, ":until": filter.until_ms,
-        ":holder": filter.holder, ":most": i64::try_from(filter.most).unwrap_or(i64::MAX),
+        ":name": from,
+        ":below": below,
+        ":since": filter.since_ms,
+        ":last": last_ms,
+        ":until": filter.until_ms,
+        ":holder": filter.holder,
+        ":most": i64::try_from(filter.most).unwrap_or(i64::MAX),
     };
+
+    // Keep the holds that were read even if the query is interrupted.
     let mut holds = Vec::new();
     let result =
         rows.query_map(arguments, hold_of)?.try_for_each(|hold| hold.map(|hold| holds.push(hold)));

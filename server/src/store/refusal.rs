@@ -20,9 +20,13 @@ pub(super) fn check(dir: &Path, wal: Result<(), StoreError>) -> Result<(), Store
         && let Err(error) =
             File::create(&marker).and_then(|file| file.sync_all()).and_then(|()| sync(dir))
     {
-        tracing::error!(%error, "failed to create {MARKER}: do not open raft.db with any tool, or the next start will accept it");
+        tracing::error!(
+            %error,
+            "failed to create {MARKER}: do not open raft.db with any tool, or the next start will accept it"
+        );
     }
     wal?;
+
     match marker.try_exists().map_err(failed("reading"))? {
         true => Err(StoreError::bad_file(
             "raft.db",

@@ -63,6 +63,7 @@ pub(super) fn is_new(db: &Connection, file: &DatabaseFile) -> Result<bool, Store
                 what: format!("{sql} returned {other:?}"),
             }),
         };
+
     let (application, format) = (number("PRAGMA application_id")?, number("PRAGMA user_version")?);
     if application == APPLICATION_ID {
         return match format {
@@ -70,6 +71,7 @@ pub(super) fn is_new(db: &Connection, file: &DatabaseFile) -> Result<bool, Store
             found => Err(StoreError::Newer { file: file.name, found, known: FORMAT }),
         };
     }
+
     match (application, format, number("SELECT count(*) FROM sqlite_schema")?) {
         (0, 0, 0) => Ok(true),
         _ => Err(StoreError::Foreign { file: file.name }),
@@ -84,6 +86,7 @@ pub(super) fn create(db: &Connection, file: &DatabaseFile) -> Result<(), StoreEr
     );
     db.execute_batch(&sql)
         .map_err(|e| StoreError::from_sqlite(file.name, "creating the tables", e))?;
+
     if !db.is_autocommit() {
         let what = "the transaction is still open after the first COMMIT".to_owned();
         return Err(StoreError::Unfit { file: file.name, what });
@@ -194,6 +197,7 @@ pub(super) fn decode_pointer(mut bytes: Bytes) -> Option<SnapshotPointer> {
     let covers_any = bytes.try_get_u8().ok()? == 1;
     let covers = bytes.try_get_u64_le().ok()?;
     let id_len = usize::try_from(bytes.try_get_u64_le().ok()?).ok()?;
+
     if id_len > bytes.len() {
         return None;
     }

@@ -29,10 +29,12 @@ pub(super) fn verify_slice(
         schema::check(db, file)?;
         schema::quick_check(db, file.name, file.small_table)?;
     }
+
     let (table, key) = file.large_table;
     let sql = format!("SELECT {key}, crc, data FROM {table} WHERE {key} < ?1 ORDER BY {key} DESC");
     let mut select = db.prepare_cached(&sql).map_err(failed)?;
     let mut rows = select.query([to_sql(before.unwrap_or(KEY_END))?]).map_err(failed)?;
+
     let (mut found, mut bytes, mut above) = (Entries::new(), 0, before.unwrap_or(KEY_END));
     while bytes < SLICE_BYTES
         && let Some(row) = rows.next().map_err(failed)?

@@ -51,12 +51,14 @@ impl SnapshotFile {
     pub(super) fn open(db: &Connection, current: Option<&str>) -> Result<Self, StoreError> {
         Self::run(db, "sweeping", "DELETE FROM snapshot WHERE chunks IS NULL", [])?;
         let snapshots = load(db)?;
+
         if let Some(id) = current
             && !snapshots.contains_key(id)
         {
             let what = "is the current snapshot, but is missing";
             return Err(StoreError::bad_row(Self::FILE, "snapshot", id, what));
         }
+
         let garbage = find_garbage(db, &snapshots)?;
         let taken = snapshots.values().map(|s| s.number).chain(garbage.iter().copied());
         let number_next = taken.max().map_or(0, |number| number + 1);
@@ -75,6 +77,7 @@ impl SnapshotFile {
             }
             self.forget(db, &id)?;
         }
+
         let number = self.number_next;
         self.number_next += 1;
         let sql =
@@ -86,6 +89,7 @@ impl SnapshotFile {
             sql,
             params![to_sql(number)?, id, crc, meta.as_ref()],
         )?;
+
         let info = SnapshotInfo { id: id.clone(), meta, chunks: 0, bytes: 0, finished: false };
         self.snapshots.insert(id, SnapshotHead { number, info: info.clone() });
         Ok(info)
@@ -110,12 +114,14 @@ impl SnapshotFile {
                 Err(misuse(id, seq, "already exists with different contents"))
             };
         }
+
         if info.finished {
             return Err(misuse(id, seq, "was appended after the snapshot was finished"));
         }
         if seq > info.chunks {
             return Err(misuse(id, seq, "leaves a gap"));
         }
+
         let at = *number * CHUNKS_MAX + seq;
         let sql = "INSERT INTO chunk(at, crc, data) VALUES(?1, ?2, ?3)";
         Self::run(
@@ -124,6 +130,7 @@ impl SnapshotFile {
             sql,
             params![to_sql(at)?, checksum_at(at, data), data],
         )?;
+
         info.chunks += 1;
         info.bytes += data.len() as u64;
         Ok(())
@@ -211,6 +218,7 @@ impl FileOps for SnapshotFile {
         let Some(number) = self.garbage.front() else {
             return Ok(());
         };
+
         let (from, until) = (to_sql(number * CHUNKS_MAX)?, to_sql((number + 1) * CHUNKS_MAX)?);
         let sql = "DELETE FROM chunk WHERE at IN
                    (SELECT at FROM chunk WHERE at >= ?1 AND at < ?2 ORDER BY at LIMIT ?3)";

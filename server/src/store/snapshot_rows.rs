@@ -27,6 +27,7 @@ pub(super) fn find_garbage(
 ) -> Result<VecDeque<u64>, StoreError> {
     let failed = |e| StoreError::from_sqlite(SNAPSHOTS.name, "scanning for orphaned chunks", e);
     let mut next = db.prepare("SELECT min(at) FROM chunk WHERE at >= ?1").map_err(failed)?;
+
     let (mut garbage, mut from) = (VecDeque::new(), 0);
     let first = |row: &Row<'_>| row.get::<_, Option<i64>>(0);
     while let Some(at) = next.query_row([to_sql(from)?], first).map_err(failed)? {
@@ -51,6 +52,7 @@ pub(super) fn load(db: &Connection) -> Result<BTreeMap<String, SnapshotHead>, St
             "SELECT count(*), coalesce(sum(length(data)), 0) FROM chunk WHERE at >= ?1 AND at < ?2",
         )
         .map_err(failed)?;
+
     let mut rows = select.query([]).map_err(failed)?;
     let mut snapshots = BTreeMap::new();
     while let Some(row) = rows.next().map_err(failed)? {
@@ -58,10 +60,12 @@ pub(super) fn load(db: &Connection) -> Result<BTreeMap<String, SnapshotHead>, St
         let (from, until) = (to_sql(number * CHUNKS_MAX)?, to_sql((number + 1) * CHUNKS_MAX)?);
         let (chunks, bytes): (i64, i64) =
             count.query_row([from, until], |r| Ok((r.get(0)?, r.get(1)?))).map_err(failed)?;
+
         if from_sql(chunks) != info.chunks {
             let what = format!("has {chunks} chunks, expected {}", info.chunks);
             return Err(StoreError::bad_row(SNAPSHOTS.name, "snapshot", info.id, what));
         }
+
         info.bytes = from_sql(bytes);
         snapshots.insert(info.id.clone(), SnapshotHead { number, info });
     }
@@ -80,14 +84,17 @@ fn checked_row(row: &Row<'_>) -> Result<SnapshotHead, StoreError> {
             row.get_ref(4)?.as_blob()?,
         ))
     };
+
     let bad =
         |row: String, what: String| StoreError::bad_row(SNAPSHOTS.name, "snapshot", row, what);
     let (number, id, chunks, crc, meta) =
         columns().map_err(|e| bad("?".to_owned(), format!("unreadable ({e})")))?;
+
     let chunks = from_sql(chunks);
     if crc != row_checksum(id, Some(chunks), meta) {
         return Err(bad(id.to_owned(), "checksum mismatch".to_owned()));
     }
+
     let meta = Bytes::copy_from_slice(meta);
     let info = SnapshotInfo { id: id.to_owned(), meta, chunks, bytes: 0, finished: true };
     Ok(SnapshotHead { number: from_sql(number), info })

@@ -82,14 +82,17 @@ impl Store {
                 return Err(StoreError::Misuse(what));
             }
         }
+
         let (covers, work) = (pointer.covers, LogWork::Switch(pointer.clone(), floor.clone()));
         let written = Arc::clone(&self.inner.memory);
         let (job, reply) = job(work, move || lock(&written).pointer = Some(pointer));
+
         {
             let mut memory = lock(&self.inner.memory);
             if covers < memory.covers_newest {
                 return Ok(()); // a newer snapshot was installed while this one was being taken
             }
+
             self.inner.log.enqueue(job)?;
             memory.covers_newest = covers;
             if let Some(floor) = floor {

@@ -67,6 +67,7 @@ impl Valve {
             self.1.notified().await;
             let writers = lock(&self.0).writers.clone();
             let fsync_time = self.fsync_time();
+
             let mut syncing = Vec::new();
             for writer in writers.iter().filter_map(Weak::upgrade) {
                 match (!fsync_time.is_zero()).then(|| writer.begin_transaction()).flatten() {
@@ -74,6 +75,7 @@ impl Valve {
                     None => writer.do_jobs(),
                 }
             }
+
             if !syncing.is_empty() {
                 tokio::time::sleep(fsync_time).await;
                 syncing.into_iter().for_each(|(writer, jobs)| writer.do_first_jobs(jobs));

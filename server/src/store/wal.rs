@@ -30,16 +30,19 @@ const FRAME_HEADER_BYTES: usize = 24;
 /// the first checkpoint, after which the next write erases the evidence.
 pub(super) fn check(db: &Connection) -> Result<(), StoreError> {
     let corrupt = |what: String| Err(StoreError::bad_file(FILE, what));
+    // Read one extra byte, so that a WAL with nothing after its header counts as absent.
     let mut header = [0; HEADER_BYTES + 1];
     if !read(db, 0, &mut header)? {
         return Ok(());
     }
+
     let (salt, mut stored) = (word(&header, 16), word(&header, 24));
     let is_big_endian = header[3] & 1 == 1;
     let has_magic = matches!(header, [0x37, 0x7f, 0x06, 0x82 | 0x83, ..]);
     if !has_magic || checksum(is_big_endian, 0, &header[..24]) != stored {
         return corrupt("the header is corrupt, so all commits would be lost".to_owned());
     }
+
     // SQLite's pages have at most 64 KiB.
     let page_bytes = (word(&header, 8) >> 32).min(1 << 16) as usize;
     let mut frame = vec![0; FRAME_HEADER_BYTES + page_bytes];
@@ -49,6 +52,7 @@ pub(super) fn check(db: &Connection) -> Result<(), StoreError> {
         let is_intact = word(head, 8) == salt
             && checksum(is_big_endian, checksum(is_big_endian, stored, &head[..8]), page)
                 == word(head, 16);
+
         match first_bad {
             None if !is_intact => first_bad = Some(at),
             Some(bad) if is_intact && follows_commit => {
@@ -58,6 +62,7 @@ pub(super) fn check(db: &Connection) -> Result<(), StoreError> {
             }
             _ => {}
         }
+
         follows_commit = is_intact && head[4..8] != [0; 4];
         stored = word(head, 16);
         at += frame.len();
@@ -96,6 +101,7 @@ fn read(db: &Connection, at: usize, out: &mut [u8]) -> Result<bool, StoreError> 
         };
         read(file, out.as_mut_ptr().cast(), out.len() as c_int, at as i64)
     };
+
     match code {
         ffi::SQLITE_OK => Ok(true),
         ffi::SQLITE_IOERR_SHORT_READ => Ok(false),

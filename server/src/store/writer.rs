@@ -110,6 +110,7 @@ impl<F: FileOps> Writer<F> {
             Arc::clone(&stats),
             Arc::clone(&commit_times),
         )?;
+
         let (threaded, inline, valve) = match mode {
             WriterMode::Thread => (Some(core), None, None),
             WriterMode::Inline => (None, Some(core), None),
@@ -118,6 +119,7 @@ impl<F: FileOps> Writer<F> {
                 (None, Some(core), Some(valve))
             }
         };
+
         let queue = JobQueue {
             jobs: Vec::new(),
             piggyback: F::Piggyback::default(),
@@ -138,6 +140,7 @@ impl<F: FileOps> Writer<F> {
         if let Some(valve) = &shared.valve {
             valve.add(Arc::<WriterShared<F>>::downgrade(&shared));
         }
+
         let thread = threaded.map(|core| {
             let shared = Arc::clone(&shared);
             thread::Builder::new().name(F::FILE.to_owned()).spawn(move || shared.serve(core))
@@ -235,6 +238,7 @@ impl<F: FileOps> Writer<F> {
         let pending = std::mem::take(&mut queue.jobs);
         drop(queue);
         drop(pending);
+
         self.start_jobs();
         if let Some(thread) = lock(&self.thread).take() {
             // A panic can be ignored here: it has closed the reply channels, so the callers already
@@ -310,6 +314,7 @@ impl<F: FileOps> WriterShared<F> {
         if std::mem::replace(&mut lock(&self.queue).busy, true) {
             return;
         }
+
         let mut slot = lock(inline);
         let mut may_idle = true;
         loop {
@@ -363,6 +368,7 @@ impl<F: FileOps> HeldWriter for WriterShared<F> {
         if queue.jobs.len() < count {
             return;
         }
+
         let turn = Turn::Batch(queue.jobs.drain(..count).collect(), queue.delayed.take());
         drop(queue);
         Self::take_turn(turn, &mut lock(inline));
