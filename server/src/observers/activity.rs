@@ -108,6 +108,7 @@ impl LockActivity {
             }
             Shortage::Quota | Shortage::Queue | Shortage::Other => return,
         };
+
         if let Some(left_out) = self.full.pass() {
             tracing::warn!(left_out, "rejecting all new locks: {why}");
         }
@@ -151,6 +152,7 @@ impl LockActivity {
             };
             count.fetch_add(1, Ordering::Relaxed);
         }
+
         self.grants.fetch_add(grants, Ordering::Relaxed);
     }
 }

@@ -55,6 +55,7 @@ impl Ages {
         if issued.back().is_some_and(|last| (last.0, last.1) == (token, version)) {
             return;
         }
+
         let time = appended.front().map_or_else(Instant::now, |(_, time)| *time);
         if issued.iter().nth_back(1).is_some_and(|(_, _, earlier)| time < *earlier + RESOLUTION) {
             issued.pop_back();

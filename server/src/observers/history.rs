@@ -103,6 +103,7 @@ impl PastState {
     fn note_offset(&mut self, batch: &AppliedBatch, at_ms: i64) {
         let ahead_ms = at_ms.saturating_sub(batch.now.get().cast_signed());
         let (before, after) = batch.tokens;
+
         // This server did not see the grants up to `before`, because they came in a snapshot. The
         // current offset is only an estimate for them: there may have been an outage since they
         // were made.
@@ -113,6 +114,7 @@ impl PastState {
                 is_estimated: true,
             });
         }
+
         if after > before {
             self.offsets.push(ClockOffset {
                 first_token: before + 1,
@@ -120,6 +122,7 @@ impl PastState {
                 is_estimated: batch.wall_ms == 0,
             });
         }
+
         self.last_token = after;
     }
 
@@ -154,6 +157,7 @@ impl Past {
         let at_ms = wall_ms.unwrap_or_else(|| self.clock.unix_ms());
         let mut state = lock(&self.state);
         state.note_offset(batch, at_ms);
+
         if std::mem::take(&mut state.is_after_snapshot) {
             let until_ms = at_ms.min(state.since_ms);
             self.add_gap(&mut state, until_ms);
@@ -165,9 +169,11 @@ impl Past {
             state.replayed_ms = wall_ms.unwrap_or(state.replayed_ms);
             return;
         }
+
         state.seen_ms = wall_ms.or(state.seen_ms);
         let holds: Vec<PastHold> =
             batch.ended.iter().map(|hold| past_hold(hold, batch, &state, at_ms)).collect();
+
         let is_lost =
             |hold: &&PastHold| ![End::Released as i32, End::Done as i32].contains(&hold.end);
         state.lost.extend(holds.iter().filter(is_lost).cloned());
@@ -175,6 +181,7 @@ impl Past {
         state.lost.drain(..too_many);
         let is_paused = state.is_paused;
         drop(state);
+
         match &self.file {
             Some(file) if is_paused => file.add_gap(at_ms),
             Some(file) => file.add(wall_ms, holds),
@@ -249,9 +256,12 @@ impl Past {
         if self.file.is_none() {
             return (self.lost(&filter), HistorySource::Memory);
         }
+
+        // Dropping this future drops `awaited`, which stops the search.
         let (clock, awaited) = (self.clock.clone(), Arc::new(()));
         let (deadline, waits) = (clock.monotonic() + SEARCH_LIMIT, Arc::downgrade(&awaited));
         let may_continue = move || waits.strong_count() > 0 && clock.monotonic() < deadline;
+
         let turn = self.readers.clone().acquire_owned().await;
         let (past, asked) = (self.clone(), filter.clone());
         let read = move || {
@@ -259,6 +269,7 @@ impl Past {
             let _turn = turn;
             past.file.as_ref().map(|file| file.read(&asked, past.clock.unix_ms(), may_continue))
         };
+
         match tokio::task::spawn_blocking(read).await {
             Ok(Some(Ok(mut found))) => {
                 // Older clients do not know `is_cut_short`, so report the incomplete search as a
@@ -271,6 +282,7 @@ impl Past {
             Ok(Some(Err(error))) => tracing::warn!(error, "failed to read the lock history"),
             Ok(None) | Err(_) => {}
         }
+
         drop(awaited);
         (self.lost(&filter), HistorySource::MemoryAfterError)
     }
@@ -314,6 +326,7 @@ fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i
         HoldEnd::Unconfirmed => (End::Unheard, None),
         HoldEnd::Revoked(revocation) => (End::Revoked, Some(revocation)),
     };
+
     let done_mark = revocation.is_some() && batch.revoked_marks.contains(token);
     let end_estimated = batch.wall_ms == 0;
     // A revoked done mark gets its own row, with the fencing token of the hold that set the mark.
@@ -324,6 +337,7 @@ fn past_hold(hold: &EndedHold, batch: &AppliedBatch, state: &PastState, at_ms: i
         true => (to_ms, end_estimated),
         false => state.offsets.granted_ms(*token, batch.now.get().saturating_sub(*held_ms)),
     };
+
     PastHold {
         name: name.to_string(),
         owner: owner.to_string(),

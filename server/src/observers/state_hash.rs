@@ -9,7 +9,8 @@
 //! ```text
 //! after entry        256    512    768
 //! leader             9f3a   11c0   77e2    sends its newest mark
-//! follower           9f3a   11c0           has applied 700 entries: it keeps 77e2 until it has applied 768
+//! follower           9f3a   11c0           has applied 700 entries: it keeps 77e2 until it has
+//!                                          applied 768
 //! another follower   9f3a   e05d           stops: its table diverged after entry 256
 //! ```
 //!
@@ -68,6 +69,7 @@ impl Marks {
             kept.announced.iter().filter(|(_, mark)| mark.index == index).copied().collect();
         kept.announced.retain(|(_, mark)| mark.index > index);
         drop(kept);
+
         for (leader, theirs) in announced {
             self.compare(leader, Mark { index, fingerprint }, theirs);
         }
@@ -87,6 +89,7 @@ impl Marks {
             bounded_push(&mut kept.announced, (leader, mark));
         }
         drop(kept);
+
         if let Some(own) = own {
             self.compare(leader, own, mark);
         }

@@ -102,6 +102,7 @@ impl ChangeList {
         let mut changes = lock(&self.changes);
         changes.last += 1;
         let last = changes.last;
+
         if let Some(before) = changes.numbers.insert(name.clone(), last) {
             changes.by_number.remove(&before);
         } else {
@@ -116,6 +117,7 @@ impl ChangeList {
         }
         changes.by_number.insert(last, name.clone());
         drop(changes);
+
         self.last.send_replace(last);
     }
 
@@ -174,6 +176,7 @@ impl Watches {
             return None;
         }
         index.watchers += 1;
+
         let new = || Watched {
             list: Arc::new(ChangeList {
                 changes: Mutex::default(),
@@ -190,6 +193,7 @@ impl Watches {
             }
         };
         watched.watchers += 1;
+
         let (list, last) = (watched.list.clone(), watched.list.last.subscribe());
         let delivered = lock(&list.changes).last;
         Some(Watcher { list, last, delivered })
@@ -202,6 +206,7 @@ impl Watches {
             watched.watchers -= 1;
             watched.watchers > 0
         };
+
         match locks {
             WatchedLocks::Name(name) => {
                 if index.by_name.get_mut(name).is_some_and(|watched| !left(watched)) {
@@ -218,6 +223,7 @@ impl Watches {
                 }
             }
         }
+
         index.watchers -= 1;
         index.watchers == 0
     }
@@ -227,6 +233,7 @@ impl Watches {
         if names.is_empty() {
             return;
         }
+
         let index = lock(&self.index);
         for name in names {
             index.by_name.get(name).into_iter().for_each(|watched| watched.list.add(name));
