@@ -100,13 +100,16 @@ pub enum PeerRejection {
     /// The sender's disk is older than one that we have seen: it was restored from a copy.
     #[error(
         "server {sender} reports boot count {}, but {} was already seen: its data directory was rolled \
-         back, so it can rejoin only with an empty one. {CHECK_QUORUM_FIRST}", shown.count, seen.count
+         back, so it can rejoin only with an empty one. {CHECK_QUORUM_FIRST}",
+        shown.count,
+        seen.count
     )]
     RolledBack { sender: u64, shown: Boot, seen: Boot },
     /// Two servers run on copies of one disk.
     #[error(
         "server {sender} reports boot count {}, which another server also reported: one of them is \
-         running on a copy of the other's data directory. Stop the copy. {CHECK_QUORUM_FIRST}", shown.count
+         running on a copy of the other's data directory. Stop the copy. {CHECK_QUORUM_FIRST}",
+        shown.count
     )]
     Cloned { sender: u64, shown: Boot, seen: Boot },
     /// A boot counter that no data directory can have reached.
@@ -218,17 +221,20 @@ impl PeerGuard {
         if !self.is_newer(sender, shown)? {
             return Ok(());
         }
+
         let one_at_a_time = self.writing.clone().lock_owned().await;
         // Check again, because the boot of a clone may have been stored in the meantime.
         if !self.is_newer(sender, shown)? {
             return Ok(());
         }
+
         let mut next = lock(&self.boots).clone();
         next.insert(sender, shown);
         while next.len() > SENDERS_MAX {
             let other = next.keys().copied().find(|id| *id != sender).expect("more than one");
             next.remove(&other);
         }
+
         // Finish even if the request times out. On a slow disk, each retry would otherwise start
         // over, and time out too.
         let (store, boots) = (self.store.clone(), self.boots.clone());
@@ -246,10 +252,15 @@ impl PeerGuard {
         let (sender, shown) = (envelope.sender, boot_of(envelope));
         tracing::error!(sender, "a member's data directory was restored from a copy: {why}");
         lock(&self.logged).insert(sender);
+
         let mut next = lock(&self.boots).clone();
         next.insert(sender, Boot { nonce: !shown.nonce, ..shown });
         if let Err(error) = self.store.put_value(PEER_BOOTS, boots_to_bytes(&next)).await {
-            tracing::error!(sender, %error, "failed to record that a member's data directory was restored from a copy");
+            tracing::error!(
+                sender,
+                %error,
+                "failed to record that a member's data directory was restored from a copy"
+            );
         }
         *lock(&self.boots) = next;
     }
@@ -277,6 +288,7 @@ impl PeerGuard {
         if matches!(rejection, PeerRejection::WrongNode { .. }) {
             return; // Not a fault: the sender has not learned the target's new address yet.
         }
+
         let sender = envelope.map_or(0, |envelope| envelope.sender);
         let mut logged = lock(&self.logged);
         if logged.len() < LOGGED_MAX && logged.insert(sender) {
@@ -316,6 +328,7 @@ impl PeerGuard {
         if self.check_reply(asked, claim.envelope.as_ref()).await.is_err() {
             return;
         }
+
         let (ours, seen) =
             (self.identity.boot, Boot { count: claim.boot_seen, nonce: claim.nonce_seen });
         let later = seen.count > ours.count && seen.count <= BOOT_COUNT_MAX;
@@ -328,6 +341,7 @@ impl PeerGuard {
             );
             return;
         }
+
         let which = if later { "a later" } else { "another" };
         let cause = format!(
             "the data directory was restored from a copy, or the original is in use elsewhere: this is \

@@ -219,7 +219,10 @@ impl PeerLinks {
     /// Whether there is an open connection to `address` on which no call has failed. Does not dial.
     pub fn is_connected(&self, lane: Lane, address: &str) -> bool {
         let dials = lock(&self.dials);
-        matches!(dials.get(&(lane, address.to_owned())).and_then(Shared::peek), Some(Ok(peer)) if !peer.closed.is_cancelled())
+        matches!(
+            dials.get(&(lane, address.to_owned())).and_then(Shared::peek),
+            Some(Ok(peer)) if !peer.closed.is_cancelled()
+        )
     }
 
     /// Whether `address` has responded on a replication connection within `limit`. Keepalives wait
@@ -243,11 +246,13 @@ impl PeerLinks {
             Some((dial, _)) => return dial.clone(),
             None => false,
         };
+
         if dials.len() >= DIALS_MAX {
             dials.retain(|_, dial| !matches!(dial.peek(), Some(Err(_))));
             lock(&self.responded_at)
                 .retain(|address, _| dials.contains_key(&(Lane::Replication, address.clone())));
         }
+
         let dial = self.dial(lane, address.to_owned(), was_down);
         dials.insert(key, dial.clone());
         // Also drive the dial from its own task, so that it completes even if its callers give up.
@@ -280,6 +285,7 @@ impl PeerLinks {
     {
         let until = Instant::now() + limit;
         let timeout = || PeerCallError::Timeout { address: address.to_owned(), limit };
+
         let peer = tokio::time::timeout_at(until, self.peer(lane, address))
             .await
             .map_err(|_| timeout())??;
@@ -311,6 +317,7 @@ impl PeerLinks {
     fn dial(&self, lane: Lane, address: String, was_down: bool) -> SharedDial {
         let (net, keepalive) = (self.net.clone(), self.keepalive);
         let connection = self.dial_count.fetch_add(1, Ordering::Relaxed);
+
         let (responded_at, from) = (self.responded_at.clone(), address.clone());
         let on_read = move |bytes: &[u8]| {
             // The peer's own ping shows nothing about what it receives.
@@ -318,9 +325,11 @@ impl PeerLinks {
                 lock(&responded_at).insert(from.clone(), Instant::now());
             }
         };
+
         let dial = async move {
             let closed = CancellationToken::new();
             let dialed = connect(net, lane, keepalive, &address, closed.clone(), on_read).await;
+
             if lane == Lane::Control {
                 match (&dialed, was_down) {
                     (Ok(_), true) => tracing::info!(address, "peer is reachable again"),
@@ -332,6 +341,7 @@ impl PeerLinks {
                     _ => {}
                 }
             }
+
             match dialed {
                 Ok(channel) => {
                     Ok(Peer { client: sized(channel.clone()), channel, connection, closed })
@@ -342,6 +352,7 @@ impl PeerLinks {
                 }),
             }
         };
+
         let Some(runtime) = self.runtime(lane) else { return dial.boxed().shared() };
         // A connection's socket and tasks belong to the runtime that dials.
         let task = runtime.spawn(dial);
@@ -378,6 +389,7 @@ async fn connect(
         if lane == Lane::Snapshot { BULK_RESPONSE_LIMIT_MIN } else { RESPONSE_LIMIT_MIN };
     let stream_window =
         if lane == Lane::Forward { FORWARD_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
+
     let to = address.to_owned();
     let connector = tower::service_fn(move |_: Uri| {
         let (net, to, on_read, on_close) =
@@ -390,6 +402,7 @@ async fn connect(
             net.dial(&to).await.map(|socket| TokioIo::new(InspectReader::new(socket, inspect)))
         }
     });
+
     Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(DIAL_LIMIT)
         .initial_stream_window_size(stream_window)
