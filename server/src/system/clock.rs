@@ -108,6 +108,7 @@ impl LeaderClock {
         let Some(before) = self.closed.replace(now) else { return 0 };
         let passed = now.saturating_sub(before);
         self.stalls += u64::from(ticking && passed > STALL);
+
         let dt = (passed + self.rest).min(DT_MAX);
         let ms = dt.as_millis() as u64;
         self.rest = dt - Duration::from_millis(ms);

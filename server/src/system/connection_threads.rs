@@ -75,6 +75,7 @@ impl Drop for ConnectionThreads {
             drop(stop);
             exited
         };
+        // Collect first, so that every thread is told to stop before the first wait.
         for exited in self.0.drain(..).map(stop).collect::<Vec<_>>() {
             if lock(&exited).recv_timeout(EXIT_LIMIT) == Err(mpsc::RecvTimeoutError::Timeout) {
                 return;
@@ -88,6 +89,7 @@ impl ConnectionThread {
         let (stop, stopped) = oneshot::channel();
         let (exits, exited) = mpsc::channel();
         let (started, runtime) = mpsc::sync_channel(1);
+
         // Build the runtime on the new thread. If it were built here and the spawn failed, it would
         // be dropped in an async context, which panics.
         std::thread::Builder::new().name("raftlock-conn".into()).spawn(move || {
@@ -106,6 +108,7 @@ impl ConnectionThread {
                 Err(error) => drop(started.send(Err(error))),
             }
         })?;
+
         let runtime = runtime.recv().map_err(io::Error::other)??;
         Ok(ConnectionThread { runtime, stop, exited: Mutex::new(exited) })
     }
@@ -114,6 +117,7 @@ impl ConnectionThread {
 async fn run(stopped: oneshot::Receiver<Infallible>) {
     let began = Arc::new(Notify::new());
     DEFERRED.set(Some(DeferredNotification { pending: None, began: began.clone() }));
+
     let limit_deferrals = async {
         loop {
             began.notified().await;
@@ -121,6 +125,7 @@ async fn run(stopped: oneshot::Receiver<Infallible>) {
             notify_now();
         }
     };
+
     tokio::select! {
         _ = stopped => {}
         () = limit_deferrals => {}

@@ -67,12 +67,14 @@ pub fn usage_of(process: impl Display) -> Option<ProcessUsage> {
     // number 3 in proc(5).
     let fields: Vec<&str> = own.rsplit_once(") ")?.1.split(' ').collect();
     let field = |number: usize| fields.get(number - 3)?.trim().parse::<u64>().ok();
+
     #[cfg(unix)]
     let units = Some((rustix::param::clock_ticks_per_second(), rustix::param::page_size()));
     #[cfg(windows)]
     let units = None::<(u64, usize)>;
     let (ticks_per_second, page_bytes) = units?;
     let seconds = |ticks: u64| ticks as f64 / ticks_per_second as f64;
+
     Some(ProcessUsage {
         cpu_seconds: seconds(field(14)? + field(15)?),
         memory_bytes: field(24)? * page_bytes as u64,
@@ -102,6 +104,7 @@ fn group_limits(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64
             "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => continue,
         };
+
         let group = Path::new(root).join(path.trim_start_matches('/'));
         let directories = group.ancestors().take_while(|directory| directory.starts_with(root));
         // Without a limit, the file contains "max" or a number larger than any real memory size.

@@ -19,6 +19,7 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (digits, unit) = text.split_at(end);
+
     let unit: u64 = match unit.trim() {
         "" | "B" => 1,
         "KiB" | "Ki" | "K" => 1 << 10,
@@ -30,6 +31,7 @@ pub fn bytes(text: &str) -> Result<u64, String> {
             );
         }
     };
+
     let count: u64 = digits
         .parse()
         .map_err(|_| "expected a number of bytes or a size such as 64MiB".to_owned())?;
