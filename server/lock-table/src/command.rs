@@ -252,10 +252,14 @@ oneof! {
     Command {
         1 Configure { 1 settings, 2 token_start }
         3 Open { 1 secret, 2 owner, 3 ttl, 4 number }
-        5 Acquire { 1 session, 2 ticket, 3 names, 4 mode, 5..=6 wait, 7 metadata, 8 acked, 9 schedule }
+        5 Acquire {
+            1 session, 2 ticket, 3 names, 4 mode, 5..=6 wait, 7 metadata, 8 acked, 9 schedule
+        }
         6 Cancel { 1 session, 2 ticket, 3 acked }
         7 Release { 1 session, 2 ticket, 3 token, 4 acked, 5 keep }
-        8 UnaryLock { 1 owner, 2 name, 3 request_id, 4 ttl, 5 wait_ms, 6 mode, 7 metadata, 8 call, 9 schedule }
+        8 UnaryLock {
+            1 owner, 2 name, 3 request_id, 4 ttl, 5 wait_ms, 6 mode, 7 metadata, 8 call, 9 schedule
+        }
         9 UnaryUnlock { 1 owner, 2 name, 3 request_id, 4 token, 5 keep }
         10 UnaryRenew { 1 owner, 2 name, 3 token, 4 ttl, 5 at_least, 6 version }
         11 UnaryAbandon { 1 owner, 2 name, 3 request_id, 4 call }
@@ -345,6 +349,7 @@ fn read_batch(body: &[u8]) -> Result<Batch, DecodeError> {
                 if batch.commands.is_empty() {
                     batch.commands.reserve_exact(1 + count(fields.0, COMMAND)?.min(RESERVED_MAX));
                 }
+
                 let mut command = None;
                 let mut variants = Fields(value.bytes()?);
                 while let Some(variant) = variants.next()? {

@@ -92,6 +92,7 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
         // Iterate over a single range: in a large map, each separate lookup would cost several
         // cache misses.
         let mut map = self.map.range((above, Bound::Included(scan.last))).peekable();
+
         loop {
             let saved = scan.before.first_key_value().map(|(key, _)| *key);
             let flow = match (map.peek(), saved) {
@@ -112,10 +113,12 @@ impl<K: Ord + Copy, V: Clone> CowMap<K, V> {
                     before.map_or(ControlFlow::Continue(()), |value| take(key, &value))
                 }
             };
+
             if flow.is_break() {
                 return true;
             }
         }
+
         self.scan = None;
         false
     }

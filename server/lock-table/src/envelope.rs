@@ -47,6 +47,7 @@ pub(crate) fn seal(format: u8, len: usize, write: impl FnOnce(&mut Vec<u8>)) -> 
     let mut bytes = Vec::with_capacity(ENVELOPE_BYTES + len);
     bytes.extend([format, 0, 0, 0, 0]);
     write(&mut bytes);
+
     let sum = checksum(format, &bytes[ENVELOPE_BYTES..]);
     bytes[1..ENVELOPE_BYTES].copy_from_slice(&sum.to_le_bytes());
     bytes

@@ -62,7 +62,9 @@ macro_rules! read_fields {
                 _ => {}
             }
         }
-        $(let $name = $name.or_else($crate::fields::Field::absent).ok_or(invalid(stringify!($name)))?;)*
+        $(let $name = $name
+            .or_else($crate::fields::Field::absent)
+            .ok_or(invalid(stringify!($name)))?;)*
     };
 }
 
@@ -76,7 +78,10 @@ macro_rules! messages {
                 });
             }
 
-            fn read(value: $crate::fields::Value<'_>, _: Option<Self>) -> Result<Self, DecodeError> {
+            fn read(
+                value: $crate::fields::Value<'_>,
+                _: Option<Self>
+            ) -> Result<Self, DecodeError> {
                 $crate::fields::read_fields!(value.bytes()?; $($tag $(..= $last)? $name),*);
                 Ok($message { $($name),* })
             }
@@ -97,14 +102,19 @@ macro_rules! oneof {
             #[allow(unused_variables, reason = "a variant may have no fields")]
             fn write(&self, out: &mut Vec<u8>, _: u32) {
                 match self {
-                    $($oneof::$variant { $($name),* } => $crate::fields::message(out, $number, |out| {
-                        $($crate::fields::Field::put($name, out, $tag);)*
-                    }),)*
-                    $($oneof::$plain { $member: value } => $crate::fields::Field::write(value, out, $single),)*
+                    $($oneof::$variant { $($name),* } =>
+                        $crate::fields::message(out, $number, |out| {
+                            $($crate::fields::Field::put($name, out, $tag);)*
+                        }),)*
+                    $($oneof::$plain { $member: value } =>
+                        $crate::fields::Field::write(value, out, $single),)*
                 }
             }
 
-            fn read(value: $crate::fields::Value<'_>, _: Option<Self>) -> Result<Self, DecodeError> {
+            fn read(
+                value: $crate::fields::Value<'_>,
+                _: Option<Self>
+            ) -> Result<Self, DecodeError> {
                 match value.tag {
                     $($number => {
                         $crate::fields::read_fields!(value.bytes()?; $($tag $(..= $last)? $name),*);
@@ -131,9 +141,11 @@ pub(crate) fn message(out: &mut Vec<u8>, tag: u32, content: impl FnOnce(&mut Vec
     out.push(0);
     let start = out.len();
     content(out);
+
     let len = out.len() - start;
     let more = prost::length_delimiter_len(len) - 1;
     if more > 0 {
+        // The length needs more than the reserved byte, so the content moves to make room.
         out.resize(out.len() + more, 0);
         out.copy_within(start..start + len, start + more);
     }
@@ -185,6 +197,7 @@ impl<'a> Fields<'a> {
         if self.0.is_empty() {
             return Ok(None);
         }
+
         let (tag, kind) = encoding::decode_key(&mut self.0)?;
         let content = match kind {
             WireType::Varint => Content::Number(encoding::decode_varint(&mut self.0)?),
@@ -259,7 +272,10 @@ macro_rules! numbers {
                 $new(0_u64)
             }
 
-            fn read(value: $crate::fields::Value<'_>, _: Option<Self>) -> Result<Self, DecodeError> {
+            fn read(
+                value: $crate::fields::Value<'_>,
+                _: Option<Self>
+            ) -> Result<Self, DecodeError> {
                 $new(value.$read()?).ok_or(value.invalid())
             }
         }
@@ -383,6 +399,7 @@ impl Field for Metadata {
                 *text = part.named(value.name, 1).text()?;
             }
         }
+
         let mut metadata = before.unwrap_or_default();
         metadata.insert(entry[0], entry[1]);
         Ok(metadata)

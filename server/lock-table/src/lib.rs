@@ -83,7 +83,8 @@
 //! assert_eq!(lock.holders[0].owner.as_str(), "ann");
 //! assert_eq!(lock.waiters[0].owner.as_str(), "bob");
 //!
-//! // Bob renews, but Ann does not. When her lease expires, he gets the lock with a higher fencing token.
+//! // Bob renews, but Ann does not. When her lease expires, he gets the lock with a higher
+//! // fencing token.
 //! let renewal = Renewal { session: bob, number: RenewalNumber::new(2), ttl: None };
 //! table.begin(Batch { renewals: vec![renewal], ..Batch::new(9_000) }).unwrap();
 //! while !table.step(1000, &mut Vec::new()) {}

@@ -103,9 +103,9 @@ impl Limits {
     /// the end.
     pub fn by_name(&mut self) -> [(&'static str, &mut u64); 14] {
         by_name!(
-            self, name_bytes_max owner_bytes_max request_id_bytes_max metadata_bytes_max ttl_ms_min ttl_ms_max
-            waiters_per_lock_max locks_per_session_max sessions_max locks_max names_per_request_max ticket_window
-            wait_ms_max table_bytes_max
+            self, name_bytes_max owner_bytes_max request_id_bytes_max metadata_bytes_max ttl_ms_min
+            ttl_ms_max waiters_per_lock_max locks_per_session_max sessions_max locks_max
+            names_per_request_max ticket_window wait_ms_max table_bytes_max
         )
     }
 }
@@ -146,6 +146,7 @@ impl Settings {
                 ));
             }
         }
+
         if self.voters.is_multiple_of(2) {
             return Err(Rejection::invalid("voters", format!("must be odd, got {}", self.voters)));
         }

@@ -284,8 +284,10 @@ impl Chunks {
         let Ok(position) = chunk.binary_search(&sequence) else {
             return false;
         };
+
         chunk.remove(position);
         self.len -= 1;
+
         let chunk_len = chunk.len();
         if chunk_len == 0 {
             self.chunks.remove(index);

@@ -279,6 +279,7 @@ impl Names {
             );
             return Err(Rejection::invalid("names", problem));
         }
+
         let mut sorted: Vec<&Name> = names.iter().collect();
         sorted.sort();
         match sorted.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -374,6 +375,7 @@ impl Fnv {
         for name in names.as_slice() {
             hash.text(name.as_bytes());
         }
+
         match mode {
             LockMode::Exclusive => hash.number(0),
             LockMode::Shared => hash.number(1),
@@ -383,6 +385,7 @@ impl Fnv {
                 hash.number(u64::from(capacity));
             }
         }
+
         hash.number(metadata.iter().count() as u64);
         for (key, value) in metadata.iter() {
             hash.text(key.as_bytes());

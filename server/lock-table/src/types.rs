@@ -193,6 +193,7 @@ impl Metadata {
         if entries.bounds.last().is_none_or(|last| entries.entry(last).0 < key) {
             return entries.push(key, value);
         }
+
         let mut all: BTreeMap<_, _> =
             self.iter().map(|(key, value)| (key.into(), value.into())).collect();
         all.insert(key.into(), value.into());
@@ -476,6 +477,7 @@ fn check(field: &'static str, text: &str, bytes_max: usize) -> Result<(), Reject
         let problem = format!("must be at most {bytes_max} bytes, got {}", text.len());
         return Err(Rejection::invalid(field, problem));
     }
+
     if text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
         return Ok(()); // Fast path for printable ASCII, the common case.
     }
