@@ -37,6 +37,7 @@ impl LockTable {
         ensure!(!self.in_batch(), "a batch is in progress");
         ensure!(self.work.is_empty(), "a batch left work behind");
         self.check_header()?;
+
         for (id, session) in self.sessions.iter() {
             self.check_session(id, session)?;
         }
@@ -51,6 +52,7 @@ impl LockTable {
         for (sequence, revoked) in self.revocations.iter() {
             self.check_revocation(sequence, revoked)?;
         }
+
         let ids = self.finished_ids.len();
         ensure!(ids <= FINISHED_IDS_MAX, "{ids} finished request ids are kept");
         self.check_tokens()
@@ -67,6 +69,7 @@ impl LockTable {
         for (name, lock) in self.locks.iter().filter(|(_, lock)| matches!(lock, Lock::Single(_))) {
             self.check_lock(name, lock).map_err(|problem| format!("lock {name:?}: {problem}"))?;
         }
+
         for ((id, ticket), _) in self.finished.iter() {
             let highest = self.session(id).highest;
             ensure!(
@@ -74,6 +77,7 @@ impl LockTable {
                 "session {id}: finished ticket {ticket} is above the highest"
             );
         }
+
         self.check_sizes()?;
         self.check_principals()?;
         self.check_waited_for()
@@ -96,6 +100,7 @@ impl LockTable {
                 "session {id}: lease version {version} was never issued"
             );
         }
+
         let request =
             || self.live.get(id, ONLY_TICKET).and_then(|sequence| self.requests.get(sequence));
         match &session.kind {
@@ -137,6 +142,7 @@ impl LockTable {
             self.deadlines.sessions.contains(&(session.deadline, id)),
             "session {id}: its deadline is not in the index"
         );
+
         let requests = self.live.of(id).filter_map(|(_, sequence)| self.requests.get(sequence));
         let names: u32 = requests.map(|request| request.names.as_slice().len() as u32).sum();
         ensure!(
@@ -144,6 +150,7 @@ impl LockTable {
             "session {id} has {names} names, counted {}",
             session.lock_count
         );
+
         match &session.kind {
             SessionKind::Stream(stream) => ensure!(
                 self.secrets.get(&stream.secret) == Some(&id),
@@ -175,6 +182,7 @@ impl LockTable {
             names.len() == 1 || names.iter().collect::<BTreeSet<_>>().len() == names.len(),
             "request {sequence} names a lock twice"
         );
+
         let Some(session) = self.sessions.get(request.session) else {
             return Err(format!("request {sequence}: its session is gone"));
         };
@@ -221,6 +229,7 @@ impl LockTable {
         // The permits of all holders must fit within the capacity that the newest holder specified.
         let (mut permits_held, mut capacity) = (0, u64::MAX);
         let mut last = None;
+
         let holders = lock.holders().map(|sequence| (sequence, true));
         let waiters = lock.queue().iter().map(|sequence| (sequence, false));
         ensure!(lock.holder_count() + lock.queue().len() > 0, "no holders and no waiters");
@@ -235,6 +244,7 @@ impl LockTable {
             ensure!(request.is_queued() != is_holder, "request {sequence} is in the wrong place");
             ensure!(last < Some(sequence), "request {sequence} was served before an earlier one");
             last = Some(sequence);
+
             if let LockMode::Permits { permits, capacity: named } = request.mode {
                 ensure!(
                     (1..=named).contains(&permits),
@@ -245,11 +255,13 @@ impl LockTable {
                     capacity = named.into();
                 }
             }
+
             if !is_holder {
                 continue;
             }
             ensure!(token < request.token(), "request {sequence}: fencing tokens do not increase");
             token = request.token();
+
             let fits = match (others, request.mode) {
                 (None, _) | (Some(LockMode::Shared), LockMode::Shared) => true,
                 (Some(LockMode::Permits { .. }), LockMode::Permits { .. }) => true,
@@ -258,6 +270,7 @@ impl LockTable {
             ensure!(fits, "request {sequence} conflicts with another holder");
             others = Some(request.mode);
         }
+
         ensure!(permits_held <= capacity, "the permits held exceed the capacity");
         if let Some(expanded) = lock.expanded() {
             ensure!(u64::from(expanded.permits_held) == permits_held, "the permit count is wrong");
@@ -308,6 +321,7 @@ impl LockTable {
         if let Some(token) = tokens.iter().find(|token| **token > self.header.token_last) {
             return Err(format!("fencing token {token} was never issued"));
         }
+
         tokens.sort_unstable();
         if let Some(pair) = tokens.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(format!("fencing token {} was issued twice", pair[0]));
@@ -328,6 +342,7 @@ impl LockTable {
                 false => held_names += count,
             }
         }
+
         let unary = self
             .sessions
             .iter()
@@ -354,6 +369,7 @@ impl LockTable {
                 names - held_names,
             ),
         ];
+
         let bytes = self.sessions.iter().map(|(_, session)| session.memory_bytes()).sum::<u64>()
             + self.requests.iter().map(|(_, request)| request.memory_bytes()).sum::<u64>();
         let is_done = |request: &Request| {
@@ -366,6 +382,7 @@ impl LockTable {
             .filter(|(_, request)| is_done(request))
             .map(|(_, request)| request.memory_bytes())
             .sum();
+
         ensure!(
             self.done_bytes == done_bytes,
             "done marks use {done_bytes} bytes, counted {}",
@@ -376,6 +393,7 @@ impl LockTable {
             "records take {bytes} bytes, counted {}",
             self.records_bytes
         );
+
         for (what, counted, is) in sizes {
             ensure!(counted == is, "{what}: the index has {counted}, but there are {is}");
         }

@@ -33,10 +33,12 @@ impl LockTable {
             ));
         };
         self.check_room_for_mark()?;
+
         let (name, owner) = (name.clone(), self.session(request.session).owner.clone());
         let granted = request.state.since();
         let lease_end = self.header.now.after(keep.get());
         let session = self.create_session(SessionKind::Done, owner.clone(), keep, lease_end)?;
+
         self.note_end(sequence, &self.request(sequence).clone(), &owner, HoldEnd::Done);
         self.transfer_hold(sequence, session);
         self.revocations.remove(sequence);
@@ -108,6 +110,7 @@ impl LockTable {
             }
             return;
         };
+
         let request = self.request(waiter);
         let is_due = self.mark_to_replace(&new_done_mark.name, request.run.as_deref()).is_some();
         if is_due && request.state.since() >= new_done_mark.granted {
@@ -139,10 +142,12 @@ impl LockTable {
     fn transfer_hold(&mut self, sequence: Sequence, session: SessionId) {
         let token = self.request(sequence).token().expect("it is held");
         self.set_state(sequence, self.held_from_now(token));
+
         let request = self.requests.get_mut(sequence).expect("the caller found it");
         self.done_bytes += request.memory_bytes();
         let before = std::mem::replace(&mut request.session, session);
         let ticket = std::mem::replace(&mut request.ticket, ONLY_TICKET);
+
         self.live.remove(before, ticket);
         self.live.insert(session, ONLY_TICKET, sequence);
         self.session_mut(before).lock_count -= 1;

@@ -87,6 +87,7 @@ impl LockTable {
         let Some(token) = request.token() else { return };
         let ended = &mut self.ended;
         let waited_ms = if ended.all { ended.waited_ms.remove(&sequence) } else { None };
+
         let is_wanted = match how {
             HoldEnd::Released | HoldEnd::Done => ended.all,
             HoldEnd::Expired | HoldEnd::Unconfirmed | HoldEnd::Revoked(_) => true,
@@ -95,6 +96,7 @@ impl LockTable {
         if !is_wanted {
             return;
         }
+
         for name in request.names.as_slice().iter().take(EndedHold::NOTED_MAX - ended.holds.len()) {
             ended.holds.push(EndedHold {
                 name: name.clone(),

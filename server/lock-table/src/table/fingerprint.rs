@@ -41,6 +41,7 @@ impl Fingerprint {
         self.number(text.len() as u64);
         let (eights, rest) = text.as_bytes().as_chunks::<8>();
         eights.iter().for_each(|eight| self.number(u64::from_le_bytes(*eight)));
+
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
         self.number(u64::from_le_bytes(last));
@@ -178,6 +179,7 @@ impl Fingerprint {
             ContentionKind::QueuedBehind => 2,
             ContentionKind::Done => 3,
         };
+
         self.text(name.as_str());
         self.text(owner.as_str());
         self.numbers([kind, token.map_or(0, |token| token.get()), *remaining_ms]);
@@ -225,10 +227,12 @@ impl LockTable {
         if !is_done {
             return;
         }
+
         let TableHeader { now, token_last, session_last, sequence_last, .. } = &self.header;
         let counters = [now.get(), token_last.get(), session_last.get(), sequence_last.get()];
         let TableCounts { locks, held, sessions, waiters, .. } = self.counts();
         let finished = [self.finished.len(), self.finished_ids.len()];
+
         self.header.fingerprint.numbers(counters);
         self.header.fingerprint.numbers([locks, held, sessions, waiters]);
         self.header.fingerprint.numbers(finished.map(|count| count as u64));

@@ -106,6 +106,7 @@ impl LockTable {
             };
             Some(Obstacle { kind, name, lock })
         });
+
         let first = obstacles.next()?;
         // A done mark takes precedence, because it makes waiting for the other locks pointless.
         let done = obstacles.find(|obstacle| obstacle.kind == ContentionKind::Done);
@@ -219,10 +220,12 @@ impl LockTable {
             );
             return Err(Rejection::invalid("names", problem));
         }
+
         for name in names {
             check_len("name", name.as_bytes().len() as u64, limits.name_bytes_max)?;
         }
         self.check_metadata(metadata)?;
+
         match mode {
             LockMode::Exclusive | LockMode::Shared => Ok(()),
             LockMode::Permits { permits, capacity } if (1..=capacity).contains(&permits) => Ok(()),
@@ -242,11 +245,13 @@ impl LockTable {
     /// `lock_count` locks.
     pub(crate) fn check_room(&self, lock_count: u64, names: &[Name]) -> Result<(), Rejection> {
         self.check_memory()?;
+
         let limits = self.limits();
         let max = limits.locks_per_session_max;
         if lock_count.saturating_add(names.len() as u64) > max {
             return Err(Rejection::LimitReached { what: "locks per session", max });
         }
+
         let max = limits.locks_max;
         if (self.locks.len() + names.len()) as u64 <= max {
             return Ok(()); // Within the limit even if all the locks are new.
@@ -313,6 +318,7 @@ impl LockTable {
             self.work.ending = Some(session);
             return names;
         }
+
         let tickets = (id, Ticket::default())..=(id, Ticket::new(u64::MAX));
         match self.finished.first_in(tickets) {
             Some(key) => {
@@ -363,10 +369,13 @@ impl LockTable {
     /// Turns a waiter into a holder.
     fn grant(&mut self, sequence: Sequence, token: Token, out: &mut Vec<Output>) {
         self.header.token_last = token;
+
         let Request { session, ticket, mode, names, state, .. } = self.request(sequence);
         let (session, ticket, mode, names) = (*session, *ticket, *mode, names.clone());
         let now = self.header.now;
         let waited_ms = now.since(state.since());
+
+        // The client may have died while it waited, so it may have to confirm the grant.
         let record = self.session(session);
         let is_unary = matches!(record.kind, SessionKind::Unary { .. });
         let unconfirmed_ms = record.unconfirmed_ms(now);
@@ -377,9 +386,11 @@ impl LockTable {
             SessionKind::Done => unreachable!("a done mark never waits"),
         };
         let principal = record.principal;
+
         self.set_state(sequence, RequestState::held(token, now, renewal.map(|_| confirm_by)));
         self.principals.granted(principal);
         self.note_wait(sequence, waited_ms);
+
         for name in names.as_slice() {
             self.note_change(name);
             let lock =
@@ -394,6 +405,7 @@ impl LockTable {
         if is_unary {
             self.unary_granted(session);
         }
+
         let remaining_ms = match renewal {
             Some(_) => unconfirmed_ms,
             None => self.remaining_ms(session),

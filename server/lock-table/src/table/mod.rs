@@ -202,8 +202,10 @@ impl LockTable {
         if self.in_batch() {
             return Err(BatchInProgress.into());
         }
+
         self.header.rules = found;
         self.wall_ms = batch.wall_ms;
+
         // If some renewals did not fit into the batch, stop cluster time and expire nothing.
         // Otherwise a session could expire even though the leader had received its renewal in time.
         let (dt_ms, due_left) =
@@ -230,6 +232,7 @@ impl LockTable {
                 break;
             }
         }
+
         let is_done = !self.in_batch();
         self.hash_outputs(&out[before..], ran && is_done);
         is_done
@@ -297,11 +300,13 @@ impl LockTable {
         if let Some(cost) = self.work_unit(out) {
             return Some(cost);
         }
+
         let running = self.running.as_mut()?;
         if let Some(renewal) = running.renewals.next() {
             self.renew(renewal, out);
             return Some(1);
         }
+
         if running.due_left > 0 {
             if let Some(due) = self.deadlines.first_due(self.header.now) {
                 running.due_left -= 1;
@@ -313,12 +318,14 @@ impl LockTable {
             }
             running.due_left = 0;
         }
+
         if let Some((command, content)) = running.commands.next() {
             let cost = cost(&content);
             let outcome = self.execute(content, out).unwrap_or_else(Outcome::Rejected);
             out.push(Output::Outcome { command, outcome });
             return Some(cost);
         }
+
         self.running = None;
         None
     }
@@ -327,6 +334,7 @@ impl LockTable {
         if self.header.settings.is_none() && !matches!(command, Command::Configure { .. }) {
             return Err(Rejection::NotConfigured);
         }
+
         match command {
             Command::Configure { settings, token_start } => self.configure(settings, token_start),
             Command::SetSettings { settings } => self.set_settings(settings),
@@ -336,6 +344,7 @@ impl LockTable {
                 let names = Names::new(names)?;
                 let run = self.scheduled_run(schedule, names.as_slice(), mode);
                 let arguments = ArgumentsHash::of_ticket(&names, mode, &metadata, wait);
+
                 // The request starts in the queued state; `acquire` may grant or deny it instead.
                 let since = self.header.now;
                 let wait_end = if let Wait::Ms(ms) = wait { Some(since.after(ms)) } else { None };

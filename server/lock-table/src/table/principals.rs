@@ -114,6 +114,7 @@ impl PrincipalIndex {
                 id
             }
         };
+
         self.update(id, |counts| {
             counts.sessions += 1;
             counts.bytes += session.memory_bytes();
@@ -230,6 +231,7 @@ impl LockTable {
         if Arc::ptr_eq(names, &index.names) {
             return;
         }
+
         (index.names, index.named) = (names.clone(), TeamCounts::default());
         index.counts.iter_mut().for_each(|(_, (_, is_named))| *is_named = false);
         for id in names.iter().filter_map(|name| index.ids.get(name.as_str())) {
@@ -399,6 +401,7 @@ impl LockTable {
             counts.sessions += 1;
             counts.bytes += session.memory_bytes();
         }
+
         for (_, request) in self.requests.iter() {
             let counts =
                 counted.entry(principal_name(&self.session(request.session).owner)).or_default();
@@ -406,6 +409,7 @@ impl LockTable {
             counts.waiters += u64::from(request.is_queued());
             counts.bytes += request.memory_bytes();
         }
+
         let locks: u64 = counted.values().map(|counts| counts.locks).sum();
         let names = &self.principals.names;
         let has_total = self.all_but_named(names) == self.all_but(names.iter().map(String::as_str));

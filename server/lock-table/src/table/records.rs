@@ -27,8 +27,8 @@ numbers! { write_fixed, fixed;
 
 messages! {
     TableHeader {
-        1 now, 2 settings, 3 token_last, 4 session_last, 5 sequence_last, 6 fingerprint, 7..=10 record_counts,
-        11 rules, 12 revocation_count, 13 lease_version_last
+        1 now, 2 settings, 3 token_last, 4 session_last, 5 sequence_last, 6 fingerprint,
+        7..=10 record_counts, 11 rules, 12 revocation_count, 13 lease_version_last
     }
     StreamSession { 1 secret, 2 number, 3 acked }
 }
@@ -83,8 +83,8 @@ pub(crate) fn write_request(out: &mut Vec<u8>, sequence: Sequence, request: &Req
 }
 
 pub(crate) fn read_request(body: &[u8]) -> Result<(Sequence, Request), DecodeError> {
-    read_fields!(body; 1 sequence, 2 session, 3 ticket, 4 names, 5 mode, 6 metadata, 7 arguments, 8 token, 9 since,
-        10 wait_end, 11 ends, 12 run);
+    read_fields!(body; 1 sequence, 2 session, 3 ticket, 4 names, 5 mode, 6 metadata, 7 arguments,
+        8 token, 9 since, 10 wait_end, 11 ends, 12 run);
     let state = match token {
         Some(token) => RequestState::Held { token, since, ends },
         None => RequestState::Queued { since, wait_end },

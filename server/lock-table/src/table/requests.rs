@@ -64,9 +64,11 @@ impl LockTable {
             }
         }
         request.names.as_slice().iter().for_each(|name| self.note_change(name));
+
         self.enter_state(sequence, state);
         self.live.insert(request.session, request.ticket, sequence);
         self.records_bytes += request.memory_bytes();
+
         let session = self.session_mut(request.session);
         session.lock_count += request.names.as_slice().len() as u32;
         session.highest.raise(request.ticket);
@@ -74,6 +76,7 @@ impl LockTable {
         if is_done {
             self.done_bytes += request.memory_bytes();
         }
+
         self.principals.add_request(principal, &request);
         self.requests.insert(sequence, Box::new(request));
     }
@@ -91,6 +94,7 @@ impl LockTable {
         let revoked =
             if self.revocations.len() > 0 { self.revocations.remove(sequence) } else { None };
         let how = revoked.map_or(how, |revoked| HoldEnd::Revoked(revoked.revocation));
+
         self.records_bytes -= request.memory_bytes();
         self.live.remove(request.session, request.ticket);
         self.leave_state(sequence, request.state);
@@ -98,6 +102,7 @@ impl LockTable {
             self.leave_lock(name, sequence, &request);
             self.note_change(name);
         }
+
         let (owner, principal) = match ended {
             Some(session) => (session.owner.clone(), session.principal),
             None => {
@@ -110,6 +115,7 @@ impl LockTable {
         if ended.is_some() {
             self.principals.forget_if_empty(principal, &owner);
         }
+
         self.note_end(sequence, &request, &owner, how);
         request
     }
@@ -198,6 +204,7 @@ impl LockTable {
         let Entry::Occupied(mut entry) = self.locks.entry(name.clone()) else {
             unreachable!("a request is in every lock it names")
         };
+
         let lock = entry.get_mut();
         let is_in_use = match lock {
             Lock::Single(_) => false,
@@ -217,6 +224,7 @@ impl LockTable {
                 lock.shrink()
             }
         };
+
         if !is_in_use {
             entry.remove();
         }
@@ -373,6 +381,7 @@ impl TicketRow {
             // on average.
             self.entries.reserve_exact((self.entries.len() / 4).max(4));
         }
+
         if self.entries.back().is_none_or(|(highest, _)| *highest < ticket) {
             return self.entries.push_back((ticket, sequence));
         }
@@ -390,6 +399,7 @@ impl TicketRow {
         let Ok(at) = self.find(ticket) else { return };
         let before = std::mem::replace(&mut self.entries[at].1, HOLE);
         self.holes += usize::from(before != HOLE);
+
         while let Some((_, HOLE)) = self.entries.back() {
             self.entries.pop_back();
             self.holes -= 1;
@@ -398,6 +408,7 @@ impl TicketRow {
             self.entries.pop_front();
             self.holes -= 1;
         }
+
         if self.holes > self.len() {
             self.entries.retain(|(_, sequence)| *sequence != HOLE);
             self.holes = 0;

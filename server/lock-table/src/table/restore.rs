@@ -31,6 +31,7 @@ impl Restore {
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), DecodeError> {
         let mut fields = Fields(open(SNAPSHOT_FORMAT, chunk)?);
         let mut field = fields.next()?;
+
         // A chunk begins with its index (omitted if 0) and, in the first chunk, the table header.
         let (mut index, mut header) = (0, None);
         while let Some(value) = field.take_if(|value| value.tag <= chunk::HEADER) {
@@ -41,6 +42,7 @@ impl Restore {
             field = fields.next()?;
         }
         self.begin_chunk(index, header)?;
+
         while let Some(value) = field {
             self.take(value)?;
             field = fields.next()?;
@@ -56,9 +58,11 @@ impl Restore {
             return Err(DecodeError::ChunkOrder("a chunk is missing or duplicated"));
         }
         self.chunks += 1;
+
         if header.is_some() != (index == 0) {
             return Err(DecodeError::ChunkOrder("the header must be in the first chunk only"));
         }
+
         let Some(header) = header else { return Ok(()) };
         if header.rules > RULES_NEWEST {
             return Err(DecodeError::UnknownRules { found: header.rules });
@@ -116,6 +120,7 @@ impl Restore {
         if !self.is_complete {
             return Err(DecodeError::ChunkOrder("the last chunk is missing"));
         }
+
         let TableHeader { record_counts, revocation_count, .. } = &mut table.header;
         let announced = (std::mem::take(record_counts), std::mem::take(revocation_count));
         if announced != table.record_counts() {
@@ -123,6 +128,7 @@ impl Restore {
                 "the record counts do not match the header".to_owned(),
             ));
         }
+
         table.check_records().map_err(DecodeError::Inconsistent)?;
         Ok(table)
     }
@@ -149,6 +155,7 @@ impl Restore {
         if table.requests.last_key().unwrap_or_default() >= sequence {
             return Err("is out of order");
         }
+
         let session = table.sessions.get(request.session).ok_or("belongs to no session")?;
         let (is_unary, highest) =
             (matches!(session.kind, SessionKind::Unary { .. }), session.highest);
@@ -164,6 +171,7 @@ impl Restore {
         {
             return Err("has a permit count outside the capacity");
         }
+
         let is_held = !request.is_queued();
         let entered = match is_held {
             true => table.take_free(sequence, &request.names),
@@ -176,6 +184,7 @@ impl Restore {
                 return Err("conflicts with another holder");
             }
         }
+
         if is_unary {
             let key = table.unary_key(request.session);
             if request.ticket != ONLY_TICKET || table.unary.get(&key).is_some() {
@@ -183,6 +192,7 @@ impl Restore {
             }
             table.unary.insert(key, request.session, request.state);
         }
+
         table.insert_request(sequence, request, entered);
         Ok(())
     }

@@ -81,9 +81,11 @@ impl LockTable {
         let Some(sequence) = self.holder_under(name, token) else {
             return Ok(Outcome::UnaryNotHolder { holder: self.holder_contention(name) });
         };
+
         let session = self.session(self.request(sequence).session);
         let ends_now = at_once || matches!(session.kind, SessionKind::Done);
         let ends = if ends_now { self.header.now } else { session.deadline };
+
         // The first revocation wins, unless a later one ends the hold immediately.
         if ends_now || self.revocations.get(sequence).is_none() {
             if !ends_now {
@@ -93,6 +95,8 @@ impl LockTable {
             self.end_hold_by(sequence, ends);
             out.push(Output::Event(Event::Revoked(Box::new(self.revoked_hold(name, sequence)))));
         }
+
+        // Describe the hold first, because ending it can remove its records.
         let hold = self.revoked_hold(name, sequence);
         if ends_now {
             self.end_revoked(sequence, out);
@@ -108,16 +112,19 @@ impl LockTable {
             let full = Rejection::LimitReached { what: "revoked locks", max };
             return if pending as u64 >= max { Err(full) } else { Ok(()) };
         }
+
         let mut index = std::mem::take(&mut self.principals.revoked);
         if index.needs_rebuild(pending) {
             index = RevokedIndex::of(
                 self.revocations.iter().map(|(revoked, _)| (self.holder_name(revoked), revoked)),
             );
         }
+
         let holder = self.holder_name(sequence);
         if index.is_full(holder) && index.len > pending {
             index.retain(holder, |revoked| self.revocations.get(*revoked).is_some());
         }
+
         let has_room = !index.is_full(holder);
         if has_room {
             index.insert(holder, sequence);

@@ -104,6 +104,7 @@ impl LockTable {
         else {
             return 0;
         };
+
         let started_ms = match &mark.run {
             Some(last) => last.started_ms,
             // A mark without a schedule has no start time, so use the time when the mark was set.

@@ -99,6 +99,7 @@ impl LockTable {
                 self.create_session(kind, owner, ttl, self.header.now.after(ttl.get()))?
             }
         };
+
         let number = self.renew_stream(session, number, Some(ttl));
         Ok(Outcome::Opened { session, number })
     }
@@ -116,6 +117,7 @@ impl LockTable {
         let found = self.sessions.get(session);
         // A session may keep its TTL, even if new limits do not allow it.
         let new_ttl = ttl.filter(|ttl| found.is_some_and(|session| session.ttl != *ttl));
+
         let event = match found.map(|session| &session.kind) {
             None => Event::RenewalUnknown { session },
             Some(SessionKind::Stream(_)) => match new_ttl.map_or(Ok(()), |ttl| self.check_ttl(ttl))
@@ -169,6 +171,7 @@ impl LockTable {
             return Err(Rejection::LimitReached { what: "sessions", max });
         }
         self.check_memory()?;
+
         let used_up = Rejection::LimitReached { what: "session ids", max: u64::MAX };
         let id = self.header.session_last.next().ok_or(used_up)?;
         self.header.session_last = id;
@@ -182,6 +185,7 @@ impl LockTable {
         if let SessionKind::Stream(stream) = &session.kind {
             self.secrets.insert(stream.secret, id);
         }
+
         self.done += u64::from(matches!(session.kind, SessionKind::Done));
         self.records_bytes += session.memory_bytes();
         session.principal = self.principals.add_session(&session);
@@ -203,6 +207,7 @@ impl LockTable {
         self.records_bytes -= session.memory_bytes();
         self.principals.remove_session(&session);
         self.deadlines.sessions.remove(&(session.deadline, id));
+
         match session.kind {
             SessionKind::Stream(stream) => {
                 self.secrets.remove(&stream.secret);
@@ -231,6 +236,7 @@ impl LockTable {
             self.deadlines.sessions.remove(&(before, id));
             self.deadlines.sessions.insert((deadline, id));
         }
+
         if before <= now {
             self.work.rechecking = Some((id, Ticket::default()));
         }
@@ -251,12 +257,14 @@ impl LockTable {
         let SessionKind::Stream(stream) = &mut session.kind else {
             unreachable!("the caller checked the kind")
         };
+
         let is_newest = number >= stream.number;
         stream.number = stream.number.max(number);
         let number = stream.number;
         if is_newest {
             session.ttl = ttl.unwrap_or(session.ttl);
         }
+
         let deadline = now.after(session.ttl.get());
         let deadline = if is_newest { deadline } else { deadline.max(session.deadline) };
         self.extend(id, deadline);

@@ -33,13 +33,16 @@ impl LockTable {
         if self.in_batch() {
             return Err(BatchInProgress);
         }
+
         let (record_counts, revocation_count) = self.record_counts();
         let header = TableHeader { record_counts, revocation_count, ..self.header.clone() };
+
         self.sessions.scan_begin();
         self.requests.scan_begin();
         self.finished.scan_begin();
         self.finished_ids.by_time.scan_begin();
         self.revocations.scan_begin();
+
         self.snapshot = Some(Snapshot { header: Some(header), index: 0 });
         Ok(())
     }
@@ -72,6 +75,7 @@ impl LockTable {
                 false => ControlFlow::Break(()),
             }
         };
+
         self.sessions.scan_next(|id, session| {
             records::write_session(out, id, session);
             is_enough(out.len())

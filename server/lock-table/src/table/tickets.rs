@@ -54,6 +54,7 @@ impl LockTable {
         let Some(info) = self.session_info(session).filter(may_ask) else {
             return Ok(Outcome::SessionUnknown { session });
         };
+
         let info = self.acknowledge(info, acked);
         match self.find(info, ticket) {
             // The request was granted and then revoked. The retry shows that the client missed the
@@ -90,10 +91,12 @@ impl LockTable {
         self.check_window(info, ticket)?;
         self.check_arguments(names, mode, &request.metadata)?;
         let sequence = self.next_sequence()?;
+
         // A lack of room is an error only if the request would be added. One that is denied anyway,
         // because the lock is busy or marked done, gets that outcome instead. The order of all
         // these checks is part of the state machine version.
         let room = self.check_room(info.lock_count, names);
+
         if let Some(mark) = self.mark_to_replace(&names[0], request.run.as_deref()) {
             // A rejected command must change nothing, so check that the grant can succeed before
             // removing the mark. `next_token` does not consume a token.
@@ -102,6 +105,7 @@ impl LockTable {
             self.note_if_early(mark, self.owner(&request), request.run.as_deref().copied());
             self.remove_mark(mark);
         }
+
         // Fast path: most locks are free, and granting one takes a single map access.
         if let (Ok(token), Ok(())) = (self.next_token(), &room)
             && self.take_free(sequence, &request.names) == Entered::Already
@@ -117,6 +121,7 @@ impl LockTable {
                 version: LeaseVersion::NONE,
             });
         }
+
         match (self.obstacle(names, mode, None), wait) {
             (None, _) => request.state = self.held_from_now(self.next_token()?),
             (Some(obstacle), wait) if wait.is_none() || obstacle.kind == ContentionKind::Done => {
@@ -128,6 +133,7 @@ impl LockTable {
             }
             (Some(_), _) => self.check_queues(names)?,
         }
+
         room?;
         self.add_request(sequence, request, Entered::NotYet);
         Ok(self.current_outcome(sequence))
@@ -142,6 +148,7 @@ impl LockTable {
         let Some(info) = self.session_info(session) else {
             return Ok(Outcome::SessionUnknown { session });
         };
+
         let info = self.acknowledge(info, acked);
         let how = match self.find(info, ticket) {
             TicketState::Open(sequence) => {
@@ -174,6 +181,7 @@ impl LockTable {
             Ok(sequence) => sequence,
             Err(outcome) => return Ok(outcome),
         };
+
         let how = ReleaseCause::Released;
         match keep {
             None => self.finish_request(sequence, how),
@@ -216,6 +224,7 @@ impl LockTable {
         let Some(info) = self.session_info(session) else {
             return Err(Outcome::SessionUnknown { session });
         };
+
         let info = self.acknowledge(info, acked);
         let how = match self.find(info, ticket) {
             TicketState::Open(sequence) if self.request(sequence).token() == Some(token) => {
@@ -240,13 +249,16 @@ impl LockTable {
     pub(crate) fn end_wait(&mut self, sequence: Sequence, out: &mut Vec<Output>) {
         let request = self.request(sequence);
         let (session, ticket) = (request.session, request.ticket);
+
         let obstacle = self.obstacle(request.names.as_slice(), request.mode, Some(sequence));
         let contention = obstacle.map(|obstacle| {
             let mut contention = self.contention(&obstacle, request.run.as_deref());
-            contention.queue_length = contention.queue_length.saturating_sub(1); // do not count this request
+            // do not count this request
+            contention.queue_length = contention.queue_length.saturating_sub(1);
             contention
         });
         let place = self.queue_position(sequence);
+
         match self.session(session).kind {
             SessionKind::Stream(_) => self.finish_request(sequence, ReleaseCause::WaitEnded),
             SessionKind::Unary { .. } => self.remove_unary(session),

@@ -89,10 +89,12 @@ impl LockTable {
             let problem = format!("is {wait_ms}, at most {wait_ms_max} are allowed");
             return Err(Rejection::invalid("wait_ms", problem));
         }
+
         let Some(session) = self.unary.get(&key) else {
             return self.unary_lock_new(key, asked);
         };
         let (sequence, request) = self.unary_request(session);
+
         // A retry normally replaces the metadata. But after an `Annotate`, this call may be a
         // delayed duplicate with outdated metadata, so keep what is stored.
         let metadata =
@@ -106,6 +108,7 @@ impl LockTable {
         if metadata.memory_bytes() > request.metadata.memory_bytes() {
             self.check_memory()?;
         }
+
         match request.state {
             RequestState::Held { .. } => {
                 let promised = self.session(session).deadline;
@@ -121,6 +124,7 @@ impl LockTable {
                 return Ok(Outcome::UnaryRefused { contention: self.contention(&obstacle, None) });
             }
         }
+
         // Several calls can share this request. The session stores the ID of the one call whose
         // cancellation ends the request. If the request is still queued, a retry becomes that call:
         // the earlier calls have lost their connections without receiving a grant. Only a call with
@@ -130,6 +134,7 @@ impl LockTable {
         let is_retry = self.request(sequence).is_queued()
             && key.request_id.is_some()
             && self.rules() >= RULES_OF_WAITS;
+
         // Detect a second call for the same request. A server that proposes its call again after a
         // grant reuses the call ID, and so does not count.
         let is_another = match &mut self.session_mut(session).kind {
@@ -139,11 +144,13 @@ impl LockTable {
             }
             _ => false,
         };
+
         let request = self.requests.get_mut(sequence).expect("found above");
         request.arguments = ArgumentsHash::of_unary(&request.names, mode, &metadata);
         if request.metadata != metadata {
             self.set_metadata(sequence, metadata);
         }
+
         Ok(match self.unary_outcome(sequence) {
             Outcome::Granted { token, remaining_ms, version, .. } if is_another => {
                 Outcome::AlreadyHeld { token, remaining_ms, version }
@@ -163,12 +170,14 @@ impl LockTable {
         {
             return Err(Rejection::RequestIdFinished);
         }
+
         self.check_owner(&key.owner)?;
         let request_id_len = key.request_id.as_ref().map_or(0, |id| id.as_bytes().len());
         check_len("request_id", request_id_len as u64, self.limits().request_id_bytes_max)?;
         let names = std::slice::from_ref(&key.name);
         self.check_arguments(names, mode, &metadata)?;
         let sequence = self.next_sequence()?;
+
         if let Some(mark) = self.mark_to_replace(&key.name, run.as_deref()) {
             // A periodic job is due, and replaces its done mark. A rejected call must leave the
             // mark in place, so run the remaining checks first. The session limit needs no check,
@@ -178,6 +187,7 @@ impl LockTable {
             self.note_if_early(mark, Some(key.owner.clone()), run.as_deref().copied());
             self.remove_mark(mark);
         }
+
         let now = self.header.now;
         let (state, lease_ms) = match self.obstacle(names, mode, None) {
             None => (self.held_from_now(self.next_token()?), ttl.get()),
@@ -193,6 +203,7 @@ impl LockTable {
             }
         };
         self.check_room(0, names)?;
+
         let (name, request_id) = (key.name.clone(), key.request_id.clone());
         let kind = SessionKind::Unary {
             name,
@@ -204,6 +215,7 @@ impl LockTable {
         let names = Names::One(key.name.clone());
         let session = self.create_session(kind, key.owner.clone(), ttl, now.after(lease_ms))?;
         self.unary.insert(key, session, state);
+
         let arguments = ArgumentsHash::of_unary(&names, mode, &metadata);
         let request =
             Request { session, ticket: ONLY_TICKET, names, mode, metadata, arguments, state, run };
@@ -246,6 +258,7 @@ impl LockTable {
             {
                 return Ok(Outcome::Unlocked { token });
             }
+
             // An `Unlock` can also cancel a wait. It must have a request ID, to identify which of
             // the owner's calls to cancel. It must not have a fencing token: a waiter has none yet,
             // so a token refers to an earlier hold.
@@ -254,6 +267,7 @@ impl LockTable {
             if let Some(session) = self.unary.queued.get(&key).copied().filter(|_| names_a_wait) {
                 self.end_session(session, EndCause::Closed);
             }
+
             // This `Unlock` may have overtaken its `Lock`. Remember the request ID, so that the
             // late `Lock` is rejected.
             if self.unary.get(&key).is_none() {
@@ -261,6 +275,7 @@ impl LockTable {
             }
             return Ok(Outcome::UnaryNotHolder { holder: self.holder_contention(&key.name) });
         };
+
         let key = self.unary_key(session);
         match keep {
             None => self.remove_unary(session),
@@ -290,11 +305,13 @@ impl LockTable {
         if let Some(token) = token {
             return Ok(self.unary_holder(key, token).map(|session| (session, token)));
         }
+
         let with_token =
             |session| self.unary_request(session).1.token().map(|token| (session, token));
         if key.request_id.is_some() {
             return Ok(self.unary.held.get(key).copied().and_then(with_token));
         }
+
         // The key's request ID is `None`, which sorts first. So this range starts with all of the
         // owner's holds on the lock.
         let all = self.unary.held.range(key..);
@@ -316,6 +333,7 @@ impl LockTable {
         let SessionKind::Unary { request_id, .. } = &session.kind else {
             return None;
         };
+
         let is_meant = session.owner == key.owner
             && (key.request_id.is_none() || key.request_id == *request_id);
         is_meant.then_some(request.session)
@@ -341,6 +359,7 @@ impl LockTable {
         let now = self.header.now;
         self.unary_ttl_at_least(session, ttl);
         self.extend(session, now.after(UNARY_WAIT_LEASE_MS));
+
         let (sequence, request) = self.unary_request(session);
         let state = request.state;
         if let Some(end) = state.due() {
@@ -354,6 +373,7 @@ impl LockTable {
         let key = self.unary_key(session);
         self.unary.queued.remove(&key);
         self.unary.held.insert(key, session);
+
         let lease_ms = self.session(session).ttl.get().min(UNARY_WAIT_LEASE_MS);
         self.extend(session, self.header.now.after(lease_ms));
     }

@@ -26,6 +26,7 @@ impl LockTable {
         let has_versions = self.rules() >= RULES_OF_LEASE_VERSIONS;
         let requested = ttl.or(at_least.filter(|_| has_versions));
         requested.map_or(Ok(()), |ttl| self.check_ttl(ttl))?;
+
         let Some((session, token)) = self.unary_held(key, token)? else {
             return Ok(Outcome::UnaryNotHolder { holder: self.holder_contention(&key.name) });
         };
@@ -47,6 +48,7 @@ impl LockTable {
             // ID, which makes a late cancellation do nothing.
             *call = CallId::NONE;
         }
+
         let requested = requested.unwrap_or(lease.ttl);
         let mut deadline = now.after(requested.get());
         if may_shorten {
@@ -57,6 +59,7 @@ impl LockTable {
             deadline = deadline.max(lease.deadline);
         }
         self.extend(session, deadline);
+
         let remaining_ms = if may_shorten { requested.get() } else { deadline.since(now) };
         Ok(Outcome::Renewed { token, remaining_ms, version: self.issue_lease_version(session) })
     }
@@ -97,6 +100,7 @@ impl LockTable {
         if self.rules() < RULES_OF_LEASE_VERSIONS {
             return LeaseVersion::NONE;
         }
+
         // Only a forged snapshot exhausts the counter. The lease then has no version, and every
         // versioned renewal is outdated.
         let issued = self.header.lease_version_last.next().unwrap_or(LeaseVersion::NONE);

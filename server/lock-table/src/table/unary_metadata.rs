@@ -34,6 +34,7 @@ impl LockTable {
         let Some(session) = self.unary_holder(key, token) else {
             return Ok(Outcome::UnaryNotHolder { holder: None });
         };
+
         if number > self.annotation(session) {
             let (sequence, _) = self.unary_request(session);
             self.try_set_metadata(sequence, metadata)?;

@@ -111,15 +111,18 @@ impl LockTable {
         let Some(lock) = self.locks.get(name) else {
             return LockView::default();
         };
+
         let first = lock.first_holder_not(|holder| self.request(holder).token() <= Some(token));
         let holders = first
             .into_iter()
             .flat_map(|first| lock.holders().skip_while(move |holder| *holder < first));
         let holders = holders.take(max).filter_map(|holder| self.holder_view(holder));
+
         let remaining = lock.queue().len().saturating_sub(position as usize);
         let queue =
             lock.queue().iter().enumerate().skip(position as usize).take(max.min(remaining));
         let waiters = queue.filter_map(|(ahead, waiter)| self.waiter_view(waiter, ahead));
+
         LockView {
             holders: holders.collect(),
             holder_count: saturated(lock.holder_count()),
@@ -178,6 +181,7 @@ impl LockTable {
         let mut locks = self.with_prefix(prefix, after);
         let looked_at: Vec<_> = locks.by_ref().take(max).collect();
         let last = locks.next().and_then(|_| looked_at.last()).map(|(name, _)| (*name).clone());
+
         let matches_owner = |sequence| {
             let session = self.sessions.get(self.request(sequence).session);
             session.is_some_and(|session| session.owner.as_str().starts_with(holder))
@@ -267,6 +271,7 @@ impl LockTable {
             return None;
         }
         let waiter = self.locks.get(name)?.queue().first()?;
+
         let key = || UnaryKey {
             name: name.clone(),
             owner: owner.clone(),
@@ -283,6 +288,7 @@ impl LockTable {
     /// compute each queue position.
     pub fn resume(&self, session: SessionId) -> Option<SessionView> {
         let stream = self.stream(session)?;
+
         let (mut held, mut revoked, mut queued) = (Vec::new(), Vec::new(), Vec::new());
         for (ticket, sequence) in self.live.of(session) {
             if self.revocations.get(sequence).is_some() {
@@ -294,9 +300,11 @@ impl LockTable {
                 None => queued.push((ticket, self.queue_position(sequence))),
             }
         }
+
         let finished =
             self.finished.range((session, stream.acked)..=(session, Ticket::new(u64::MAX)));
         let finished = finished.map(|((_, ticket), _)| ticket).collect();
+
         Some(SessionView {
             held,
             revoked,

@@ -28,6 +28,7 @@ impl WaitedFor {
         if before == now {
             return;
         }
+
         if let Some(names) = self.0.get_mut(&Reverse(before)) {
             names.remove(name);
             if names.is_empty() {
@@ -73,10 +74,12 @@ impl LockTable {
                 let names = names.take_while(|name| name.as_str().starts_with(prefix));
                 names.map(|name| WaitedForPlace { digits: *digits, name: name.clone() })
             });
+
         let mut cursors: Vec<WaitedForPlace> = names.take(locks_max + 1).collect();
         let has_more = cursors.len() > locks_max;
         cursors.truncate(locks_max);
         let next = cursors.last().filter(|_| has_more).cloned();
+
         let found = cursors.into_iter().map(|cursor| {
             let lock = self.get(cursor.name.as_str(), entries_max);
             (cursor, lock)
