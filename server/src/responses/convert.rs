@@ -75,6 +75,7 @@ pub fn lock_command(request: v1::LockRequest, default_ttl: Ttl, call: CallId) ->
             "requires a request_id, so that the next call keeps its position in the queue",
         ));
     }
+
     Ok(Command::UnaryLock {
         owner: owner(&request.client_id)?,
         name: name(&request.resource_id)?,
@@ -159,6 +160,7 @@ pub fn renew_command(request: v1::RenewRequest, rules: u32) -> Checked<Command> 
         }
         ms => Some(ttl_within_bounds("at_least_ms", ms as u64)?),
     };
+
     let (at_least, version) = match rules >= RULES_OF_LEASE_VERSIONS {
         true => (at_least, LeaseVersion::new(request.lease_version)),
         false => (None, LeaseVersion::NONE),
@@ -342,6 +344,7 @@ pub fn waited_for(name: &Name, view: LockView) -> v1::LockSummary {
     let waiting_ms = view.waiters.first().map_or(0, |first| clamp(first.waiting_ms));
     let mode = view.waiters.first().map_or(LockMode::Exclusive, |first| first.mode);
     let last = view.holders.iter().max_by_key(|holder| holder.remaining_ms).cloned();
+
     let line = lock_table::LockLine {
         name: name.clone(),
         mode: last.as_ref().map_or(mode, |holder| holder.mode),
@@ -350,6 +353,7 @@ pub fn waited_for(name: &Name, view: LockView) -> v1::LockSummary {
         queue_length: view.queue_length,
         waiting_ms: 0,
     };
+
     let all = lock_view(name, view);
     v1::LockSummary { waiting_ms, holders: all.holders, waiters: all.waiters, ..lock_summary(line) }
 }
@@ -455,6 +459,7 @@ pub fn acquire_command(acquire: v1::Acquire) -> Checked<Command> {
     }
     let names: NameList =
         acquire.names.iter().map(|name| Name::new(name)).collect::<Checked<_>>()?;
+
     let wait = match acquire.wait {
         None | Some(acquire::Wait::WaitForever(false)) | Some(acquire::Wait::WaitMs(0)) => {
             Wait::None
@@ -462,6 +467,7 @@ pub fn acquire_command(acquire: v1::Acquire) -> Checked<Command> {
         Some(acquire::Wait::WaitMs(ms)) => Wait::Ms(ms),
         Some(acquire::Wait::WaitForever(true)) => Wait::Forever,
     };
+
     Ok(Command::Acquire {
         session: SessionId::new(acquire.session),
         ticket: Ticket::new(acquire.ticket),

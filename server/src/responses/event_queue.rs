@@ -138,6 +138,7 @@ impl EventQueue {
         if state.ending.is_some() {
             return;
         }
+
         if !state.bytes.has_room(len) {
             state.waiting.clear();
             let bytes = state.bytes.own;
@@ -147,6 +148,7 @@ impl EventQueue {
             state.bytes.add(len);
             state.waiting.push_back(QueuedEvent::Event { event, len });
         }
+
         drop(state);
         self.pushed.notify_one();
     }
@@ -234,6 +236,7 @@ impl EventQueue {
             let Some(QueuedEvent::Event { event, .. }) = state.waiting.pop_front() else { break };
             events.push(event.into_wire());
         }
+
         if state.waiting.is_empty() {
             self.emptied.notify_one();
         }

@@ -47,6 +47,7 @@ impl Iterator for ResumedSession {
         if self.over {
             return None;
         }
+
         let SessionView { held, queued, finished, acked, number, .. } = &self.view;
         let total = held.len() + queued.len() + finished.len();
         let end = total.min(self.sent + RESUMED_PART);
@@ -58,6 +59,7 @@ impl Iterator for ResumedSession {
             more: end < total,
             ..Default::default()
         };
+
         for at in self.sent..end {
             if let Some((ticket, token)) = held.get(at) {
                 part.held.push(v1::HeldTicket { ticket: ticket.get(), token: token.get() });
@@ -67,6 +69,7 @@ impl Iterator for ResumedSession {
                 part.finished.push(finished[at - held.len() - queued.len()].get());
             }
         }
+
         self.sent = end;
         self.over = end == total;
         Some(Event::Resumed(part))

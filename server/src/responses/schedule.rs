@@ -16,6 +16,7 @@ pub fn convert(
     let Some(v1::Schedule { period_ms, min_gap_ms, elapsed_ms }) = schedule else {
         return Ok(None);
     };
+
     let invalid = |field, problem| Err(Rejection::InvalidArgument { field, problem });
     if names != 1 || mode != i32::from(v1::Mode::Exclusive) {
         return invalid("schedule", "can only be used with a single, exclusive lock".to_owned());
@@ -30,6 +31,7 @@ pub fn convert(
         let problem = format!("must be less than the period ({period_ms} ms), got {min_gap_ms} ms");
         return invalid("min_gap_ms", problem);
     }
+
     let min_gap_ms = if min_gap_ms == 0 { period_ms * 5 / 6 } else { min_gap_ms };
     Ok(Some(Box::new(JobSchedule { period_ms, min_gap_ms, elapsed_ms })))
 }

@@ -213,6 +213,7 @@ impl Streams {
             state.push(stream, convert::session_error(key, session.get(), error));
             return false;
         }
+
         state.attach(stream, session, attachment, key)
             && state
                 .streams
@@ -315,6 +316,7 @@ impl Streams {
         for caller in callers.chain(parked) {
             let _ = caller.result_sender.send(CallResult::Unknown);
         }
+
         state.attached.clear();
         state.cancelling.clear();
         for stream in state.streams.values_mut() {
@@ -328,6 +330,8 @@ impl Streams {
         let mut state = self.0.lock();
         let mut origins: Vec<Option<Origin>> =
             state.batches.remove(&stamp).unwrap_or_default().into_iter().map(Some).collect();
+
+        // Renewals are collected, so that one event confirms many of a stream's sessions.
         let mut renewed: BTreeMap<(StreamId, RenewalNumber), Vec<u64>> = BTreeMap::new();
         for output in outputs {
             match output {
@@ -344,6 +348,7 @@ impl Streams {
                 Output::Event(event) => state.event(event),
             }
         }
+
         for ((stream, number), sessions) in renewed {
             let number = number.get();
             state.push(stream, Event::Renewed(SessionsRenewed { number, sessions }));
@@ -357,6 +362,7 @@ impl StreamsState {
         if !self.streams.contains_key(&stream) {
             return false; // The client disconnected while its request was in flight.
         }
+
         match self.attached.get(&session).copied() {
             Some(old) if old.stream == stream => {}
             Some(old) if old.attachment > attachment => {
@@ -369,6 +375,7 @@ impl StreamsState {
             }
             None => {}
         }
+
         self.attached.insert(session, Attached { stream, attachment });
         if let Some(stream) = self.streams.get_mut(&stream) {
             stream.sessions.insert(session);
@@ -422,6 +429,7 @@ impl StreamsState {
         {
             self.cancelling.remove(&(*session, *ticket));
         }
+
         match origin {
             Origin::Node => {}
             // The lock table now accounts for the command, so its reservation is released.
