@@ -171,6 +171,7 @@ impl Proposer {
         if !state.queue.has_room(class) {
             return Err(CommandRejected::Full);
         }
+
         state.queue.push(command, origin, class);
         // A commit costs about as much CPU time as a hundred commands, so wait for the requests
         // that are about to add theirs.
@@ -181,6 +182,7 @@ impl Proposer {
             })
         };
         state.queue.lingering += usize::from(lingers || is_backlogged());
+
         drop(state);
         notify_when_idle(&self.0.wake);
         Ok(())
@@ -245,7 +247,9 @@ impl Proposer {
             biased;
             () = self.while_paused(raft, limit, |limit| raft.hand_over_before_stop(limit)) => {}
             () = raft.quorum_disconnected() => {
-                tracing::warn!("cannot transfer leadership: too few voters are connected for a quorum");
+                tracing::warn!(
+                    "cannot transfer leadership: too few voters are connected for a quorum"
+                );
             }
         }
     }
@@ -323,6 +327,7 @@ impl Proposer {
         let mut leadership = raft.leadership();
         while let Some(serving) = next_serving_term(&mut leadership).await {
             tracing::info!(term = serving.term(), "this server is now the leader");
+
             let floor = Token::new(config.token_floor);
             if token_floor::before_serving(raft, serving, floor).await {
                 self.0.open();
@@ -338,6 +343,7 @@ impl Proposer {
                 }
                 self.0.close(streams);
             }
+
             tracing::info!(term = serving.term(), "this server is no longer the leader");
             // openraft may reject a proposal shortly before it reports the loss of leadership. Wait
             // for that report.
@@ -350,12 +356,14 @@ impl Proposer {
         if raft.machine().read_unsynchronized(|table| table.settings().is_some()) {
             return;
         }
+
         let settings = Settings { limits: config.limits.clone(), voters: config.voters };
         let token_start = token_floor::above_earlier_clusters(config.token_floor, clock);
         let command = Command::Configure { settings, token_start };
         let batch = Batch { commands: vec![command], ..Batch::new(0) };
         // Put this command first, so that no command is applied to a table without limits.
         self.0.state.lock().queue.put_back(batch, vec![Origin::Node]);
+
         // A new cluster has no older release to downgrade to, so it upgrades its state machine
         // version immediately.
         raft.machine()
@@ -399,6 +407,7 @@ impl ProposerShared {
             self.is_open.send_replace(false);
             std::mem::take(&mut state.queue)
         };
+
         self.in_flight.send_replace(0);
         self.stuck.send_replace(false);
         queue.into_origins().for_each(not_proposed);
@@ -412,12 +421,14 @@ impl ProposerShared {
         while let Some((_, command)) = state.later.pop_front_if(|(at, _)| *at <= Instant::now()) {
             state.queue.push(&command, Origin::Node, CommandClass::Upkeep);
         }
+
         if state.pauses > 0 || !is_due(&state.queue) {
             return None;
         }
         self.in_flight.send_modify(|count| *count += 1);
         let taken = state.queue.take();
         drop(state);
+
         let mut counters = lock(&self.counters);
         counters.batches += 1;
         counters.commands += taken.origins.len() as u64;

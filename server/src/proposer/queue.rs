@@ -137,6 +137,7 @@ impl ProposalQueue {
         let before = self.encoded.len();
         command.encode_into(&mut self.encoded);
         let len = self.encoded.len() - before;
+
         let backlog = &mut self.backlogs[class as usize];
         backlog.commands += 1;
         backlog.bytes += len;
@@ -157,6 +158,7 @@ impl ProposalQueue {
         const ROOM: usize = BATCH_BYTES_MAX - SEAL_BYTES_MAX;
         self.lingering = 0;
         let mut taken = Taken { complete: true, ..Taken::default() };
+
         while let Some(entry) = self.renewals.first_entry() {
             let (number, ttl) = *entry.get();
             let before = taken.content.len();
@@ -169,6 +171,7 @@ impl ProposalQueue {
             entry.remove();
             taken.renewals += 1;
         }
+
         let now = Instant::now();
         while let Some(queued) =
             self.commands.pop_front_if(|queued| taken.content.len() + queued.len <= ROOM)
@@ -178,13 +181,16 @@ impl ProposalQueue {
             let backlog = &mut self.backlogs[queued.class as usize];
             backlog.commands -= 1;
             backlog.bytes -= queued.len;
+
             if queued.origin.call().is_some_and(|caller| caller.result_sender.is_closed()) {
-                continue; // The call timed out or its client disconnected, so its command is not proposed.
+                // The call timed out or its client disconnected, so its command is not proposed.
+                continue;
             }
             taken.content.extend_from_slice(&self.encoded[command]);
             taken.waited += now - queued.since;
             taken.origins.push(queued.origin);
         }
+
         // Compact the buffer only once half of it is consumed, because moving a long queue for
         // every batch would be slow.
         if self.taken_bytes >= self.encoded.len() / 2 {
@@ -202,6 +208,7 @@ impl ProposalQueue {
             let newest = self.renewals.entry(session).or_insert((number, ttl));
             newest.1 = newest.1.or(ttl);
         }
+
         let mut front = ProposalQueue { backlogs: self.backlogs, ..ProposalQueue::default() };
         for (command, origin) in batch.commands.iter().zip(origins) {
             front.push(command, origin, CommandClass::Upkeep);

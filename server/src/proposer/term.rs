@@ -103,6 +103,7 @@ impl<'a> Term<'a> {
             _ = leadership.wait_for(|now| now.serving != Some(serving)) => {}
             () = self.propose_all() => {}
         }
+
         // Requeue rejected batches, so that their callers receive `NotProposed` when the queue
         // is closed.
         self.put_back_rejected();
@@ -115,6 +116,7 @@ impl<'a> Term<'a> {
         let mut in_flight = FuturesUnordered::new();
         let (mut tick, mut parked) = (ticker(TICK), ticker(PARKED_RENEWAL));
         let mut parked_number = 0;
+
         loop {
             let mut tick_due = false;
             let may_propose = self.may_propose(false);
@@ -137,6 +139,7 @@ impl<'a> Term<'a> {
                 Some(()) = OptionFuture::from(self.linger.map(sleep_until)), if may_propose => {}
                 () = self.shared.wake.notified() => {}
             }
+
             if tick_due {
                 self.note_whether_stuck(in_flight.is_empty() && self.rejected.is_empty());
             }
@@ -159,6 +162,7 @@ impl<'a> Term<'a> {
         if nothing_in_flight && self.shared.state.lock().queue.is_empty() {
             self.committed_at = Instant::now();
         }
+
         let stuck = self.committed_at.elapsed() > COMMIT_LIMIT;
         let changed =
             self.shared.stuck.send_if_modified(|was| std::mem::replace(was, stuck) != stuck);
@@ -179,6 +183,7 @@ impl<'a> Term<'a> {
             .raft
             .machine()
             .read_unsynchronized(|table| (table.needs_time(), table.more_due(), table.rules()));
+
         // Clear the timer, and let the closure set it again. While proposing is paused for a
         // leadership transfer, the closure does not run, so the timer stays off. An expired timer
         // would otherwise wake this task in a busy loop.
@@ -194,15 +199,18 @@ impl<'a> Term<'a> {
             }
             is_due
         })?;
+
         let ticking = std::mem::replace(&mut self.ticking, time_matters);
         let stalls = self.clock.stalls();
         let dt_ms = self.clock.close_batch(ticking);
         self.shared.stalls.fetch_add(self.clock.stalls() - stalls, Ordering::Relaxed);
+
         self.stamp = self.stamp.wrapping_add(1);
         let (commands, bytes) = (taken.origins.len(), taken.content.len());
         let (closed, dt) = (Instant::now(), Duration::from_millis(dt_ms));
         self.pipeline.add(BatchInFlight { stamp: self.stamp, commands, bytes, closed, dt });
         self.streams.expect(self.stamp, taken.origins);
+
         let dt_ms = if taken.complete { dt_ms } else { 0 };
         // The state machine version must never decrease, and the table does not reflect an upgrade
         // that is still in flight.

@@ -33,6 +33,7 @@ pub async fn commit(raft: &RaftHandle, serving: ServingTerm, floor: Token) -> bo
     // to a waiter, with a fencing token below the floor.
     let commands = vec![Command::RaiseTokenFloor { floor }];
     let batch = Batch { rules, renewals_complete: false, commands, ..Batch::new(0) };
+
     let is_committed = commit_directly(raft, serving, &batch).await;
     if is_committed {
         tracing::info!(
@@ -55,6 +56,7 @@ pub async fn commit_directly(raft: &RaftHandle, serving: ServingTerm, batch: &Ba
             }
         }
     };
+
     let mut leadership = raft.leadership();
     tokio::select! {
         biased;
@@ -79,16 +81,19 @@ pub(super) async fn after_upgrade(proposer: &Proposer, raft: &RaftHandle, floor:
     if !machine.read_unsynchronized(|table| is_pending(table, floor)) {
         return;
     }
+
     tracing::warn!(
         token_floor = floor.get(),
         "fencing tokens are below --token-floor, which takes effect at state machine version \
          {RULES_OF_TOKEN_FLOOR} (`rules` in `raftlock status`)"
     );
+
     while machine.read_unsynchronized(|table| table.rules()) < RULES_OF_TOKEN_FLOOR {
         if applied.changed().await.is_err() {
             return;
         }
     }
+
     // If the term is over, the next leader commits the floor.
     let _ = proposer.follow_up(Command::RaiseTokenFloor { floor }, Origin::Node);
 }
