@@ -68,7 +68,13 @@ Run `raftlock COMMAND --help` for a command's options and examples.";
 
 /// RaftLock, a distributed lock service: the server and its command-line client.
 #[derive(Debug, Parser)]
-#[command(name = "raftlock", version, arg_required_else_help = true, args_override_self = true, after_help = AFTER_HELP)]
+#[command(
+    name = "raftlock",
+    version,
+    arg_required_else_help = true,
+    args_override_self = true,
+    after_help = AFTER_HELP
+)]
 struct Cli {
     #[command(flatten)]
     target: Target,
@@ -118,6 +124,7 @@ enum Subcommands {
 fn main() -> ExitCode {
     abort_on_panic();
     tune_malloc();
+
     let mut command = program();
     let line = one_dash::with_two_dashes(&command, std::env::args_os());
     let matches = match command.try_get_matches_from_mut(&line) {
@@ -131,6 +138,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(shown) => return show(shown),
     };
+
     let target = cli.target.settled(&matches);
     let code = execute(cli.command, target).unwrap_or_else(|failure| {
         stderr::flush(); // Make room in the stderr queue for the error message.
@@ -138,6 +146,7 @@ fn main() -> ExitCode {
         print::aside(format_args!("error: {text}"));
         ExitCode::from(failure.exit_code())
     });
+
     stderr::flush();
     #[cfg(unix)]
     run::ctrl_c::pass_on(code);
@@ -194,6 +203,7 @@ fn show(mut shown: clap::Error) -> ExitCode {
     env::explain(&mut shown);
     let text = shown.render().to_string();
     let safe = print::without_tokens(&text);
+
     if safe == text {
         // Nothing can be done if this cannot be printed.
         let _ = shown.print();
@@ -208,9 +218,12 @@ fn execute(command: Subcommands, target: Result<Target, Failure>) -> Result<Exit
     match command {
         // `serve`, `cert`, `token`, `check` and `completions` call no server, so they ignore
         // invalid endpoints in the environment.
-        Subcommands::Serve(_) if target.as_ref().is_ok_and(|target| target.is_named) => Err(Failure::Usage(
-            "--host, --port and --endpoints are client options; to set the address of `serve`, use --listen ADDRESS:PORT".to_owned(),
-        )),
+        Subcommands::Serve(_) if target.as_ref().is_ok_and(|target| target.is_named) => {
+            Err(Failure::Usage(
+                "--host, --port and --endpoints are client options; to set the address of `serve`, use --listen ADDRESS:PORT"
+                    .to_owned(),
+            ))
+        }
         Subcommands::Serve(args) => done(serve::execute(*args, &env::unknown(&Cli::command()))),
         Subcommands::Cert(args) => done(cert::execute(args)),
         Subcommands::Token(args) => done(token::execute(&args)),
