@@ -33,6 +33,7 @@ pub fn with_groups(program: Command) -> Command {
         (*program.get_styles().get_header(), *program.get_styles().get_literal());
     let width =
         program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {
         template += &format!("{header}{heading}:{header:#}\n");
@@ -43,5 +44,6 @@ pub fn with_groups(program: Command) -> Command {
         template.push('\n');
     }
     template += &format!("{header}Options:{header:#}\n{{options}}{{after-help}}");
+
     program.help_template(template)
 }

@@ -63,7 +63,13 @@ pub struct Args {
     ///
     /// This is how long the locks stay held if this machine fails. Use at least 5s, or the locks
     /// may be lost during a leader failover.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = values::ttl, allow_negative_numbers = true)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "30s",
+        value_parser = values::ttl,
+        allow_negative_numbers = true
+    )]
     ttl: Duration,
     /// How long to wait for the locks. Default: until they are acquired or stdin closes.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
@@ -77,6 +83,7 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     warn_of_null_stdin();
     let asked_to_end = asked_to_end()?.boxed_local().shared();
     let client = target.client().owner(target.owner()).default_ttl(args.ttl).lazy()?;
+
     let mut acquiring = client.lock_all(&args.resources);
     acquiring = match args.hold.permits {
         Some((permits, capacity)) => acquiring.permits(permits, capacity),
@@ -89,12 +96,14 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     if let Some(wait) = args.wait {
         acquiring = acquiring.wait(wait);
     }
+
     let acquired = tokio::select! {
         acquired = acquiring.clone() => acquired,
         // Stdin closed or received input before the grant, as with `</dev/null`. Try once more
         // without waiting, so that the command still succeeds if the locks are free.
         () = asked_to_end.clone() => acquiring.wait(Duration::ZERO).await,
     };
+
     let outcome = match acquired {
         Ok(guard) => hold(guard, asked_to_end).await,
         Err(error) => Err(error.into()),
@@ -111,6 +120,7 @@ async fn hold(
 ) -> Result<(), Failure> {
     // The fencing token is a string, because JavaScript may round a number of this size.
     print::line(json!({ "token": guard.token().to_string(), "names": guard.names() }))?;
+
     let mut revoked = pin!(guard.revoked());
     let mut is_revoked = false;
     loop {
@@ -124,11 +134,13 @@ async fn hold(
             }
         }
     }
+
     // Check again: if this process was paused, the lease may have expired before stdin closed.
     if let GuardState::Lost(reason) = guard.state() {
         print::line(json!({ "lost": reason.to_string() }))?;
         return Err(Failure::Lost(format!("lost lock {}: {reason}", guard.name())));
     }
+
     release(guard).await;
     Ok(())
 }
@@ -159,11 +171,13 @@ fn asked_to_end() -> Result<impl Future<Output = ()>, Failure> {
     // On a terminal, or as PID 1 of a container, there is no parent application, so a signal does
     // release the locks.
     let ends_on_signals = std::io::stdin().is_terminal() || signals::is_pid_1();
+
     let (sender, ended) = oneshot::channel();
     std::thread::spawn(move || {
         read_something();
         let _ = sender.send(());
     });
+
     Ok(async move {
         let mut ended = pin!(ended);
         loop {

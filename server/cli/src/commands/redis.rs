@@ -70,6 +70,7 @@ pub struct Args {
 
 pub async fn execute(args: Args, target: Target) -> Result<(), Failure> {
     let mut stops = Stops::listen()?;
+
     let mut settings = Settings::new(target.endpoints);
     (settings.listen, settings.listen_tls) = (args.listen, args.listen_tls);
     (settings.insecure, settings.ttl_if_missing) = (args.insecure, args.ttl_if_missing);
@@ -79,6 +80,7 @@ pub async fn execute(args: Args, target: Target) -> Result<(), Failure> {
     settings.environment =
         ClientEnvironment { dial: settings.environment.dial, ..target.environment };
     settings.tls = target.tls;
+
     // Raise the open file limit. If that fails, the gateway just accepts fewer connections.
     #[cfg(unix)]
     let _ = host::raise_descriptors_max();
@@ -96,6 +98,7 @@ pub async fn execute(args: Args, target: Target) -> Result<(), Failure> {
         }
         _ => Failure::Usage(error.to_string()),
     })?;
+
     print::line(format_args!("listening on {}", gateway.address()))?;
     gateway.serve(stops.next()).await;
     Ok(())
