@@ -51,6 +51,7 @@ fn with_variable(command: &str, arg: Arg) -> Arg {
         ArgAction::SetTrue => arg.value_parser(BoolishValueParser::new()),
         _ => arg,
     };
+
     // An empty variable counts as not set, because Docker Compose files often turn unset variables
     // into empty ones.
     let is_empty = std::env::var_os(&name).is_some_and(|value| value.is_empty());
@@ -93,6 +94,7 @@ pub fn explain(error: &mut clap::Error) {
         return;
     };
     let named = with_source(&flag, source);
+
     if flag.starts_with("--token ") && error.get(ContextKind::InvalidValue).is_some() {
         error.insert(ContextKind::InvalidValue, ContextValue::String("…".to_owned()));
     }
@@ -109,6 +111,7 @@ pub fn unknown(program: &Command) -> Vec<String> {
     // A server may be started by `raftlock run`, which sets these variables.
     known.extend([OWNER, NAME, TOKEN].map(str::to_owned));
     add_flags(program, &mut known);
+
     let ours = std::env::vars_os().filter_map(|(name, value)| {
         let (name, value) = (name.into_string().ok()?, value.to_string_lossy().into_owned());
         (name.starts_with(PREFIX) && !known.contains(&name) && !is_from_kubernetes(&name, &value))

@@ -11,6 +11,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 pub fn explain(error: &mut clap::Error, program: &Command, line: &[OsString]) {
     let unknown = error.get(ContextKind::InvalidArg).or(error.get(ContextKind::InvalidSubcommand));
     let Some(ContextValue::String(argument)) = unknown else { return };
+
     let command = line.iter().skip(1).find_map(|word| program.find_subcommand(word));
     let tip = equivalent(command.map_or("", Command::get_name), argument);
     if let Some(tip) = tip.filter(|_| {

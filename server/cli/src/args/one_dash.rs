@@ -16,12 +16,14 @@ pub fn with_two_dashes(
     let mut line = line.into_iter();
     let mut read: Vec<OsString> = line.next().into_iter().collect();
     let (mut command, mut positionals) = (program, 0);
+
     while let Some(word) = line.next() {
         let bytes = word.as_encoded_bytes();
         if bytes == b"--" {
             read.push(word);
             break;
         }
+
         if bytes.len() < 2 || bytes[0] != b'-' {
             let subcommand = command.find_subcommand(&word);
             let is_last = command
@@ -36,6 +38,7 @@ pub fn with_two_dashes(
             }
             continue;
         }
+
         // `-h` and `-V` are short flags, and `-1` is a number.
         let has_one_dash = bytes.len() > 2 && bytes[1].is_ascii_alphabetic();
         let mut flag = OsString::from(if has_one_dash { "-" } else { "" });
@@ -46,6 +49,7 @@ pub fn with_two_dashes(
             read.extend(line.next());
         }
     }
+
     read.extend(line);
     read
 }

@@ -107,6 +107,7 @@ impl Target {
                 "--endpoints cannot be combined with --host or --port".into(),
             ));
         }
+
         let has_tls = self.tls.is_some();
         let mut endpoints = Vec::new();
         if !one {
@@ -123,6 +124,7 @@ impl Target {
             };
             endpoints.push(address(&format!("{host}:{}", self.port), has_tls)?);
         }
+
         let token = self.token()?;
         let mut environment = self.environment;
         environment.resolve = environment.resolve.map(raftlock_server::cached_resolver);
@@ -132,6 +134,7 @@ impl Target {
             environment.dial = tls::over(environment.dial, directory);
         }
         environment.auth_token = token.map(|token| AuthToken::new(token, has_tls));
+
         let has_id =
             matches.value_source("id").is_some_and(|source| source != ValueSource::DefaultValue);
         Ok(Target {
@@ -154,6 +157,7 @@ impl Target {
                     "expected a file path, got an auth token; to pass the auth token itself, set {AUTH_TOKEN}"
                 )));
             }
+
             let token =
                 raftlock::small_file::read_to_string(file).map_err(|error| match error.kind() {
                     ErrorKind::FileTooLarge | ErrorKind::InvalidData => {
@@ -163,6 +167,7 @@ impl Target {
                     _ => wrong(format!("cannot read the file: {error}")),
                 })?;
             check_token(&token).map_err(|why| wrong(format!("{path}: {why}")))?;
+
             // The SDK rereads a file for each connection, to pick up a rotated auth token. A pipe
             // can be read only once.
             let is_read_again = file.is_file();
@@ -172,6 +177,7 @@ impl Target {
                 TokenSource::Text(token.into())
             }));
         }
+
         let Some(token) = std::env::var(AUTH_TOKEN).ok().filter(|token| !token.is_empty()) else {
             return Ok(None);
         };

@@ -17,10 +17,12 @@ fn parse_at(text: &str, now_ms: i64) -> Result<i64, String> {
     if let Some(time) = date_and_time(text).or_else(|| date_and_time(&format!("{text} 00:00"))) {
         return Ok(time);
     }
+
     // A time of day means its most recent occurrence.
     if let Some(time) = date_and_time(&format!("1970-01-01 {text}")) {
         return Ok(now_ms - (now_ms - time).rem_euclid(DAY_MS));
     }
+
     let ago = values::duration(text).map_err(|_| {
         "expected a duration such as 24h, or a time such as 02:13, 2026-01-31 or 2026-01-31T02:13:00+01:00; \
          times are in UTC unless they have a numeric offset"
@@ -32,6 +34,7 @@ fn date_and_time(text: &str) -> Option<i64> {
     // Java and Python logs have a decimal comma, and Go prints `+0000 UTC`.
     let text = text.to_uppercase().replace(',', ".");
     let text = text.trim_end_matches("UTC").trim_end().replacen('T', " ", 1);
+
     ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"].into_iter().find_map(|format| {
         let with_offset =
             DateTime::parse_from_str(&text, &format!("{format} %#z")).map(|time| time.to_utc());
