@@ -74,6 +74,7 @@ impl Signals {
         for number in FORWARDED {
             signals.add(number, SignalRequest::Forward(number))?;
         }
+
         mask_reloads(libc::SIG_UNBLOCK);
         Ok(signals)
     }
@@ -274,6 +275,7 @@ pub fn is_ignored(number: i32) -> io::Result<bool> {
     if number == libc::SIGCHLD {
         return Ok(false);
     }
+
     // SAFETY: all zeros is a valid `sigaction`, a struct of integers and an optional
     // function pointer.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
@@ -299,6 +301,7 @@ pub fn suspend_job(signal: i32) {
     let (mut default, mut before): (libc::sigaction, libc::sigaction) =
         unsafe { std::mem::zeroed() };
     default.sa_sigaction = libc::SIG_DFL;
+
     // SAFETY: both structs outlive the calls. The signal has its default action between the two
     // calls of `sigaction`, and the old handler afterwards.
     unsafe {
