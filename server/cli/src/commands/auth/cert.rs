@@ -84,10 +84,12 @@ pub fn execute(args: Args) -> Result<(), Failure> {
             "{name} is listed in both --node and --client; use different names"
         )));
     }
+
     if env::source("cluster-name").is_none() {
         args.node.iter().chain(&args.client).try_for_each(|name| check_replaceable(&args, name))?;
     }
     warn_about_other_clusters(&args);
+
     // Show the CA and the cluster name: a mistyped directory or a forgotten --cluster-name yields
     // certificates that the cluster rejects.
     let which = if args.dir.join("ca.key").exists() { "the existing CA" } else { "a new CA" };
@@ -97,6 +99,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         args.cluster_name,
         args.dir.display()
     ));
+
     for server in &args.node {
         let all =
             [&peer_certificate_name(&args.cluster_name), server, "localhost", "127.0.0.1", "::1"];
@@ -105,12 +108,14 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         ca.certify(&args.dir, server, CertificateParams::new(names).map_err(failed)?, usages)?;
     }
+
     for client in &args.client {
         let uri = client_certificate_name(&args.cluster_name, client);
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(failed)?)];
         ca.certify(&args.dir, client, params, vec![ExtendedKeyUsagePurpose::ClientAuth])?;
     }
+
     Ok(())
 }
 
@@ -166,6 +171,7 @@ fn check(flag: &str, name: &str) -> Result<(), Failure> {
             "{flag}: expected a host without a port, got {name:?}{hint}"
         )));
     }
+
     let is_valid = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
     if name.is_empty() || name.starts_with('.') || !name.chars().all(is_valid) {
         let text = format!(
@@ -194,11 +200,13 @@ impl Ca {
             let read = raftlock::small_file::read_to_string(path);
             read.map_err(|error| Failure::Other(format!("cannot read {}: {error}", path.display())))
         };
+
         if !ca_crt.exists() && !ca_key.exists() {
             std::fs::create_dir_all(directory).map_err(|error| cannot_write(directory, &error))?;
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
             write(&ca_key, &key.serialize_pem(), 0o600)?;
         }
+
         // Discard the parser's error, which may quote the private key.
         let unreadable = |_| {
             Failure::Other(format!("{} is not a key created by `raftlock cert`", ca_key.display()))
@@ -208,6 +216,7 @@ impl Ca {
             let certificate = Ca::params(&key).self_signed(&key).map_err(failed)?;
             write(&ca_crt, &certificate.pem(), 0o644)?;
         }
+
         Ok(Ca { certificates: read(&ca_crt)?, issuer: Issuer::new(Ca::params(&key), key) })
     }
 
@@ -218,6 +227,7 @@ impl Ca {
         // Use four bytes of the public key. Skip the first byte, which is a constant format tag.
         let id: String =
             key.public_key_raw()[1..5].iter().map(|byte| format!("{byte:02x}")).collect();
+
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, format!("RaftLock CA {id}"));
@@ -241,6 +251,7 @@ impl Ca {
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
         valid_for(&mut params, VALID);
+
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
         let is_signed = raftlock::tls::is_signed_by(&certificate.pem(), &self.certificates);
@@ -251,6 +262,7 @@ impl Ca {
                 directory.display()
             )));
         }
+
         let directory = directory.join(name);
         std::fs::create_dir_all(&directory).map_err(|error| cannot_write(&directory, &error))?;
         write(&directory.join("ca.crt"), &self.certificates, 0o644)?;
