@@ -56,6 +56,7 @@ impl CostReading {
         let term = |reading: &CostReading| {
             reading.statuses.iter().map(|status| status.term).max().unwrap_or(0)
         };
+
         // The readings are comparable only if no server has restarted, which resets its counters.
         let is_comparable = self.statuses.len() == before.statuses.len()
             && self
@@ -63,6 +64,7 @@ impl CostReading {
                 .iter()
                 .zip(&before.statuses)
                 .all(|(now, then)| work(now).flushes >= work(then).flushes);
+
         Cost {
             wal_bytes_per_op: (is_comparable && commands > 0.0).then(|| wal / commands),
             ops_per_batch: (is_comparable && batches > 0.0).then(|| commands / batches),

@@ -55,6 +55,7 @@ pub async fn run(bench: &mut Bench, args: &Args, clients: usize) -> Result<Measu
     let client = connect(&bench.target).await?;
     let over = Rc::new(Cell::new(false));
     let errors = Rc::new(RefCell::new(Vec::new()));
+
     let working = tokio::task::LocalSet::new();
     for number in 0..clients {
         let (client, gaps, over, errors) =
@@ -72,6 +73,7 @@ pub async fn run(bench: &mut Bench, args: &Args, clients: usize) -> Result<Measu
             }
         });
     }
+
     let mut times = histogram();
     let changes = working.run_until(async {
         tokio::time::sleep(SETTLE).await;
@@ -87,9 +89,11 @@ pub async fn run(bench: &mut Bench, args: &Args, clients: usize) -> Result<Measu
         Ok::<_, Failure>(())
     });
     changes.await?;
+
     over.set(true);
     working.await;
     client.close().await;
+
     if let Some(first) = errors.borrow().first() {
         print::aside(format_args!(
             "{} acquire/release pairs failed; first error: {first}",

@@ -45,6 +45,7 @@ fn one_writer(directory: &Path, number: usize, time: Duration) -> io::Result<His
     let file = File::options().create(true).truncate(true).read(true).write(true).open(&path)?;
     file.write_all_at(&vec![1; FILE_BYTES], 0)?;
     file.sync_all()?;
+
     let (clock, mut times) = (SystemClock::shared(), histogram());
     let began = clock.monotonic();
     let pages = (0..FILE_BYTES / PAGE).cycle();
@@ -57,6 +58,7 @@ fn one_writer(directory: &Path, number: usize, time: Duration) -> io::Result<His
         file.sync_data()?;
         times.saturating_record((clock.monotonic() - at).as_micros() as u64);
     }
+
     std::fs::remove_file(path)?;
     Ok(times)
 }

@@ -73,11 +73,13 @@ where
                 }
             });
         }
+
         while let Some(ended) = tasks.join_next().await {
             ended.expect("a client does not panic")?;
         }
         Ok::<_, Failure>(times.borrow().clone())
     });
+
     let times = ended.await?;
     let ops = times.len();
     Ok(Measured::new(times, ops, clock.monotonic() - began))
@@ -110,6 +112,7 @@ where
             if !early.is_zero() {
                 tokio::time::sleep(early).await;
             }
+
             while let Some(done) = tasks.try_join_next() {
                 times.saturating_record(done.expect("an operation does not panic")?);
             }
@@ -118,6 +121,7 @@ where
                     "{IN_FLIGHT_MAX} requests are in flight: the cluster cannot sustain this rate; lower --rate"
                 )));
             }
+
             let (op, clock) = (op.clone(), clock.clone());
             tasks.spawn_local(async move {
                 op(number).await?;
@@ -125,11 +129,13 @@ where
             });
             number += 1;
         }
+
         while let Some(done) = tasks.join_next().await {
             times.saturating_record(done.expect("an operation does not panic")?);
         }
         Ok(times)
     });
+
     let times = ended.await?;
     let ops = times.len();
     Ok(Measured::new(times, ops, clock.monotonic() - began))

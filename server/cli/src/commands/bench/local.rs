@@ -60,6 +60,7 @@ impl SpawnedCluster {
         let directory = ScratchDir::within(&here, "bench")?;
         let ports = free_ports(2 * count)?;
         let (clients, peers) = ports.addresses.split_at(count);
+
         let servers = (0..count).map(|at| {
             let name = format!("bench-{}", at + 1);
             let address = clients[at].clone();
@@ -84,12 +85,14 @@ impl SpawnedCluster {
             SpawnedServer { name, address, arguments, log, child: None }
         });
         let servers = servers.collect();
+
         let target = target.with(clients.to_vec());
         let mut local = SpawnedCluster { target, servers, directory, _ports: ports };
         for at in 0..count {
             local.begin(at)?;
         }
         local.ready().await?;
+
         // Remove the memory limit, so that the locks of the largest benchmarks fit.
         let limit = SetLimit { name: "table_bytes_max".to_owned(), value: u64::MAX };
         members::request_change(Change::Limit(limit), false, &local.target).await?;
@@ -103,8 +106,10 @@ impl SpawnedCluster {
         let program = std::env::current_exe().map_err(failed)?;
         let log =
             std::fs::File::options().create(true).append(true).open(&server.log).map_err(failed)?;
+
         let mut command = Command::new(program);
         command.args(&server.arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+
         // The servers must not inherit the variables that configure the benchmark.
         for (name, _) in std::env::vars_os() {
             let name = name.to_string_lossy().into_owned();
@@ -114,6 +119,7 @@ impl SpawnedCluster {
                 command.env_remove(name);
             }
         }
+
         // The servers must exit with this process, even if it is killed.
         let parent = std::process::id();
         // SAFETY: `kill_with_parent` makes system calls that are safe after a fork, and
@@ -137,6 +143,7 @@ impl SpawnedCluster {
                             server.name
                         )));
                     }
+
                     if calls::status(&self.target, &server.address)
                         .await
                         .is_ok_and(|status| status.ready)
@@ -146,6 +153,7 @@ impl SpawnedCluster {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
+
             let waited = tokio::time::timeout(READY_LIMIT, waiting).await;
             waited.unwrap_or_else(|_| {
                 Err(Failure::NoLeader(
@@ -188,6 +196,7 @@ impl SpawnedCluster {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
+
         let found = tokio::time::timeout(READY_LIMIT, looking).await;
         found.map_err(|_| {
             Failure::NoLeader("timed out waiting for the servers to elect a leader".to_owned())
@@ -207,11 +216,13 @@ impl SpawnedCluster {
             let Some(mut child) = server.child.take() else { continue };
             let ended =
                 |error: &dyn std::fmt::Display| Failure::Other(format!("{}: {error}", server.name));
+
             if let Some(pid) = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32))
             {
                 rustix::process::kill_process(pid, rustix::process::Signal::TERM)
                     .map_err(|error| ended(&error))?;
             }
+
             let status = tokio::time::timeout(STOP_LIMIT, child.wait()).await;
             let status = status.map_err(|late| ended(&late))?.map_err(|error| ended(&error))?;
             if !status.success() {

@@ -79,13 +79,28 @@ pub struct Args {
     /// Number of concurrent clients or, depending on the workload, of sessions, connections, locks
     /// or waiters. Each value is a separate run. The default depends on the workload: 1,64,256
     /// for `pairs`.
-    #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    #[arg(
+        long,
+        value_name = "N,N",
+        value_delimiter = ',',
+        value_parser = clap::value_parser!(u32).range(1..=10_000_000)
+    )]
     clients: Vec<u32>,
     /// Duration of each run, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value = "10",
+        value_parser = clap::value_parser!(u64).range(1..=86_400)
+    )]
     secs: u64,
     /// Duration of the `steady` workload, in minutes.
-    #[arg(long, value_name = "MINUTES", default_value = "10", value_parser = clap::value_parser!(u64).range(1..=1_440))]
+    #[arg(
+        long,
+        value_name = "MINUTES",
+        default_value = "10",
+        value_parser = clap::value_parser!(u64).range(1..=1_440)
+    )]
     mins: u64,
     /// Start this many temporary servers on this machine, at most 7. Their data is stored in the
     /// current directory and deleted afterwards. Throughput workloads first warm them up, for at
@@ -102,10 +117,19 @@ pub struct Args {
     api: Api,
     /// Start this many operations per second without waiting for responses (open loop). Latency is
     /// measured from each operation's scheduled start. Only for `pairs`.
-    #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    #[arg(
+        long,
+        value_name = "PER_SECOND",
+        value_parser = clap::value_parser!(u32).range(1..=10_000_000)
+    )]
     rate: Option<u32>,
     /// Number of times that `failover` kills the leader, or that `transfer` transfers leadership.
-    #[arg(long, value_name = "N", default_value = "5", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "5",
+        value_parser = clap::value_parser!(u32).range(1..=10_000)
+    )]
     kills: u32,
     /// Print one JSON object per run.
     #[arg(long)]
@@ -185,11 +209,13 @@ fn name(value: impl ValueEnum) -> String {
 /// Runs the workload once for each number of clients, and prints the results.
 pub fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failure> {
     logging::start("error", LogFormat::Text)?;
+
     // `target` is an error if the connection flags are invalid. That error is reported later, once
     // the workload needs to connect.
     let are_named = target.as_ref().map_or(true, |target| target.is_named);
     let servers = args.local.unwrap_or(if are_named { 0 } else { 3 });
     check(&args, servers)?;
+
     if cfg!(debug_assertions) {
         print::aside(
             "warning: this debug build is several times slower than a release build; benchmark the binary from `cargo install`",
@@ -198,6 +224,7 @@ pub fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), Failur
     // The `connections` workload needs more than the usual soft limit. If this fails, that workload
     // reports the error.
     let _ = raise_descriptors_max();
+
     let rows = crate::os::runtime::block_on(async {
         let mut signals = Signals::listen()?;
         tokio::select! {
@@ -215,6 +242,7 @@ fn check(args: &Args, servers: u32) -> Result<(), Failure> {
     let is = |workloads: &[Workload]| workloads.contains(&args.workload);
     let has_concurrent_clients = is(&[Pairs, Hot, Shared, Mixed, Steady, Failover, Transfer]);
     let has_too_many_clients = args.clients.iter().any(|&clients| clients > CLIENTS_MAX);
+
     let wrong = [
         (args.rate.is_some() && !is(&[Pairs]), "--rate applies only to the pairs workload"),
         (
@@ -250,6 +278,7 @@ fn check(args: &Args, servers: u32) -> Result<(), Failure> {
             "the floor workload measures the local disk: omit --endpoints, --host, --port and --local 0",
         ),
     ];
+
     match wrong.into_iter().find(|(is_so, _)| *is_so) {
         Some((_, why)) => Err(Failure::Usage(why.to_owned())),
         None => Ok(()),
@@ -270,6 +299,7 @@ async fn measure(
     if args.workload == Workload::Floor {
         return floor_rows(args, counts);
     }
+
     let target = target?;
     let mut bench = match servers {
         0 => Bench::of(target, None),
@@ -283,14 +313,17 @@ async fn measure(
             Bench::of(local.target.clone(), Some(local))
         }
     };
+
     if bench.local.is_some() && args.workload.measures_throughput() {
         let _bar = Progress::endless("warming up");
         pairs::warm_up(&bench).await?;
     }
+
     let mut rows = Vec::new();
     for &clients in counts {
         rows.push(bench.run(args, clients as usize).await?);
     }
+
     if let Some(local) = bench.local {
         local.stop().await?;
     }
@@ -346,11 +379,13 @@ impl Bench {
             }
             None => [None, None],
         };
+
         let time = match args.workload {
             Workload::Steady => Duration::from_secs(60 * args.mins),
             _ => Duration::from_secs(args.secs),
         };
         let title = format!("{} --clients {clients}", name(args.workload));
+
         let before = self.read().await;
         let measured = match args.workload {
             Workload::Failover | Workload::Transfer => {
@@ -366,6 +401,7 @@ impl Bench {
                 scale::run(self, args, clients, time).await?
             }
         };
+
         let cost = self.read().await.since(&before);
         Ok(row(args, clients, self.addresses.len(), measured, cost, fsync_us))
     }

@@ -109,6 +109,7 @@ async fn mixed(bench: &Bench, clients: usize, time: Duration) -> Result<Measured
     // Each client starts at a different point in the cycle of 100 operations.
     let holders = holders.map(|(number, guard)| MixedClient { turn: number, guard: Some(guard) });
     let holders: Rc<RefCell<Vec<MixedClient>>> = Rc::new(RefCell::new(holders.collect()));
+
     let (worker, kept) = (client.clone(), holders.clone());
     let op = move |number: usize| {
         let (client, holders) = (worker.clone(), kept.clone());
@@ -121,6 +122,7 @@ async fn mixed(bench: &Bench, clients: usize, time: Duration) -> Result<Measured
                     holder.guard.take().expect("one operation of a client at a time"),
                 )
             };
+
             let guard = match turn {
                 0 => {
                     guard.release().await?;
@@ -135,10 +137,12 @@ async fn mixed(bench: &Bench, clients: usize, time: Duration) -> Result<Measured
                     guard
                 }
             };
+
             holders.borrow_mut()[number].guard = Some(guard);
             Ok(())
         }
     };
+
     let measured = load::closed(&bench.clock, clients, move |elapsed| elapsed < time, op).await;
     holders.borrow_mut().clear();
     client.close().await;
@@ -163,10 +167,12 @@ async fn unary(
         calls::status(&bench.target, &bench.addresses[0]).await.map(|status| status.leader_address);
     let leader = leader.ok().filter(|leader| bench.addresses.contains(leader));
     let addresses = leader.map_or_else(|| bench.addresses.clone(), |leader| vec![leader]);
+
     let mut channels = Vec::new();
     for address in &addresses {
         channels.push(RaftLockClient::new(calls::connect(&bench.target, address).await?));
     }
+
     let pair = move |number: usize| {
         let mut client = channels[number % channels.len()].clone();
         async move { unary_pair(&mut client, number % LOCKS).await }
@@ -192,6 +198,7 @@ async fn unary_pair(
             granted.message
         )));
     }
+
     let fencing_token = granted.fencing_token;
     let unlock =
         UnlockRequest { resource_id, client_id, fencing_token, ..UnlockRequest::default() };
@@ -224,6 +231,7 @@ async fn hot(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, 
     let released: Rc<Cell<Option<Duration>>> = Rc::default();
     let times = Rc::new(RefCell::new(histogram()));
     let noted = times.clone();
+
     let hand_over = move |_| {
         let (client, clock, released, times) =
             (worker.clone(), clock.clone(), released.clone(), noted.clone());
@@ -236,6 +244,7 @@ async fn hot(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, 
             Ok(guard.release().await?)
         }
     };
+
     let measured =
         load::closed(&bench.clock, clients, move |elapsed| elapsed < time, hand_over).await;
     client.close().await;

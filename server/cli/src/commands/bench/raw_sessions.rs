@@ -114,6 +114,7 @@ impl RawStream {
             number: 1,
             ticket: 0,
         };
+
         let opens = (0..sessions as u64).map(|key| {
             Op::Open(OpenSession {
                 key: key + 1,
@@ -125,6 +126,7 @@ impl RawStream {
                 unless_repeated: None,
             })
         });
+
         let mut opened = Vec::new();
         let keep = |event| match event {
             Event::Opened(one) => {
@@ -154,6 +156,7 @@ impl RawStream {
                 in_flight += part.len();
                 self.send_ops(part).await?;
             }
+
             for event in self.next_events().await? {
                 in_flight -= usize::from(is_response(event));
             }
@@ -177,6 +180,7 @@ impl RawStream {
         let message = received.map_err(calls::failed)?;
         let message = message
             .ok_or_else(|| Failure::Other("a session stream closed unexpectedly".to_owned()))?;
+
         let events: Vec<Event> =
             message.events.into_iter().filter_map(|SessionEvent { event }| event).collect();
         match events
@@ -199,6 +203,7 @@ impl RawStream {
             op: Some(Op::Renew(RenewSessions { sessions, number, ttl_ms: 0 })),
         }])
         .await?;
+
         while !missing.is_empty() {
             for event in self.next_events().await? {
                 if let Event::Renewed(renewed) = event
@@ -232,6 +237,7 @@ impl RawStream {
                 ..Acquire::default()
             }));
         }
+
         let mut rejected = None;
         let taken = self.execute(ops, |event| {
             let Event::Outcome(outcome) = event else { return false };
@@ -243,6 +249,7 @@ impl RawStream {
             true
         });
         taken.await?;
+
         match rejected {
             Some(rejected) => Err(Failure::Other(format!("a lock was not granted: {rejected:?}"))),
             None => Ok(()),

@@ -66,6 +66,7 @@ async fn renew(bench: &Bench, count: usize, time: Duration) -> Result<Measured, 
         Some(local) => local.pid(local.leader().await?),
         None => None,
     };
+
     let cpu = || Some(usage_of(leader?)?.cpu_seconds);
     let (before, began) = (cpu(), bench.clock.monotonic());
     let mut measured = renewed(bench, &mut raw_sessions, count, time).await?;
@@ -73,6 +74,7 @@ async fn renew(bench: &Bench, count: usize, time: Duration) -> Result<Measured, 
         let share = (now - before) / (bench.clock.monotonic() - began).as_secs_f64();
         measured = measured.with("leader_core_percent", 100.0 * share);
     }
+
     let background = pairs::background(bench, BACKGROUND_CLIENTS, time);
     let (_, others) = tokio::try_join!(renewed(bench, &mut raw_sessions, count, time), background)?;
     Ok(measured.with("others_per_s", others.ops as f64 / others.took.as_secs_f64()))
@@ -100,6 +102,7 @@ async fn renewed(
             Ok::<_, Failure>((times, stream.sessions.len() as u64))
         }
     });
+
     let (mut times, mut ops) = (histogram(), 0);
     for (of_stream, sessions) in try_join_all(renewing).await? {
         ops += sessions * of_stream.len() as u64;
@@ -117,10 +120,12 @@ async fn expire(bench: &Bench, count: usize) -> Result<Measured, Failure> {
         stream.acquire(names.collect(), false)
     });
     try_join_all(holding).await?;
+
     // Renew all sessions, so that they expire at nearly the same time.
     try_join_all(raw_sessions.streams.iter_mut().map(super::raw_sessions::RawStream::renew))
         .await?;
     let due = bench.clock.monotonic() + TTL;
+
     let working = pairs::background(bench, BACKGROUND_CLIENTS, TTL + Duration::from_secs(5));
     let freed = async {
         tokio::time::sleep(due.saturating_sub(bench.clock.monotonic())).await;
@@ -138,6 +143,7 @@ async fn expire(bench: &Bench, count: usize) -> Result<Measured, Failure> {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
+
     let (measured, freed) = tokio::try_join!(working, freed)?;
     Ok(Measured { ops: count as u64, ..measured }.with("freed_after_ms", freed.as_secs_f64() * 1e3))
 }
@@ -169,6 +175,7 @@ async fn waiters(bench: &Bench, count: usize, time: Duration) -> Result<Measured
     let mut holder = RawSessions::open(bench, 1, LONG_TTL).await?;
     let stream = &mut holder.streams[0];
     stream.acquire(vec!["bench-waited-for".to_owned()], false).await?;
+
     let mut raw_sessions =
         RawSessions::open(bench, count.div_ceil(SESSION_LOCKS), LONG_TTL).await?;
     let before = bench.rss();
@@ -182,11 +189,13 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     let began = bench.clock.monotonic();
     let raw_sessions = hold(bench, count).await?;
     drop(raw_sessions);
+
     let servers = bench.addresses.len();
     let local = bench.local.as_mut().expect("this workload requires a local cluster");
     for at in 0..servers {
         local.kill(at).await?;
     }
+
     let started = bench.clock.monotonic();
     for at in 0..servers {
         local.begin(at)?;
@@ -196,6 +205,7 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
     client.lock("bench-after").await?.release().await?;
     let serving = bench.clock.monotonic() - started;
     client.close().await;
+
     // Ask the leader, because followers may still be applying entries.
     let leader =
         bench.local.as_ref().expect("this workload requires a local cluster").leader().await?;
@@ -206,6 +216,7 @@ async fn restart(bench: &mut Bench, count: usize) -> Result<Measured, Failure> {
             status.locks
         )));
     }
+
     let mut times = histogram();
     times.saturating_record(micros(serving));
     Ok(Measured::new(times, count as u64, bench.clock.monotonic() - began))
@@ -221,9 +232,11 @@ async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Mea
     let leader = local.leader().await?;
     let lagging = (leader + 1) % bench.addresses.len();
     local.kill(lagging).await?;
+
     let (target, addresses) = (bench.target.clone(), bench.addresses.clone());
     let status = async |at: usize| calls::status(&target, &addresses[at]).await;
     let before = status(leader).await?;
+
     let client = pairs::connect(&target.with(vec![addresses[leader].clone()])).await?;
     let is_back = Rc::new(Cell::new(false));
     let watched = is_back.clone();
@@ -232,6 +245,7 @@ async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Mea
     let worker = client.clone();
     let pair = move |number| pairs::private(worker.clone(), number);
     let working = load::closed(&clock, BACKGROUND_CLIENTS, should_continue, pair);
+
     let catching_up = async {
         let began = clock.monotonic();
         let in_time = async |what: &str| match clock.monotonic() - began {
@@ -243,17 +257,21 @@ async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Mea
                 Ok(())
             }
         };
+
         while status(leader).await?.purged_index <= before.last_log_index {
             in_time("the leader did not compact its log").await?;
         }
+
         local.begin(lagging)?;
         local.ready().await?;
         while status(lagging).await?.snapshot_index <= before.last_log_index {
             in_time("the restarted server did not receive a snapshot").await?;
         }
+
         is_back.set(true);
         Ok::<_, Failure>(clock.monotonic() - began)
     };
+
     let (measured, caught_up) = tokio::try_join!(working, catching_up)?;
     client.close().await;
     Ok(measured.with("caught_up_ms", caught_up.as_secs_f64() * 1e3))
