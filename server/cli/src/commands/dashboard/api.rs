@@ -34,6 +34,7 @@ impl DashboardApi<'_> {
         let text = |field: &str| params[field].as_str().unwrap_or_default().to_owned();
         let token =
             || params["token"].as_u64().or_else(|| text("token").parse().ok()).unwrap_or_default();
+
         let response = match call {
             "overview" => Ok(self.overview(text("prefix")).await),
             "list" => {
@@ -107,6 +108,7 @@ impl DashboardApi<'_> {
         };
         let (servers, locks) =
             tokio::join!(status::ask_all(self.target), list::page(&request, self.target));
+
         let servers: Vec<Value> = servers
             .iter()
             .map(|(endpoint, response)| {
@@ -122,12 +124,14 @@ impl DashboardApi<'_> {
                 server
             })
             .collect();
+
         let mut view = json!({ "servers": servers, "locks": [], "read_only": self.read_only });
         if self.target.is_named {
             // The dashboard shows `raftlock` commands for the user to copy, and these need the same
             // `--endpoints`.
             view["endpoints"] = json!(self.target.endpoints.join(","));
         }
+
         match locks {
             Ok(page) => {
                 // A server of an older release ignores `waited_for` and returns all locks, so
@@ -173,9 +177,16 @@ fn row(lock: &LockSummary) -> Value {
         .iter()
         .find(|holder| holder.fencing_token == lock.fencing_token && !holder.done);
     json!({
-        "ttl_ms": holder.map_or(0, |holder| holder.ttl_ms), "remaining_ms": lock.remaining_ms,
-        "name": lock.resource_id, "owner": lock.owner, "fencing_token": lock.fencing_token, "revoked": lock.revoked,
-        "holder_count": lock.holder_count, "queue_length": lock.queue_length, "held_ms": lock.held_ms, "waiting_ms": lock.waiting_ms,
+        "ttl_ms": holder.map_or(0, |holder| holder.ttl_ms),
+        "remaining_ms": lock.remaining_ms,
+        "name": lock.resource_id,
+        "owner": lock.owner,
+        "fencing_token": lock.fencing_token,
+        "revoked": lock.revoked,
+        "holder_count": lock.holder_count,
+        "queue_length": lock.queue_length,
+        "held_ms": lock.held_ms,
+        "waiting_ms": lock.waiting_ms,
         "holders": lock.holders.iter().map(|holder| owner(&holder.owner)).collect::<Value>(),
         "waiters": lock.waiters.iter().map(|waiter| owner(&waiter.owner)).collect::<Value>(),
     })
@@ -190,10 +201,14 @@ fn deadlock(cycle: &[WaitLink<'_>]) -> Value {
             Blocker::Head(_) => lock.holders.first(),
         };
         json!({
-            "name": lock.resource_id, "owner": holder.map_or("", |holder| &holder.owner), "blocker": blocker.owner(),
-            "holder_count": lock.holder_count, "queue_length": lock.queue_length,
+            "name": lock.resource_id,
+            "owner": holder.map_or("", |holder| &holder.owner),
+            "blocker": blocker.owner(),
+            "holder_count": lock.holder_count,
+            "queue_length": lock.queue_length,
         })
     };
+
     let locks: Value = cycle.iter().take(CYCLE_LOCKS_MAX).map(lock).collect();
     let revoke = newest_hold(cycle)
         .map(|(name, holder)| json!({ "name": name, "token": holder.fencing_token }));

@@ -28,17 +28,21 @@ pub async fn of_lock(name: String, target: &Target) -> Result<Value, Failure> {
         // The servers would interpret an empty name as all locks.
         return Err(Failure::Usage("the lock name must not be empty".to_owned()));
     }
+
     let request =
         HistoryRequest { resource_id: name, most: OF_LOCK_MAX as u32, ..Default::default() };
     let responses = calls::successful_responses(history::ask_each(&request, target).await)?;
+
     let holds = history::merged(&responses, OF_LOCK_MAX);
     let responses = history::most_complete(responses);
     let unreadable = responses.iter().all(|response| response.unreadable);
     Ok(json!({
-        "message": unreadable.then_some("The servers failed to read their history files. See their logs."),
+        "message": unreadable
+            .then_some("The servers failed to read their history files. See their logs."),
         "holds": holds.iter().rev().map(row).collect::<Value>(),
         "only_lost": responses.iter().all(|response| response.only_lost),
-        "has_gaps": responses.iter().all(|response| response.left_out > 0) || !history::unseen(&responses, 0, 0).is_empty(),
+        "has_gaps": responses.iter().all(|response| response.left_out > 0)
+            || !history::unseen(&responses, 0, 0).is_empty(),
     }))
 }
 
@@ -62,6 +66,7 @@ pub async fn lost(prefix: String, target: &Target) -> Result<Value, Failure> {
 fn lost_among(responses: &[HistoryResponse], since_ms: i64) -> Value {
     let mut holds = history::merged(responses, usize::MAX);
     holds.retain(is_lost);
+
     let searched_since = |response: &HistoryResponse| match response.holds.last() {
         Some(oldest) if response.more => history::span(oldest).to_ms,
         _ => response.gaps.iter().map(|gap| gap.to_ms).fold(response.reaches_back_ms, i64::max),
@@ -70,7 +75,8 @@ fn lost_among(responses: &[HistoryResponse], since_ms: i64) -> Value {
         "holds": holds.iter().rev().take(LOST_MAX).map(row).collect::<Value>(),
         "count": holds.len(),
         "more": responses.iter().any(|response| response.more),
-        "only_since_ms": responses.iter().map(searched_since).min().filter(|since| *since > since_ms),
+        "only_since_ms": responses.iter().map(searched_since).min()
+            .filter(|since| *since > since_ms),
     })
 }
 
@@ -81,8 +87,13 @@ fn is_lost(hold: &PastHold) -> bool {
 fn row(hold: &PastHold) -> Value {
     let span = history::span(hold);
     json!({
-        "name": hold.resource_id, "owner": hold.owner, "token": hold.fencing_token, "to_ms": span.to_ms,
-        "held_ms": span.to_ms - span.from_ms, "ending": history::ending(hold), "is_lost": is_lost(hold),
+        "name": hold.resource_id,
+        "owner": hold.owner,
+        "token": hold.fencing_token,
+        "to_ms": span.to_ms,
+        "held_ms": span.to_ms - span.from_ms,
+        "ending": history::ending(hold),
+        "is_lost": is_lost(hold),
     })
 }
 

@@ -131,6 +131,7 @@ async fn serve(
     };
     let listener = listener.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
+
     let key: String = rand::random::<[u8; 24]>().iter().map(|byte| format!("{byte:02x}")).collect();
     print::line(match addition {
         Some(_) => "Started three servers and three workers. Open this URL in your browser:",
@@ -140,6 +141,7 @@ async fn serve(
     })?;
     print::line(format_args!("  http://{address}/#key={key}"))?;
     print::line("Press Ctrl-C to stop.")?;
+
     let dashboard = DashboardServer { key, api, addition };
     let mut connections = FuturesUnordered::new();
     loop {
@@ -181,6 +183,7 @@ impl DashboardServer<'_> {
                 (status, "application/json", response.to_string())
             }
         };
+
         let mut response = Response::new(Full::new(Bytes::from(body)));
         *response.status_mut() = status;
         let kind = [("content-type", kind)];
@@ -197,6 +200,7 @@ impl DashboardServer<'_> {
         let reject = |status, code: &str, message: &str| {
             (status, json!({ "code": code, "message": message }))
         };
+
         let headers = request.headers();
         let is_json = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
         if request.method() != Method::POST
@@ -210,10 +214,12 @@ impl DashboardServer<'_> {
                 "the request did not come from the dashboard",
             );
         }
+
         let shown = headers.get(AUTHORIZATION).map_or(&b""[..], |shown| shown.as_bytes());
         if !constant_time_eq(shown, format!("Bearer {}", self.key).as_bytes()) {
             return reject(StatusCode::UNAUTHORIZED, "key", "invalid access key");
         }
+
         let path = request.uri().path().to_owned();
         let body = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect();
         let Ok(Ok(body)) = tokio::time::timeout(REQUEST_LIMIT, body).await else {
@@ -226,6 +232,7 @@ impl DashboardServer<'_> {
         let Ok(params) = serde_json::from_slice(&body.to_bytes()) else {
             return reject(StatusCode::BAD_REQUEST, "body", "the request body is not valid JSON");
         };
+
         let response = match (path.strip_prefix("/api/").unwrap_or_default(), &self.addition) {
             ("demo", Some(addition)) => Some((addition.handler)(&params)),
             (call, _) => self.api.handle(call, &params).await,

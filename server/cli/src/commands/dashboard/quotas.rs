@@ -29,9 +29,12 @@ pub fn nearly_used(reports: &[TeamUsage]) -> Value {
             }
         }
     }
+
+    // Sorting puts the highest usage first, so that is the report that `retain` keeps.
     near.sort_unstable();
     let mut shown = BTreeSet::new();
     near.retain(|&(_, principal, quota, ..)| shown.insert((principal, quota)));
+
     let rows = near.into_iter().map(|(Reverse(percent), principal, quota, count, limit)| {
         let used = match quota {
             "memory" => format!("{} of {}", brief_bytes(count), brief_bytes(limit)),
