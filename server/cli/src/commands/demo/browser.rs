@@ -37,6 +37,7 @@ pub async fn show(
 
 async fn play(port: u16, servers: &mut DemoServers) -> Result<(), Failure> {
     servers.leader().await?;
+
     let (scene, endpoints) = (DemoScene::default(), servers.endpoints());
     let target = target_of(endpoints.clone());
     let addition = PageAddition {
@@ -45,6 +46,7 @@ async fn play(port: u16, servers: &mut DemoServers) -> Result<(), Failure> {
         handler: &|request| scene.handle(request),
     };
     let work = async |name| DemoWorker::new(name, &endpoints, &scene)?.work().await;
+
     tokio::try_join!(
         try_join_all(WORKERS.map(&work)),
         kill_leaders(servers, &scene),
@@ -61,6 +63,7 @@ async fn kill_leaders(servers: &mut DemoServers, scene: &DemoScene) -> Result<()
         scene.narrate(format!(
             "{killed}, the leader of the three lock servers, was killed. The workers kept running."
         ));
+
         let successor = servers.leader().await?;
         scene.narrate(format!("The other two servers elected {successor}, which already had a replica of the lock and its queue."));
         if let Some(AccountWrite { worker, token }) = scene.write_after(scene.highest_token()).await
@@ -70,6 +73,7 @@ async fn kill_leaders(servers: &mut DemoServers, scene: &DemoScene) -> Result<()
                 short(token)
             ));
         }
+
         tokio::time::sleep(DOWN).await;
         servers.start_missing().await?;
         servers.leader().await?;

@@ -27,11 +27,13 @@ pub struct Findings {
 pub fn check(holds: &[Hold]) -> Result<Findings, String> {
     let mut by_time: Vec<&Hold> = holds.iter().collect();
     by_time.sort_by_key(|hold| hold.from);
+
     let mut last: BTreeMap<&str, &Hold> = BTreeMap::new();
     let mut longest_pause = Duration::ZERO;
     for pair in by_time.windows(2) {
         longest_pause = longest_pause.max(pair[1].from - pair[0].from);
     }
+
     for hold in by_time {
         if let Some(before) = last.insert(&hold.lock, hold) {
             let (worker, other, lock) = (&hold.worker, &before.worker, &hold.lock);
@@ -46,6 +48,7 @@ pub fn check(holds: &[Hold]) -> Result<Findings, String> {
             }
         }
     }
+
     if last.is_empty() {
         return Err("no worker acquired a lock".to_owned());
     }

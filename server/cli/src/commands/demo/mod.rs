@@ -54,11 +54,21 @@ const EXAMPLES: &str = "Examples:
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Number of workers competing for the locks, from 2 to 100.
-    #[arg(long, value_name = "N", default_value = "6", value_parser = clap::value_parser!(u32).range(2..=100))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "6",
+        value_parser = clap::value_parser!(u32).range(2..=100)
+    )]
     workers: u32,
     /// Duration of the demo in seconds, from 3 to 3600. The leader is killed a third of the
     /// way through.
-    #[arg(long, value_name = "SECONDS", default_value = "9", value_parser = clap::value_parser!(u64).range(3..=3600))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value = "9",
+        value_parser = clap::value_parser!(u64).range(3..=3600)
+    )]
     seconds: u64,
     /// Run an interactive demo in the browser, with buttons to pause a worker, partition it from
     /// the cluster, and kill the leader. Press Ctrl-C to stop.
@@ -75,6 +85,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     if !args.page && env::source("page-port").as_deref() == Some("--page-port") {
         return Err(Failure::Usage("--page-port requires --page".into()));
     }
+
     logging::start("off", LogFormat::Text)?;
     // The working directory may be on a network file system, which servers reject.
     let directory = ScratchDir::within(&std::env::temp_dir(), "demo")?;
@@ -172,6 +183,7 @@ async fn work(name: String, endpoints: Vec<String>, state: Arc<DemoState>) -> Re
     let failed = |error: raftlock::Error| Failure::Other(format!("{name}: {}", chain(&error)));
     let client = Client::builder().endpoints(endpoints).owner(&name).default_ttl(TTL);
     let client = client.connect().await.map_err(failed)?;
+
     loop {
         let lock = LOCKS[rand::random_range(0..LOCKS.len())];
         let granted = tokio::select! {
@@ -180,6 +192,7 @@ async fn work(name: String, endpoints: Vec<String>, state: Arc<DemoState>) -> Re
         };
         hold(&name, granted, &state).await?;
     }
+
     client.close().await;
     Ok(())
 }
@@ -189,10 +202,12 @@ async fn hold(worker: &str, guard: LockGuard, state: &DemoState) -> Result<(), F
     let from = state.clock.monotonic();
     let (lock, token) = (guard.name().to_owned(), guard.token().get());
     state.say(format_args!("{worker:<10} holds {lock:<9} fencing token {token}"))?;
+
     tokio::select! {
         () = tokio::time::sleep(Duration::from_millis(rand::random_range(HOLD_MS))) => {}
         why = guard.lost() => state.say(format_args!("{worker:<10} lost  {lock:<9} {why}"))?,
     }
+
     let until = state.clock.monotonic();
     // Dropping the guard releases the lock without waiting for the response.
     drop(guard);

@@ -88,6 +88,7 @@ impl DemoScene {
             }
             begins
         });
+
         let state = self.0.borrow();
         let workers = state.workers.iter().map(|(name, (activity, guard))| {
             let guard = guard.upgrade();
@@ -96,11 +97,20 @@ impl DemoScene {
             json!({ "name": name, "activity": activity, "token": token, "left_ms": left_ms })
         });
         let writes = state.writes.iter().map(|(write, higher)| {
-            json!({ "worker": write.worker, "token": short(write.token), "refused_for": higher.map(short) })
+            json!({
+                "worker": write.worker,
+                "token": short(write.token),
+                "refused_for": higher.map(short)
+            })
         });
+
         Ok(json!({
-            "workers": workers.collect::<Value>(), "writes": writes.collect::<Value>(), "ttl_ms": LEASE.as_millis(),
-            "button": state.button, "is_playing": state.is_playing, "story": state.story,
+            "workers": workers.collect::<Value>(),
+            "writes": writes.collect::<Value>(),
+            "ttl_ms": LEASE.as_millis(),
+            "button": state.button,
+            "is_playing": state.is_playing,
+            "story": state.story,
         }))
     }
 
@@ -138,7 +148,9 @@ impl DemoScene {
             } else {
                 state.accepted = write;
             }
+
             state.writes.push_front((write, higher));
+            // Keep the rejected write in the list when newer writes would push it out.
             if state.writes.iter().position(|(_, higher)| higher.is_some()) == Some(WRITES_MAX) {
                 state.writes.swap(WRITES_MAX - 1, WRITES_MAX);
             }

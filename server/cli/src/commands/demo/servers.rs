@@ -41,6 +41,7 @@ impl DemoServers {
             if self.running.contains_key(name) {
                 continue;
             }
+
             let mut config = Config::new(name, self.directory.join(name));
             config.cluster_name = format!("demo-{}", std::process::id());
             config.listen = clients[at].clone();
@@ -49,6 +50,7 @@ impl DemoServers {
             config.bootstrap_expect = Some(NAMES.len());
             config.allow_volatile_data = true;
             config.ballast_bytes = 0;
+
             let started = Node::start(config, Environment::default()).await;
             let server =
                 started.map_err(|error| Failure::Other(format!("{name}: {}", chain(&error))))?;
@@ -76,6 +78,7 @@ impl DemoServers {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
+
         let agreed = tokio::time::timeout(ELECTION_LIMIT, agreed).await;
         agreed.map_err(|_| {
             Failure::NoLeader(format!(

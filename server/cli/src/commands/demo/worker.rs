@@ -46,6 +46,7 @@ impl<'a> DemoWorker<'a> {
             let net = net.clone();
             Box::pin(async move { Ok(Box::new(net.dial(&target.address).await?) as Connection) })
         });
+
         let client = Client::builder().endpoints(endpoints.to_vec()).environment(environment);
         let client = client.owner(name).default_ttl(LEASE).lazy()?;
         Ok(DemoWorker { name, client, endpoints, wires, scene })
@@ -76,6 +77,7 @@ impl<'a> DemoWorker<'a> {
             () = self.scene.pressed(Button::Freeze) => self.freeze(guard).await,
             () = self.scene.pressed(Button::Cut) => self.lose_network(guard).await,
         }
+
         self.wires.heal();
         self.scene.end_story();
         sleep(2 * READING_PAUSE).await;
@@ -89,8 +91,10 @@ impl<'a> DemoWorker<'a> {
         self.wires.isolate(name, self.endpoints);
         self.show(Activity::Frozen, guard);
         self.scene.narrate(format!("{name} held the lock with fencing token {token}. It checked its lease, then paused just before a write. With no renewals, the lease expired."));
+
         self.narrate_next_holder(guard).await;
         sleep(READING_PAUSE).await;
+
         self.scene.narrate(format!(
             "{name} resumed, unaware that it had lost the lock, and wrote with {token}."
         ));
@@ -112,6 +116,7 @@ impl<'a> DemoWorker<'a> {
         self.scene.narrate(format!(
             "{name} was partitioned from the lock servers and could not renew its lease. It could still reach the account, and kept writing while the lease was valid."
         ));
+
         match guard.run(self.write_until_rejected(guard)).await {
             // Another worker wrote while this lease was still valid, so the user must have revoked
             // the lock with immediate effect.
