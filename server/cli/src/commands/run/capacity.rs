@@ -27,10 +27,12 @@ pub async fn retry(request: impl Fn() -> LockBuilder, limit: Duration) -> Result
             Err(error) if is_out_of_capacity(&error) && started.elapsed() < limit => error,
             outcome => return outcome,
         };
+
         if reported.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
             print::aside(format_args!("raftlock: {error}; retrying"));
             reported = Some(Instant::now());
         }
+
         // Add jitter, because a cron job starts on all of its hosts at the same time.
         let pause = RETRY_PAUSE.mul_f64(0.5 + rand::random::<f64>());
         tokio::time::sleep(pause.min(limit.saturating_sub(started.elapsed()))).await;

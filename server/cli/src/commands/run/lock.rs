@@ -63,6 +63,7 @@ impl CommandLock {
         let (outages, hook) = Outages::new();
         let client =
             target.client().owner(target.owner()).default_ttl(ttl).on_event(hook).lazy()?;
+
         let name = args.lease.resource.clone();
         let request = client.lock(&name).lock_delay(args.lock_delay);
         let mut request = match mode {
@@ -80,6 +81,7 @@ impl CommandLock {
             AtEnd::Finish(Keep::For(_)) => request.marks_done(),
             AtEnd::Release | AtEnd::Rejoin => request,
         };
+
         let has_delay = !args.lock_delay.is_zero();
         let clock = SystemClock::shared();
         let started = clock.monotonic();
@@ -108,7 +110,9 @@ impl CommandLock {
                 Err(error) => Err(self.not_acquired(error).await),
             },
             failure = self.held_by_parent() => Err(Err(failure)),
-            () = self.outages.report(&self.client, &self.name) => unreachable!("`report` never returns"),
+            () = self.outages.report(&self.client, &self.name) => {
+                unreachable!("`report` never returns")
+            }
             () = self.report_holder() => unreachable!("`report_holder` never returns"),
         }
     }
@@ -139,6 +143,7 @@ impl CommandLock {
         let started = Instant::now();
         loop {
             let guard = self.request_patiently(started).await?;
+
             loop {
                 if guard.remaining() > self.ttl / 2 {
                     return Ok(guard);
@@ -186,6 +191,7 @@ impl CommandLock {
             AtEnd::Finish(_) => SERVERS_LIMIT,
             AtEnd::Rejoin => Duration::MAX,
         });
+
         let request = || match wait_left() {
             Some(wait) => self.request.clone().wait(wait),
             None => self.request.clone(),
@@ -217,6 +223,7 @@ impl CommandLock {
         let var = |variable| std::env::var(variable).ok();
         let token = var(TOKEN).and_then(|token| token.parse::<u64>().ok());
         let name = &self.name;
+
         if let Some(token) = token.filter(|_| var(NAME).as_ref() == Some(name))
             && let Ok(lock) = self.client.get(name).await
             && lock.holders.iter().any(|holder| holder.token.get() == token)
@@ -225,12 +232,14 @@ impl CommandLock {
                 "{name} is already held by the parent `raftlock run`; locks are not reentrant, so waiting could deadlock"
             ));
         }
+
         std::future::pending().await
     }
 
     /// Prints the current holder once, if the wait is long. Never returns.
     async fn report_holder(&self) {
         tokio::time::sleep(REPORT_HOLDER_AFTER).await;
+
         // `once` reports only on a terminal. Waiting is routine for it, and cron would email the
         // message on every run.
         let is_wanted = !self.marks_done() || std::io::stderr().is_terminal();
@@ -246,6 +255,7 @@ impl CommandLock {
                 self.name
             ));
         }
+
         std::future::pending().await
     }
 
@@ -299,6 +309,7 @@ impl CommandLock {
                 }
             }
         }
+
         release(guard).await;
         outcome
     }
@@ -306,6 +317,7 @@ impl CommandLock {
     async fn finish(&self, guard: LockGuard, keep: Keep) -> Result<(), Failure> {
         let since_start = self.clock.monotonic() - self.started;
         let retention = keep.left(since_start);
+
         let mut finishing = pin!(guard.finish_within_lease(retention));
         let finished = tokio::select! {
             finished = &mut finishing => finished,
@@ -318,6 +330,7 @@ impl CommandLock {
             }
         };
         finished.map_err(|error| self.not_finished(error))?;
+
         if keep.overruns(since_start) {
             let (name, took) = (&self.name, print::brief(since_start));
             print::aside(format_args!(

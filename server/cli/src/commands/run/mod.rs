@@ -173,15 +173,18 @@ pub fn hold_while(
 ) -> Result<ExitCode, Failure> {
     signals::defer_reloads();
     logging::start(logging::HOLDER_FILTER, LogFormat::Text)?;
+
     let (program, arguments) = args.command.split_first().expect("CMD is a required argument");
     let mut command = Command::new(program);
     let owner = target.owner();
     command.args(arguments).env(NAME, &args.lease.resource).env(OWNER, &owner);
+
     tree::check_proc()?;
     // Forking is safe only with a single thread, so fork before the runtime and the SDK
     // start theirs.
     let watchdog = Watchdog::fork(command).map_err(watchdog_failed)?;
     let watchdog_id = watchdog.id;
+
     mode::warn_of_ignored_variables(mode);
     skips::warn_of_forgotten_name(&args);
     if let AtEnd::Finish(Keep::Every { schedule, backdated }) = at_end
@@ -193,12 +196,14 @@ pub fn hold_while(
             print::brief(backdated)
         ));
     }
+
     let ttl = args.lease.ttl.unwrap_or(DEFAULT_TTL);
     let runtime = crate::os::runtime::runtime()?;
     let outcome = runtime.block_on(async {
         let mut signals = Signals::listen()?;
         ctrl_c::watch();
         let lock = CommandLock::new(&args, mode, ttl, wait, at_end, &target)?;
+
         // If the lock must be left to expire, the client is not closed below, because closing it
         // would release the lock.
         let (outcome, stays_held) = run(&args, ttl, &lock, watchdog, &mut signals).await;
@@ -209,6 +214,7 @@ pub fn hold_while(
             }
             outcome => Some(outcome),
         };
+
         if !stays_held {
             lock.close().await;
         }
@@ -238,6 +244,7 @@ async fn run(
         Ok(guard) => guard,
         Err(outcome) => return (outcome, false),
     };
+
     let outcome = hold(args, ttl, &guard, &lock.outages, signals, watchdog).await;
     let asked_to_end = if lock.depends_on_signals() { signals.asked_to_end().await } else { None };
     if lock.stays_held(&outcome, asked_to_end) {
@@ -245,6 +252,7 @@ async fn run(
         std::mem::forget(guard);
         return (outcome, true);
     }
+
     let released = lock.release_or_mark_done(guard, outcome, asked_to_end);
     tokio::select! {
         // Poll `released` first, so that it sends its request even if a signal is pending.

@@ -49,7 +49,12 @@ pub struct Args {
     /// Interval at which the job is scheduled, from 12s to 366d, such as 1h, 1d or 7d. CMD runs
     /// unless the last successful run started less than --min-gap ago. Either --every or --keep
     /// is required.
-    #[arg(long, value_name = "TIME", value_parser = values::duration, required_unless_present = "keep")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = values::duration,
+        required_unless_present = "keep"
+    )]
     every: Option<Duration>,
     /// Minimum time between the starts of two runs, from 1s to less than --every. Lower it for
     /// timers that have a random delay or that catch up after a reboot. Default: five

@@ -39,6 +39,7 @@ impl Outages {
         let mut failures = self.0.clone();
         // There is no failover event if the cluster is unavailable from the start.
         let _ = tokio::time::timeout(OUTAGE_MIN / 2, failures.changed()).await;
+
         loop {
             let (began, mut is_reported) = (Instant::now(), false);
             while let Err(error @ Error::Unavailable(_)) = client.get(name).await {
@@ -51,12 +52,14 @@ impl Outages {
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+
             if is_reported {
                 print::aside(format_args!(
                     "raftlock: the cluster is available again, after {}",
                     print::brief(began.elapsed())
                 ));
             }
+
             if failures.changed().await.is_err() {
                 return std::future::pending().await;
             }

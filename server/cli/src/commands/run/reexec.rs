@@ -18,12 +18,14 @@ pub async fn begin(signals: &mut Signals, watchdog: i32) -> Result<ExitCode, Fai
     if let Some(signal) = signals.end_by_default().await {
         return Ok(exit_code(128 + signal));
     }
+
     stderr::flush();
     signals::defer_reloads();
     // Wait for the old watchdog, which exits only after all of the command's processes. A process
     // that survived SIGKILL thus cannot overlap with this host's next run of the command.
     // SAFETY: `waitpid` accepts a null status pointer, and its other arguments are integers.
     unsafe { libc::waitpid(watchdog, std::ptr::null_mut(), 0) };
+
     let mut error = None;
     // An upgrade may have deleted or replaced the running binary's file. On Linux, /proc/self/exe
     // still refers to the old binary.

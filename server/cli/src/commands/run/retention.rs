@@ -57,7 +57,11 @@ impl Keep {
     /// from the start of their run. `lasts` is the time from the start of the marked run until the
     /// mark expires, minus this run's `--started-at` offset.
     pub fn is_mark_of_another_job(self, lasts: Duration) -> bool {
-        matches!(self, Keep::Every { schedule, backdated } if lasts.saturating_add(backdated) < schedule.gap() / 2)
+        matches!(
+            self,
+            Keep::Every { schedule, backdated }
+                if lasts.saturating_add(backdated) < schedule.gap() / 2
+        )
     }
 }
 

@@ -23,6 +23,7 @@ pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) 
     // `last_run` is also missing if this run started first, as it can when cron starts two jobs in
     // the same minute.
     let last_run = done.last_run.unwrap_or_default();
+
     if keep.is_unexpected_skip(last_run) {
         print::aside(format_args!(
             "raftlock: skipped {name}: its last run, by {owner}, started {} before this one, and it is marked done until {next}; \

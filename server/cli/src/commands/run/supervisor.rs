@@ -55,6 +55,7 @@ pub async fn hold(
             .into_iter()
             .try_for_each(|signal| signals.add(signal, SignalRequest::ReturnTerminal))?;
     }
+
     let lost_before = || {
         Failure::Lost(format!("the lock {} was lost before the command could start", guard.name()))
     };
@@ -62,18 +63,21 @@ pub async fn hold(
         args.max_hold.map_or(Duration::MAX, |limit| watchdog.now().saturating_add(limit));
     let plan = Plan::new(ttl, args.kill_after);
     watchdog.kill_at(guard.remaining(), plan.watchdog_at());
+
     // This process may have been suspended (by SIGSTOP, for example) since the grant, so check the
     // lease again.
     let may_run = || matches!(plan.next(guard.remaining()), Next::Run { .. });
     if !may_run() {
         return Err(lost_before());
     }
+
     let reports = watchdog.reports().map_err(watchdog_failed)?;
     // The watchdog may have been killed during a long wait. No command is running then, so the lock
     // can be released.
     if !matches!(watchdog.processes(), Remaining::StillRunning) {
         return Err(watchdog_failed(io::Error::other("exited before it could start the command")));
     }
+
     let checked = watchdog.now();
     watchdog.start(guard.token().get());
     let started = tokio::select! {
@@ -81,6 +85,7 @@ pub async fn hold(
         // After a pause, the report that the command has started may still be unread.
         _ = guard.lost() => tokio::time::timeout(KILLED_LIMIT, reports.next()).await.ok().flatten(),
     };
+
     let group = match started {
         Some(Message::Started(group)) => group,
         Some(Message::NotStarted(error)) => {
@@ -90,6 +95,7 @@ pub async fn hold(
         None if !watchdog.has_killed() => return Err(watchdog_killed(guard.name())),
         _ => return Err(lost_before()),
     };
+
     let tree = Tree { watchdog: watchdog.id, group };
     let job = JobControl::new(tree, &may_run);
     Supervisor {
@@ -167,6 +173,7 @@ impl Supervisor<'_> {
         let ended = self.wait_for_exit().await;
         // Determine whether the command exited within its lease, before doing anything slow.
         let (held, why) = (self.guard.is_held(), self.why_not_renewed());
+
         let patience = match ended {
             Some(_) => FINISH_LIMIT,
             None => {
@@ -175,6 +182,7 @@ impl Supervisor<'_> {
             }
         };
         let processes = self.terminate_all(patience).await;
+
         // The listener can report after the command has exited.
         while processes == Remaining::AllExited
             && let Some(report) = self.reports.next().await
@@ -182,6 +190,7 @@ impl Supervisor<'_> {
             self.note(report);
         }
         self.job.take_back();
+
         let name = self.guard.name();
         // Unkillable leftovers that outlast the maximum hold time fail the job.
         let is_in_time = held && !self.overtime_left().is_zero();
@@ -211,13 +220,17 @@ impl Supervisor<'_> {
             if !self.watchdog.has_killed() {
                 self.checked = self.watchdog.now();
             }
+
             let at_most = at_most.min(self.hold_time_left()?);
             self.watchdog.kill_at(self.guard.remaining(), self.plan.watchdog_at());
+
             tokio::select! {
                 report = self.reports.next() => match report.inspect(|&report| self.note(report)) {
                     // This process was suspended and could not renew, so the watchdog killed the
                     // command before the lease expired.
-                    Some(Message::Ended(KILLED)) | None if self.watchdog.has_killed() => return None,
+                    Some(Message::Ended(KILLED)) | None if self.watchdog.has_killed() => {
+                        return None;
+                    }
                     Some(Message::Ended(code)) => return Some(code),
                     // The watchdog was killed, and the kernel killed the command.
                     None => return Some(KILLED),
@@ -256,15 +269,18 @@ impl Supervisor<'_> {
         // get SIGTERM when it has exited.
         let mut spares_workers =
             self.args.signal_command_only && self.cause.is_some() && !self.has_exited;
+
         loop {
             let processes = self.watchdog.processes();
             if processes != Remaining::StillRunning {
                 return processes;
             }
+
             let remaining = self.guard.remaining().min(self.overtime_left());
             self.watchdog.kill_at(remaining, self.plan.watchdog_at());
             self.hold_time_left();
             let is_time = self.plan.next(remaining) == Next::Kill;
+
             // Skip SIGTERM if SIGKILL is already due. SIGCONT is sent along with SIGTERM, so that a
             // suspended command can handle the signal. A command that was resumed now could run
             // past the end of its lease.
@@ -283,12 +299,14 @@ impl Supervisor<'_> {
                 spares_workers = false;
                 self.watchdog.terminate();
             }
+
             let is_time =
                 is_time || terminated.is_some_and(|at| at.elapsed() >= self.args.kill_after);
             if killed.is_none() && is_time {
                 self.watchdog.kill();
                 killed = Some(Instant::now());
             }
+
             if killed.is_some_and(|at| at.elapsed() >= KILLED_LIMIT) {
                 let held = self.guard.is_held();
                 if !held || !has_warned {
@@ -299,6 +317,7 @@ impl Supervisor<'_> {
                 }
                 has_warned = true;
             }
+
             tokio::select! {
                 request = self.signals.next() => match request {
                     SignalRequest::Forward(signal) => self.forward(signal),
@@ -306,7 +325,9 @@ impl Supervisor<'_> {
                     SignalRequest::Suspend | SignalRequest::CheckChild => {}
                 },
                 Some(report) = self.reports.next() => self.note(report),
-                () = tokio::time::sleep(if has_warned { POLL_INTERVAL } else { EXIT_POLL_INTERVAL }) => {}
+                () = tokio::time::sleep(
+                    if has_warned { POLL_INTERVAL } else { EXIT_POLL_INTERVAL }
+                ) => {}
             }
         }
     }
@@ -353,9 +374,11 @@ impl Supervisor<'_> {
             // The listener accepts any signal for the group, so also probe the command.
             false => self.tree.signal_group(signal).and_then(|()| to_command(0)),
         };
+
         if signal == libc::SIGTERM {
             self.job.wake(); // A stopped command cannot handle the signal.
         }
+
         if sent.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
             print::aside(format_args!(
                 "raftlock: signal {signal} did not reach the command, which runs as another user; the lock {} stays held \

@@ -97,6 +97,7 @@ pub fn names(processes: &[Process]) -> String {
     let processes = Vec::from_iter(
         processes.iter().filter(|process| process.name.as_bytes() != LISTENER_NAME.to_bytes()),
     );
+
     let mut names: Vec<String> =
         processes.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     match processes.len() {
@@ -151,6 +152,7 @@ fn below(ancestor: i32) -> Vec<Process> {
     // The kernel truncates a process name to 15 bytes, which may split a UTF-8 character.
     let mut others: Vec<(i32, Process)> =
         stats.filter_map(|stat| with_parent(&String::from_utf8_lossy(&stat))).collect();
+
     let mut children = |of: i32| -> Vec<Process> {
         others.extract_if(.., |(parent, _)| *parent == of).map(|(_, process)| process).collect()
     };
@@ -172,6 +174,7 @@ fn with_parent(stat: &str) -> Option<(i32, Process)> {
     let (id, name) = start.split_once(" (")?;
     let fields: Vec<&str> = rest.split(' ').collect();
     let (state, parent, threads) = (*fields.first()?, *fields.get(1)?, *fields.get(17)?);
+
     let has_ended = state == "Z" && threads == "1";
     let process = Process { id: id.parse().ok()?, name: name.to_owned() };
     (!has_ended).then_some((parent.parse().ok()?, process))

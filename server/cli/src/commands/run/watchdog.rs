@@ -74,6 +74,7 @@ impl Message {
             Message::Ended(code) => (7, u64::from(code.unsigned_abs())),
             Message::CtrlC => (8, 0),
         };
+
         let mut bytes = [0; MESSAGE_BYTES];
         bytes[..8].copy_from_slice(&u64::to_le_bytes(kind));
         bytes[8..].copy_from_slice(&value.to_le_bytes());
@@ -128,6 +129,7 @@ impl Watchdog {
         // If the watchdog is stopped and the socket is full, messages are dropped, so that `run`
         // never blocks.
         socket.set_nonblocking(true)?;
+
         let run = std::process::id();
         // SAFETY: this process has one thread, so no other thread can hold a lock that the child
         // needs, and the child may do whatever its parent may. It never returns from here.
@@ -230,6 +232,7 @@ fn watch(socket: &UnixStream, run: u32, clock: &LeaseClock, command: Command) {
     // `killall -9 raftlock` must kill `run` but not the watchdog, which then kills the command.
     set_name(c"rl-watchdog");
     tree::adopt_orphans();
+
     let mut tree = None;
     let mut orders = PendingMessages::default();
     loop {
@@ -300,6 +303,7 @@ impl PendingMessages {
                     _ => return NextStep::RunIsGone,
                 }
             }
+
             let left = self.kill_at.map_or(POLL_INTERVAL, |at| at.saturating_sub(clock()));
             if left.is_zero() {
                 return NextStep::Kill;
@@ -310,6 +314,7 @@ impl PendingMessages {
             if std::mem::take(&mut self.terminate) {
                 return NextStep::Terminate;
             }
+
             has_message(socket, left.min(POLL_INTERVAL));
         }
     }
@@ -319,6 +324,7 @@ impl PendingMessages {
 fn start(socket: &UnixStream, mut command: Command, signals: libc::sigset_t) -> io::Result<Tree> {
     let reports = socket.try_clone()?;
     let watchdog = std::process::id();
+
     let prepare = || {
         set_name(tree::LISTENER_NAME);
         kill_with_parent(watchdog)
@@ -326,12 +332,14 @@ fn start(socket: &UnixStream, mut command: Command, signals: libc::sigset_t) -> 
     let report = |signal| {
         tell(socket, if signal == libc::SIGINT { Message::CtrlC } else { Message::Stopped(signal) })
     };
+
     let (listener, invitation) = listener::fork(prepare, report)?.unzip();
     let group = spawn(&mut command, signals, invitation)?;
     let tree = Tree { watchdog: watchdog.cast_signed(), group };
     tell(socket, Message::Started(group));
     // This closes the invitation, so the listener's reports follow `Started`.
     drop(command);
+
     std::thread::spawn(move || reap(&reports, tree, listener));
     Ok(tree)
 }
@@ -347,6 +355,7 @@ fn spawn(
     // the terminal.
     let terminal = Terminal::of_stdin().filter(|terminal| terminal.is_ours());
     let parent = std::process::id();
+
     // SAFETY: the closure runs in the child between fork and exec, where only async-signal-safe
     // functions may be called. It only makes system calls, and neither allocates nor takes a lock.
     unsafe {
@@ -363,12 +372,14 @@ fn spawn(
             Ok(())
         });
     }
+
     let started = command.spawn();
     if let (Err(_), Some(terminal)) = (&started, terminal) {
         // The child made itself the terminal's foreground group before its `exec` failed. Return
         // the terminal to our group, which may include a shell script that started `run`.
         terminal.take_back();
     }
+
     // Leave the group of `run`, so that a signal to the whole job does not kill the watchdog.
     // SAFETY: `setpgid` takes no pointers.
     unsafe { libc::setpgid(0, 0) };
@@ -402,6 +413,7 @@ fn reap(socket: &UnixStream, tree: Tree, mut listener: Option<i32>) {
             _ => {}
         }
     }
+
     // On systems where orphans go to init, processes of the group may be left.
     while tree.group_exists() {
         std::thread::sleep(KILL_INTERVAL);
@@ -445,6 +457,7 @@ fn block_signals() -> libc::sigset_t {
         // `run` may have been started with SIGCHLD ignored. Then the kernel would not report how
         // the command ended.
         libc::signal(libc::SIGCHLD, libc::SIG_DFL);
+
         let (mut all, mut before): (libc::sigset_t, libc::sigset_t) = std::mem::zeroed();
         libc::sigfillset(&raw mut all);
         libc::pthread_sigmask(libc::SIG_SETMASK, &raw const all, &raw mut before);

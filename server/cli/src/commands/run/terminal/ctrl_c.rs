@@ -50,6 +50,7 @@ pub fn pass_on(code: ExitCode) {
             let _ = tree::kill(0, libc::SIGINT);
         }
     }
+
     if code == exit_code(128 + libc::SIGINT)
         && (is_missed || IS_FROM_OTHERS.load(SeqCst))
         && is_handled()
@@ -72,6 +73,7 @@ fn does_job_control(process: i32) -> Option<bool> {
             .ok()
     };
     let (ignored, caught) = (mask("SigIgn:")?, mask("SigCgt:")?);
+
     // A setting that the command has inherited from this process proves nothing.
     let has = |mask: u128, signal: i32| {
         mask & (1 << (signal - 1)) != 0 && matches!(signals::is_ignored(signal), Ok(false))

@@ -24,6 +24,7 @@ pub fn fork(
     if Terminal::shared().is_none() {
         return Ok(None);
     }
+
     let (ours, its) = UnixStream::pair()?;
     // SAFETY: this process has one thread, so the child may do whatever its parent may. It never
     // returns from here.

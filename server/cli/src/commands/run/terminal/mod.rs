@@ -89,6 +89,7 @@ impl<'a> JobControl<'a> {
         else {
             return false;
         };
+
         self.is_lent = false;
         terminal.take_back();
         let _ = tree::kill(0, libc::SIGCONT);
@@ -133,6 +134,7 @@ impl<'a> JobControl<'a> {
         if !(self.may_run)() {
             return;
         }
+
         if let Some(terminal) = self.terminal.filter(|terminal| self.is_lent && terminal.is_ours())
         {
             terminal.give_to(self.tree.group);
