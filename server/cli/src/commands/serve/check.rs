@@ -45,6 +45,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     let wrong = |problem: String| Failure::Usage(format!("{path}: {problem}"));
     let text = raftlock::small_file::read_to_string(&args.file)
         .map_err(|error| wrong(error.to_string()))?;
+
     // No TOML document starts with a brace.
     if text.trim_start_matches('\u{feff}').trim_start().starts_with('{') && args.may.is_empty() {
         let keys = KeySet::parse(&text).map_err(wrong)?;
@@ -59,6 +60,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
             keys.count()
         ));
     }
+
     if args.may.is_empty() && is_configuration(&text).map_err(wrong)? {
         let config = serve::settings::check(&text).map_err(wrong)?;
         if let Some(warning) = serve::warnings::long_election(config.election_max) {
@@ -68,6 +70,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
             "{path} is a valid configuration file (files it refers to were not checked)"
         ));
     }
+
     let cluster_name = Config::new("", "").cluster_name;
     let file = AclFile::parse(&text, &cluster_name).map_err(wrong)?;
     if let [principal, permission, name @ ..] = &args.may[..] {
@@ -78,6 +81,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
             format_args!("{principal} may {permission} {name}").to_string().trim_end(),
         );
     }
+
     if file.principals().any(|principal| principal.table().has_newer_keys()) {
         print::aside(
             "note: older servers reject the keys `locks`, `memory` and `streams`; upgrade all servers before using them",
@@ -90,6 +94,7 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         ));
     }
     file.warnings().for_each(|warning| print::aside(format_args!("warning: {warning}")));
+
     let principals = file.principals().count();
     print::line(format_args!("{path} is a valid ACL file (principals: {principals})"))
 }

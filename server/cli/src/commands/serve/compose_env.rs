@@ -43,6 +43,7 @@ impl ComposeEnv {
     pub fn hosts(&self) -> Result<Option<Vec<String>>, Failure> {
         let Some(given) = &self.cluster_nodes else { return Ok(None) };
         let wrong = |why: String| Failure::Usage(format!("CLUSTER_NODES={given:?}: {why}"));
+
         let mut hosts: Vec<String> = Vec::new();
         for entry in given.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
             let host = host_of(entry).ok_or_else(|| {
@@ -55,6 +56,7 @@ impl ComposeEnv {
             }
             hosts.push(host.to_owned());
         }
+
         if hosts.is_empty() {
             return Err(wrong("no servers are listed; expected HOST:PORT,HOST:PORT".into()));
         }

@@ -17,11 +17,13 @@ pub fn oddity(dir: &Path, home: Option<&str>) -> Option<String> {
     if bare == name && !name.starts_with('~') && !has_variable {
         return None;
     }
+
     let home = home.unwrap_or("~");
     let mut meant = bare.replace("${HOME}", home).replace("$HOME", home);
     if bare == "~" || bare.starts_with("~/") {
         meant.replace_range(..1, home);
     }
+
     let advice = if meant == name || meant.starts_with('~') {
         "use the full path".to_owned()
     } else {

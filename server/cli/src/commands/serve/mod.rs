@@ -72,11 +72,13 @@ pub struct Args {
 pub fn execute(args: Args, unknown: &[String]) -> Result<(), Failure> {
     let Args { config: path, settings } = args;
     let Some(path) = path else { return start(ServeSettings::default(), settings, None, unknown) };
+
     let wrong = |error: String| Failure::Usage(format!("--config {}: {error}", path.display()));
     let text =
         raftlock::small_file::read_to_string(&path).map_err(|error| wrong(error.to_string()))?;
     let file = settings::parse(&text).map_err(wrong)?;
     let empty = text.trim().is_empty().then_some(&*path);
+
     // An error about a setting from the file must name the file instead of the flag.
     let keys: toml::Table = text.parse().expect("the same text was parsed above");
     let source = |flag: &str| {
@@ -101,15 +103,18 @@ fn start(
     let log_format = flags.log_format.or(file.log_format).unwrap_or(LogFormat::Text);
     let stay_when_failed = flags.stay_when_failed.or(file.stay_when_failed).unwrap_or(false);
     let is_voters_set = flags.voters.or(file.voters).is_some();
+
     let invalid = |error: ConfigError| Failure::Usage(format!("--{error}"));
     let mut extra = extra_config(&file, &flags).map_err(invalid)?;
     let config = layered(file, &ComposeEnv::read()?, flags, &host::host_name())?;
     config.validate().and_then(|()| extra.validate(&config)).map_err(invalid)?;
+
     let empty = empty.map(|path| format!("--config: {} is empty", path.display()));
     let home = std::env::var("HOME").ok();
     let odd_dir =
         data_dir::oddity(&config.data_dir, home.as_deref()).map(|why| format!("--data-dir: {why}"));
     let warnings: Vec<String> = [empty, odd_dir].into_iter().flatten().collect();
+
     // An empty configuration file or a mangled data directory path is fatal for a server without
     // data, which might otherwise bootstrap a separate cluster by accident. A server that has data
     // only warns, because settings that an earlier release accepted must keep working after
@@ -118,6 +123,7 @@ fn start(
     if is_new && let Some(warning) = warnings.first() {
         return Err(Failure::Usage(warning.clone()));
     }
+
     extra.log_control = Some(logging::start_adjustable(logging::SERVER_FILTER, log_format)?);
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if is_new
@@ -135,6 +141,7 @@ fn start(
             "ignoring unknown environment variables; check whether they are misspelled"
         );
     }
+
     #[cfg(unix)]
     if let Err(error) = host::raise_descriptors_max() {
         tracing::warn!(%error, "cannot raise the open file limit");
@@ -151,11 +158,14 @@ async fn serve(config: Config, extra: ExtraConfig, stay_when_failed: bool) -> Re
     // Install the handlers first, so that a signal during a slow startup is not lost.
     let mut stops = Stops::listen()?;
     let mut node = tokio::select! {
-        started = Node::start_with(config, extra, Environment::default()) => started.map_err(|error| exit_on_failure(&error))?,
+        started = Node::start_with(config, extra, Environment::default()) => {
+            started.map_err(|error| exit_on_failure(&error))?
+        }
         () = stops.next() => return Ok(()),
     };
     #[cfg(unix)]
     systemd::notify(READY);
+
     tokio::select! {
         // Check for a failure first, or a simultaneous signal would hide a disk failure.
         biased;
@@ -165,14 +175,19 @@ async fn serve(config: Config, extra: ExtraConfig, stay_when_failed: bool) -> Re
                 // it fails.
                 return within_limit(node.shutdown(), STOP_LIMIT, &mut stops).await;
             }
+
             let failure = exit_on_failure(&error);
             // Report why the server failed, even if it does not stop in time.
             let is_asked_to_end = tokio::select! {
                 () = stops.next() => true,
                 _ = tokio::time::timeout(FAILED_LIMIT, node.stop_serving()) => false,
             };
+
             if stay_when_failed && !is_asked_to_end && matches!(failure, Failure::Disk(_)) {
-                tracing::error!(%error, "server failed; waiting for a signal to exit (--stay-when-failed)");
+                tracing::error!(
+                    %error,
+                    "server failed; waiting for a signal to exit (--stay-when-failed)"
+                );
                 stops.next().await;
             }
             Err(failure)
@@ -193,9 +208,14 @@ async fn within_limit(
     systemd::notify(STOPPING);
     tokio::select! {
         () = stop => Ok(()),
-        () = second_signal(stops) => Err(Failure::Other("graceful shutdown aborted by a second signal".into())),
+        () = second_signal(stops) => {
+            Err(Failure::Other("graceful shutdown aborted by a second signal".into()))
+        }
         () = tokio::time::sleep(limit) => {
-            Err(Failure::Other(format!("graceful shutdown timed out after {}; exiting anyway", brief(limit))))
+            Err(Failure::Other(format!(
+                "graceful shutdown timed out after {}; exiting anyway",
+                brief(limit)
+            )))
         }
     }
 }

@@ -53,7 +53,14 @@ pub struct ServeSettings {
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
     /// Also accept plaintext connections, to migrate a running cluster to TLS. Requires --tls.
-    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
+    #[arg(
+        long,
+        value_name = "YES",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        require_equals = true,
+        value_parser = BoolishValueParser::new()
+    )]
     tls_optional: Option<bool>,
     /// ACL file that defines each principal's permissions. Changes are reloaded within seconds,
     /// without a restart. Without an ACL file, every client can use every lock; with TLS, only
@@ -68,7 +75,14 @@ pub struct ServeSettings {
     jwks: Option<Vec<String>>,
     /// Allow listening on non-loopback addresses without TLS. Anyone who can connect to the peer
     /// port can take control of the cluster.
-    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
+    #[arg(
+        long,
+        value_name = "YES",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        require_equals = true,
+        value_parser = BoolishValueParser::new()
+    )]
     insecure: Option<bool>,
     /// Name of the cluster. Servers with a different cluster name are rejected. Default: raftlock.
     #[arg(long, value_name = "NAME")]
@@ -92,7 +106,14 @@ pub struct ServeSettings {
     pub voters: Option<u32>,
     /// Lead only when no other server can, and transfer leadership as soon as one can. Use this for
     /// a tiebreaker in a distant region.
-    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
+    #[arg(
+        long,
+        value_name = "YES",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        require_equals = true,
+        value_parser = BoolishValueParser::new()
+    )]
     last_resort_leader: Option<bool>,
     /// TTL for lock requests that do not specify one, from 1s to 24h. Default: 30s.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
@@ -158,15 +179,36 @@ pub struct ServeSettings {
     remove_dead_after: Option<Duration>,
     /// Allow a data directory that does not survive a reboot, such as one on tmpfs. For tests and
     /// demos only.
-    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
+    #[arg(
+        long,
+        value_name = "YES",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        require_equals = true,
+        value_parser = BoolishValueParser::new()
+    )]
     allow_volatile_data: Option<bool>,
     /// Enable gRPC server reflection, for tools such as grpcurl.
-    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
+    #[arg(
+        long,
+        value_name = "YES",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        require_equals = true,
+        value_parser = BoolishValueParser::new()
+    )]
     reflection: Option<bool>,
     /// After a disk failure, close the client and peer ports but keep running until SIGTERM, and
     /// report the failure on /readyz. Use this on Kubernetes, which restarts every container that
     /// exits: restarting after a disk failure can lose data.
-    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true", require_equals = true, value_parser = BoolishValueParser::new())]
+    #[arg(
+        long,
+        value_name = "YES",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        require_equals = true,
+        value_parser = BoolishValueParser::new()
+    )]
     pub stay_when_failed: Option<bool>,
     /// Log format. Set the log level with the RAFTLOCK_LOG environment variable, such as
     /// RAFTLOCK_LOG=debug, or at run time with `raftlock log-level`. Default: text.
@@ -182,6 +224,7 @@ fn text_or_list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>
         Text(String),
         List(Vec<String>),
     }
+
     Ok(Some(match TextOrList::deserialize(from)? {
         TextOrList::Text(list) => list.split(',').map(str::to_owned).collect(),
         TextOrList::List(list) => list,
@@ -200,6 +243,7 @@ impl ServeSettings {
         let seeds = |given: Vec<String>| {
             given.into_iter().map(trimmed).filter(|seed| !seed.is_empty()).collect()
         };
+
         set(&mut config.node_name, self.node_name);
         set(&mut config.data_dir, self.data_dir);
         set(&mut config.listen, self.listen.map(trimmed));
@@ -241,12 +285,14 @@ pub fn extra_config(
     let issuers = flags.jwks.iter().chain(&file.jwks).next().into_iter().flatten();
     let issuers =
         issuers.filter(|text| !text.trim().is_empty()).map(|text| text.parse::<IssuerKeys>());
+
     let mut extra = ExtraConfig::default();
     extra.jwks = issuers
         .collect::<Result<_, _>>()
         .map_err(|problem| ConfigError { field: "jwks", problem })?;
     extra.last_resort_leader =
         flags.last_resort_leader.or(file.last_resort_leader).unwrap_or(false);
+
     // The standard library honors CPU affinity and the CPU quota of a control group.
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     extra.threads = flags.threads.or(file.threads).or(Some(default_threads(cores)));
@@ -269,18 +315,21 @@ const FILE_MIB_MAX: usize = 1;
 pub fn parse(text: &str) -> Result<ServeSettings, String> {
     const WORD_BYTES_MAX: usize = 40;
     const WORDS_MAX: usize = 100;
+
     if text.len() > FILE_BYTES_MAX {
         return Err(format!(
             "the configuration file must be at most {FILE_MIB_MAX} MiB, got {} bytes",
             text.len()
         ));
     }
+
     toml::from_str(text).map_err(|error| {
         let words = error
             .message()
             .split(' ')
             .map(|word| if word.len() > WORD_BYTES_MAX { "…" } else { word });
         let message = words.take(WORDS_MAX).collect::<Vec<_>>().join(" ");
+
         let Some(before) = error.span().and_then(|span| text.get(..span.start)) else {
             return message;
         };
@@ -317,11 +366,13 @@ pub fn layered(
     let mut config = Config::new(host, "raftlock-data");
     config.http_listen = HttpListen::DefaultIfFree;
     file.lay_over(&mut config);
+
     let name = if flags.node_name.is_none() { compose.node_name()? } else { None };
     let hosts = if flags.seeds.is_none() { compose.hosts()? } else { None };
     let hosts = hosts.unwrap_or_default();
     from_compose(name, &hosts).lay_over(&mut config);
     flags.lay_over(&mut config);
+
     // Advertise this server's host from CLUSTER_NODES, if it is listed there. A container's own
     // host name may be a random ID, which other hosts cannot resolve and which changes when the
     // container is recreated.
