@@ -293,6 +293,7 @@ impl NodeBuilder {
         if config.data_dir.as_os_str().is_empty() {
             return missing("data_dir");
         }
+
         // Several servers may run on one host: the port tells them apart.
         let port = config.peer_listen.rsplit_once(':').map_or("", |(_, port)| port);
         config.node_name = self.name.clone().unwrap_or_else(|| format!("{}-{port}", host_name()));
@@ -302,6 +303,7 @@ impl NodeBuilder {
         if config.public_port && config.advertise.is_none() {
             config.advertise = behind_wildcard("listen", &config.listen)?;
         }
+
         config.validate().map_err(|error| ConfigError { field: method(error.field), ..error })?;
         Ok(config)
     }

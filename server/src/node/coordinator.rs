@@ -33,7 +33,10 @@ pub enum CoordinatorError {
         name: String,
     },
     /// This coordinator does not hold the lock.
-    #[error("{name:?} is not held by this coordinator{}", .why.map(|why| format!(": {why}")).unwrap_or_default())]
+    #[error(
+        "{name:?} is not held by this coordinator{}",
+        .why.map(|why| format!(": {why}")).unwrap_or_default()
+    )]
     NotHeld {
         /// The lock name.
         name: String,
@@ -172,12 +175,15 @@ impl Coordinator {
             let node = slot.as_ref().expect("it was started");
             (node.until_ready(), node.failed.clone())
         };
+
         // Wait without holding the mutex, because this can take a long time and must not block
         // a shutdown.
         tokio::select! {
             biased;
             failed = failed.wait_for(Option::is_some) => match failed {
-                Ok(failure) => Err(failure.clone().map_or(CoordinatorError::NotConnected, Into::into)),
+                Ok(failure) => {
+                    Err(failure.clone().map_or(CoordinatorError::NotConnected, Into::into))
+                }
                 // The server was shut down in the meantime.
                 Err(_) => Err(CoordinatorError::NotConnected),
             },
@@ -246,6 +252,7 @@ impl Coordinator {
         self.reach()?;
         let (token, turn) = self.look(name, HeldName::token_and_turn)?;
         let _turn = turn.lock().await;
+
         // Another task may have released the lock while this one waited for `turn`.
         let guard =
             self.look(name, |held| (held.guard.token() == token).then(|| held.guard.clone()))?;
@@ -267,6 +274,7 @@ impl Coordinator {
         self.reach()?;
         let (token, turn) = self.look(name, HeldName::token_and_turn)?;
         let _turn = turn.lock().await;
+
         let guard =
             self.take(name, token).ok_or_else(|| not_held(name, Some(LostReason::Released)))?;
         guard.release().await.map_err(|error| self.explain(name, error))
@@ -287,6 +295,7 @@ impl Coordinator {
             }
             NameState::Asked(_) => None,
         });
+
         let view = |(name, guard): (&String, &Arc<LockGuard>)| CoordinatorLock {
             name: name.clone(),
             token: guard.token(),
@@ -382,6 +391,7 @@ impl Coordinator {
             NameState::Granted(held) => held.guard.is_held(),
             NameState::Asked(_) => true,
         });
+
         match locks.entry(name.to_owned()) {
             Entry::Occupied(_) => Err(CoordinatorError::InUse { name: name.to_owned() }),
             Entry::Vacant(free) => {

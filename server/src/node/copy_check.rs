@@ -42,6 +42,7 @@ pub async fn check_not_a_copy(store: &Store, net: Arc<dyn Net>) -> Result<(), No
         None => listed_address(store, id).await,
     };
     let Some(address) = address else { return Ok(()) };
+
     let Ok(Some(twin)) = timeout(CHECK_LIMIT, find_twin(net, &address, id)).await else {
         return Ok(());
     };

@@ -41,6 +41,7 @@ async fn probe(ranks: &Ranks, store: &Store, stall_limit: Duration) {
         sleep(PROBE_EVERY).await;
         let began = Instant::now();
         ranks.disk().probe_began = Some(began);
+
         // The result is ignored, because a failed write stops the server.
         let mut write = pin!(store.probe(number));
         if timeout(stall_limit, &mut write).await.is_err() {
@@ -49,6 +50,7 @@ async fn probe(ranks: &Ranks, store: &Store, stall_limit: Duration) {
             let _ = write.await;
             tracing::info!(after = ?began.elapsed(), "the disk is no longer stalled");
         }
+
         let mut disk = ranks.disk();
         (disk.probe_began, disk.is_stalled) = (None, false);
     }

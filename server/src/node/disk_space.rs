@@ -39,10 +39,12 @@ pub async fn run(
     let emptied = LogThrottle::new(LOG_EVERY);
     let mut failing = false;
     let mut ballast_gone = false;
+
     loop {
         let deleted_file = store.deleted_file();
         let is_emptied = deleted_file.is_some();
         raft.ranks().disk().deleted_file.clone_from(&deleted_file);
+
         // A deleted directory cannot be measured.
         let no_space = |error| {
             if is_emptied { Ok(Space { free_bytes: 0, total_bytes: 0 }) } else { Err(error) }
@@ -57,11 +59,13 @@ pub async fn run(
                 let was = raft.disk_is_low();
                 let low = gauge.observe(space, marks) || is_emptied;
                 raft.ranks().note_own_disk(space, low);
+
                 // Stop writing the optional lock history (`--history`) well before new locks have
                 // to be rejected.
                 raft.machine()
                     .past()
                     .pause(space.free_bytes < marks.high_bytes.saturating_mul(2) || low);
+
                 if !is_emptied {
                     report(was, low, space, marks);
                 } else if emptied.pass().is_some() {
@@ -71,6 +75,7 @@ pub async fn run(
                          Run `raftlock health` for the next step"
                     );
                 }
+
                 if space.free_bytes < marks.critical_bytes && !ballast_gone {
                     ballast_gone = true;
                     drop_ballast(store, space);
@@ -84,6 +89,7 @@ pub async fn run(
             }
             Err(_) => {}
         }
+
         placement.round().await;
     }
 }
@@ -117,7 +123,10 @@ fn drop_ballast(store: &Store, space: Space) {
             "the disk is nearly full. Free up space now: this server stops if the disk fills up"
         ),
         Err(error) => {
-            tracing::error!(%error, "the disk is nearly full, and the ballast file could not be deleted")
+            tracing::error!(
+                %error,
+                "the disk is nearly full, and the ballast file could not be deleted"
+            )
         }
     }
 }

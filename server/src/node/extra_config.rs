@@ -36,6 +36,7 @@ impl ExtraConfig {
             let problem = format!("must be between 1 and {THREADS_MAX}, got {threads}");
             return Err(ConfigError { field: "threads", problem });
         }
+
         let invalid = |problem: String| Err(ConfigError { field: "jwks", problem });
         if !self.jwks.is_empty() && config.auth.is_none() {
             return invalid(

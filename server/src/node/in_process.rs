@@ -69,6 +69,7 @@ impl InProcessClient {
         // other addresses.
         environment.resolve = None;
         environment.dial = Arc::new(move |_| Box::pin(dial(dialer.clone())));
+
         let builder = Client::builder().endpoints(endpoint).owner(owner).default_ttl(default_ttl);
         let builder = builder.environment(environment);
         (

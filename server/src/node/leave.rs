@@ -46,6 +46,7 @@ impl Node {
             if alone || matches!(*self.failed.borrow(), Some(NodeError::Removed)) {
                 return Ok(());
             }
+
             let mut request = tonic::Request::new(request.clone());
             request.extensions_mut().insert(Requester::Trusted);
             let asked = self.admin.change_members(request);

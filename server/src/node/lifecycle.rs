@@ -58,6 +58,7 @@ impl NodeTask {
             ended = self.live() => ended,
         };
         self.admin.edge.stop();
+
         // A disk failure also stops Raft, whose error may arrive first. Report the disk failure as
         // the cause. The same goes for corrupt data that Raft needed.
         let damage = self.store.damage().filter(|_| matches!(ended, Err(NodeError::Raft(_))));
@@ -72,6 +73,7 @@ impl NodeTask {
         let links = Arc::new(links.forwarding_on(self.connection_threads.clone()));
         let plan = self.plan();
         let outcome = admin.bootstrap.find(&plan, &links, &*environment.clock).await?;
+
         let (me, member) = admin.bootstrap.me();
         let identity = Identity { cluster: outcome.cluster, me: *me, boot: self.boot };
         let links =
@@ -86,6 +88,7 @@ impl NodeTask {
         });
         let past = Arc::new(Past::new(clock, file));
         let machine = Machine::new(self.store.clone(), streams.clone(), past, witness, rules);
+
         let ranks = admin.ranks.clone();
         if ranks.is_last_resort() {
             tracing::info!("this server leads only as a last resort, when no other server can");
@@ -93,6 +96,7 @@ impl NodeTask {
         let raft = RaftHandle::start(config, links.clone(), machine, ranks, member.clone()).await;
         let raft = raft.map_err(|error| NodeError::Raft(error.to_string()))?;
         let _ = admin.raft.set(raft.clone());
+
         if raft.is_alone().await {
             let mut fatal = raft.fatal();
             let start = admin.bootstrap.start_alone(
@@ -107,6 +111,7 @@ impl NodeTask {
                 may_serve = start => may_serve?,
             }
         }
+
         let members = Controller::new(
             raft.clone(),
             admin.proposer.clone(),
@@ -124,6 +129,7 @@ impl NodeTask {
         });
         admin.bootstrap.takes_part();
         admin.edge.joined(outcome.cluster);
+
         let is_bootstrapper = match outcome.initial_members {
             Some(members) => raft
                 .initialize(members)
@@ -135,10 +141,14 @@ impl NodeTask {
             match plan.seeds.is_empty() {
                 false => tracing::info!(cluster = %outcome.cluster, "bootstrapped a new cluster"),
                 true => {
-                    tracing::info!(cluster = %outcome.cluster, "bootstrapped a new cluster with one member: no seeds are configured")
+                    tracing::info!(
+                        cluster = %outcome.cluster,
+                        "bootstrapped a new cluster with one member: no seeds are configured"
+                    )
                 }
             }
         }
+
         let local = LocalLeader {
             streams,
             proposer: admin.proposer.clone(),
@@ -164,6 +174,7 @@ impl NodeTask {
     ) -> Result<(), NodeError> {
         let (admin, config, environment) = (&self.admin, &self.config, &self.environment);
         let (raft, store) = (&local.raft, &self.store);
+
         let elect_first_leader = async {
             if is_bootstrapper {
                 raft.elect_first_leader().await;
@@ -177,7 +188,10 @@ impl NodeTask {
         };
         let upgrade_countdown = async {
             if let Err(error) = admin.rules.run(raft, store, &*environment.clock).await {
-                tracing::error!(%error, "failed to persist the timer for the state machine version upgrade");
+                tracing::error!(
+                    %error,
+                    "failed to persist the timer for the state machine version upgrade"
+                );
             }
         };
         let record_boot = async {
@@ -188,6 +202,7 @@ impl NodeTask {
                 tracing::error!(%error, "failed to persist this server's peer address");
             }
         };
+
         let relays = Relays::new(links.clone(), config.auth.is_some());
         let placement = Placement::new(raft, &admin.proposer, &admin.roster, config.election_max);
         let work = async {
@@ -212,6 +227,7 @@ impl NodeTask {
                 elect_first_leader
             )
         };
+
         let (mut fatal, mut diverged) = (raft.fatal(), raft.machine().marks().diverged());
         let stopped = async {
             tokio::select! {
@@ -295,6 +311,7 @@ async fn report_little_memory(raft: &RaftHandle) {
             None => {}
         }
     };
+
     // Installing a snapshot needs room for two tables, because the old one stays in memory until
     // the new one is loaded.
     let needed = max.saturating_mul(2);
@@ -325,6 +342,7 @@ async fn report_leader(raft: &RaftHandle) {
             }
             known = leader;
         }
+
         if leadership.changed().await.is_err() {
             return;
         }

@@ -109,6 +109,7 @@ fn server(page: &mut MetricsPage, observed: &Observed) {
         "Current Raft term, which increases with every election. Absent until known.",
         status.term as f64,
     );
+
     // Omit the sample while the server is still looking for its cluster, so that no alert mistakes
     // an empty id for a second cluster.
     let cluster = (!status.cluster_id.is_empty()).then(|| (vec![("id", &*status.cluster_id)], 1.0));
@@ -126,6 +127,7 @@ fn members(page: &mut MetricsPage, status: &StatusResponse) {
     let is_healthy =
         |member: &&MemberStatus| member.state == "alive" && member.disk_problem.is_empty();
     let (all, healthy) = (voters().count(), voters().filter(is_healthy).count());
+
     let count = |role, state| {
         let members =
             status.members.iter().filter(|member| member.role == role && member.state == state);
@@ -141,6 +143,7 @@ fn members(page: &mut MetricsPage, status: &StatusResponse) {
          `state` (`alive`, `suspect`, `dead`).",
         members,
     );
+
     let tolerated = healthy as f64 - (all / 2 + 1) as f64;
     page.gauge(
         "raftlock_failures_tolerated",
@@ -148,6 +151,7 @@ fn members(page: &mut MetricsPage, status: &StatusResponse) {
          counts as failed. Negative if the other voters are not a quorum.",
         tolerated,
     );
+
     // The labels include the id, because a member and its replacement can have the same name until
     // the old one is removed.
     let ids: Vec<String> = status.members.iter().map(|member| member.id.to_string()).collect();
@@ -165,10 +169,12 @@ fn members(page: &mut MetricsPage, status: &StatusResponse) {
          member ID).",
         lags,
     );
+
     let round_trips = of_members(|member| Some(member.round_trip_us? as f64 / 1e6));
     let help = "Round-trip time from this server to a member, as the median of the last 16 pings. Absent for a \
          dead member. Labels: `member` (its name) and `id` (its member ID).";
     page.family("gauge", "raftlock_member_round_trip_seconds", help, round_trips);
+
     let help = "1 if `--election-max` is too short for this server's round-trip and fsync times, otherwise 0.";
     page.gauge(
         "raftlock_election_timeout_too_short",
@@ -233,6 +239,7 @@ fn lock_table(page: &mut MetricsPage, status: &StatusResponse) {
         "Estimated memory used by the lock table. Nearly the same on all servers: aggregate with `max`.",
         status.table_bytes as f64,
     );
+
     let table_max = status.limits.get("table_bytes_max").copied().unwrap_or_default();
     page.gauge(
         "raftlock_table_bytes_max",
@@ -246,12 +253,14 @@ fn activity(page: &mut MetricsPage, activity: &LockActivity) {
     let help = "Elections that this server started because it lost contact with the leader or the cluster was \
          new. A graceful shutdown of the leader and a leadership transfer are not counted.";
     page.counter("raftlock_elections_total", help, count(&activity.elections));
+
     page.counter(
         "raftlock_grants_total",
         "Lock requests granted, immediately or after waiting. Counted only by the leader: sum over all \
          servers.",
         count(&activity.grants),
     );
+
     let rejected =
         activity.rejected().map(|(reason, count)| (vec![("reason", reason)], count as f64));
     let help = "Requests for new locks and sessions that this server rejected as the leader. Label `reason`: \
@@ -259,6 +268,7 @@ fn activity(page: &mut MetricsPage, activity: &LockActivity) {
          (a principal reached its quota); `queue` (a lock has too many waiters); `other` (any other \
          limit).";
     page.family("counter", "raftlock_refused_total", help, rejected);
+
     let waits = [
         ("granted", activity.granted_waits.count() as f64),
         ("timeout", count(&activity.timed_out)),
@@ -271,9 +281,11 @@ fn activity(page: &mut MetricsPage, activity: &LockActivity) {
          sum over all servers.",
         waits,
     );
+
     let help = "Time that granted requests spent waiting, in cluster time. Excludes requests that were granted \
          immediately. Recorded only by the leader: sum over all servers.";
     page.histogram("raftlock_wait_seconds", help, [(Vec::new(), &activity.granted_waits)]);
+
     let ends = [
         ("expired", count(&activity.sessions_expired)),
         ("closed", count(&activity.sessions_closed)),
@@ -296,6 +308,7 @@ fn clock(page: &mut MetricsPage, status: &StatusResponse) {
          should be 1; if it is lower, leases last longer than their TTL. Absent until known.",
         cluster_time,
     );
+
     let paces = ["steady", "slow", "fast"];
     let paces = paces.map(|pace| (vec![("pace", pace)], f64::from(status.cluster_clock == pace)));
     page.family(
@@ -305,6 +318,7 @@ fn clock(page: &mut MetricsPage, status: &StatusResponse) {
          Label `pace`: `steady`, `slow` (leases last longer) or `fast` (leases may expire early).",
         paces,
     );
+
     page.counter(
         "raftlock_tick_stalls_total",
         "Number of times this server stalled for more than 0.6 seconds while it was the leader.",
@@ -329,12 +343,14 @@ fn commits(page: &mut MetricsPage, observed: &Observed) {
         "Lease renewals in the batches that this server proposed as the leader. Sum across servers for the cluster total.",
         counters.renewals as f64,
     );
+
     let of_all = |times| [(Vec::new(), times)];
     let help = "Time from closing a batch to responding, including replication, fsync and apply. Recorded \
          only by the leader.";
     page.histogram("raftlock_batch_seconds", help, of_all(&*observed.batch_times));
     let help = "Latency of committing the Raft log to this server's disk, including fsync.";
     page.histogram("raftlock_log_flush_seconds", help, of_all(&*observed.fsync_times));
+
     page.counter(
         "raftlock_wal_bytes_total",
         "Bytes written to the write-ahead log (WAL) by commits of the Raft log on this server.",
@@ -371,6 +387,7 @@ fn traffic(page: &mut MetricsPage, observed: &Observed) {
          status code, such as `OK`; `CANCELLED` means that the client went away before the response).",
         codes,
     );
+
     let times = observed.calls.times().map(|(method, times)| (vec![("method", method)], times));
     page.histogram(
         "raftlock_call_seconds",
@@ -379,12 +396,14 @@ fn traffic(page: &mut MetricsPage, observed: &Observed) {
          which includes health checks.",
         times,
     );
+
     page.gauge(
         "raftlock_streams",
         "Open session streams. Each SDK client has one. The leader also counts the streams that other \
          servers forward to it.",
         observed.streams as f64,
     );
+
     let of_ports = |count: fn(&(&'static str, usize, u64)) -> f64| {
         observed.connections.iter().map(move |port| (vec![("port", port.0)], count(port)))
     };
@@ -417,6 +436,7 @@ fn credentials(page: &mut MetricsPage, observed: &Observed) {
          connection closed or timed out; a few are normal, for example from port checks).",
         handshakes,
     );
+
     // Omit the sample without TLS, so that no alert mistakes 0 for an expiry in 1970.
     let end = observed.certificate_end.map(|end| (Vec::new(), end as f64));
     page.family(
@@ -425,11 +445,13 @@ fn credentials(page: &mut MetricsPage, observed: &Observed) {
         "Expiry of this server's TLS certificate, or of its CA if that is earlier, in Unix time. Requires TLS.",
         end,
     );
+
     let wrong =
         observed.files.iter().map(|(flag, wrong)| (vec![("file", *flag)], f64::from(*wrong)));
     let help = "1 if changed files are invalid and the previous version is still in use, otherwise 0. Label \
          `file`: `tls` (the certificate directory), `auth` (the ACL file) or `jwks` (any JWKS file).";
     page.family("gauge", "raftlock_reload_failed", help, wrong);
+
     let help = "JWT signature checks. An accepted token is checked once per server, and a rejected one on every request.";
     let verifications = [(vec![], observed.jwt_verifications as f64)];
     page.family("counter", "raftlock_jwt_verifications_total", help, verifications);
@@ -447,6 +469,7 @@ fn principals(page: &mut MetricsPage, observed: &Observed) {
     let hash = acl.map_or("none", |acl| &*acl.hash);
     let help = "Always 1. Label `hash`: the hash of the ACL file in use, or `none` without one.";
     page.family("gauge", "raftlock_auth_info", help, [(vec![("hash", hash)], 1.0)]);
+
     let of_principals = |count: fn(&PrincipalUsage) -> u64| {
         let principals = acl.into_iter().flat_map(|acl| &acl.principals);
         principals.map(move |usage| (vec![("principal", &*usage.name)], count(usage) as f64))
@@ -459,6 +482,7 @@ fn principals(page: &mut MetricsPage, observed: &Observed) {
          metrics, the first 100 principals are reported individually and the rest as one sum.",
         calls,
     );
+
     let denied = of_principals(|usage| usage.refused);
     page.family(
         "counter",
@@ -467,6 +491,7 @@ fn principals(page: &mut MetricsPage, observed: &Observed) {
          name in the ACL file.",
         denied,
     );
+
     let locks = of_principals(|usage| usage.locks);
     page.family(
         "gauge",
@@ -474,6 +499,7 @@ fn principals(page: &mut MetricsPage, observed: &Observed) {
         "Locks that a principal holds or is waiting for. Label `principal`: its name in the ACL file.",
         locks,
     );
+
     let waiters = of_principals(|usage| usage.waiters);
     page.family(
         "gauge",
@@ -481,6 +507,7 @@ fn principals(page: &mut MetricsPage, observed: &Observed) {
         "Requests by a principal that are waiting for a lock. Label `principal`: its name in the ACL file.",
         waiters,
     );
+
     let bytes = of_principals(|usage| usage.bytes);
     page.family(
         "gauge",
@@ -488,6 +515,7 @@ fn principals(page: &mut MetricsPage, observed: &Observed) {
         "Lock table memory used by a principal. Label `principal`: its name in the ACL file.",
         bytes,
     );
+
     let principals = acl.into_iter().flat_map(|acl| &acl.principals);
     let ends = principals.filter_map(|usage| {
         Some((vec![("principal", &*usage.name)], usage.certificate_end? as f64))

@@ -262,6 +262,7 @@ impl Node {
         let thread_count = extra.threads.map_or(0, |threads| threads - 1);
         let threads = ConnectionThreads::start(thread_count)
             .map_err(|error| NodeError::System(Arc::new(error)))?;
+
         let tls = NodeTls::open(&config, thread_count.max(1))?;
         let acl = Acl::open_with(&config, &extra.jwks, environment.clock.clone())?;
         let store = open_store(&config, &environment).await?;
@@ -277,6 +278,7 @@ impl Node {
         let listeners = Listeners::bind(&config, tls.as_ref(), &*listen_net).await?;
         let (bootstrap, boot) =
             load_identity(&config, &store, &listeners, tls.as_deref(), environment.rules).await?;
+
         let admin = AdminService {
             bootstrap: bootstrap.clone(),
             edge: Edge::new(),
@@ -292,6 +294,7 @@ impl Node {
             log_level: Arc::new(LogLevel::new(extra.log_control.clone())),
             election_max: config.election_max,
         };
+
         let peers = PeerService::new(bootstrap, acl);
         let (connection_threads, stop) = (threads.runtimes(), CancellationToken::new());
         let peer_port_address = listeners.peer_port.address();
@@ -319,6 +322,7 @@ impl Node {
         let peer_address = &admin.bootstrap.me().1.peer_address;
         let (in_process, in_process_port) =
             InProcessClient::new(&config.node_name, peer_address, config.default_ttl);
+
         let mut tasks = JoinSet::new();
         let gates = [Gate::public(), Gate::peers(), Gate::http()];
         let calls = Arc::<CallCounts>::default();
@@ -337,6 +341,7 @@ impl Node {
                 ports.clone(),
             ));
         }
+
         if let Some(acl) = acl.clone() {
             let (stop, inline) = (stop.clone(), !matches!(environment.writer, WriterMode::Thread));
             tasks
@@ -346,6 +351,7 @@ impl Node {
             let stop = stop.clone();
             tasks.spawn(async move { _ = stop.run_until_cancelled(tls.keep_checking()).await });
         }
+
         let peer_port = (peer_port, gates[1].clone());
         tasks.spawn(serve_peers(
             peers.clone(),
@@ -354,6 +360,7 @@ impl Node {
             threads.runtimes(),
             ports.clone(),
         ));
+
         let http = http_port.map(|port| {
             let (admin, failed, stop) = (admin.clone(), failed.clone(), stop.clone());
             let fsync_times = store.fsync_times();
@@ -368,6 +375,7 @@ impl Node {
             };
             (port.address(), AbortOnDropHandle::new(tokio::spawn(endpoints.serve(port))))
         });
+
         let at_the_end = (admin.edge.clone(), in_process.clone());
         tasks.spawn(async move {
             let lived = AssertUnwindSafe(life.run()).catch_unwind().await;
@@ -381,6 +389,7 @@ impl Node {
                 in_process.close().await;
             }
         });
+
         Node {
             admin,
             store,
@@ -493,6 +502,7 @@ impl Node {
             self.admin.edge.drain();
             self.streams_gone().await;
         }
+
         self.admin.edge.stop();
         self.stop.cancel();
         self.ports.cancel();
@@ -500,9 +510,11 @@ impl Node {
             raft.shutdown().await;
             raft.machine().past().close().await;
         }
+
         let ended = async { while self.tasks.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(Duration::from_secs(1), ended).await;
         self.tasks.abort_all();
+
         if disk_is_sound && let Err(error) = self.store.close().await {
             tracing::error!(%error, "failed to close the store");
         }
@@ -553,6 +565,7 @@ impl Listeners {
         };
         let mut peer_port = listen(net, "peer-listen", &config.peer_listen).await?;
         let mut http_port = http_port::open(net, &config.http_listen).await?;
+
         if let Some(tls) = tls {
             client_port = client_port.map(|port| tls.listen(port, Callers::Clients));
             peer_port = tls.listen(peer_port, Callers::Peers);
@@ -581,6 +594,7 @@ async fn load_identity(
 ) -> Result<(Arc<Bootstrap>, Boot), NodeError> {
     let Listeners { client_port, peer_port, http_port } = listeners;
     let (id, boot) = next_boot(store).await?;
+
     let reached_at = |given: &Option<String>, port: &dyn Listen| {
         advertised(given.as_deref(), &port.address(), &config.node_name)
     };
@@ -595,13 +609,21 @@ async fn load_identity(
         boot: boot.count,
         rules,
     };
+
     let bootstrap =
         Bootstrap::open(config.cluster_name.clone(), (id, member), boot.nonce, store.clone());
     let bootstrap = bootstrap.map_err(|_| NodeError::Identity { what: "promise" })?;
     check_cluster_name(store, &config.cluster_name, bootstrap.cluster().is_some()).await?;
+
     tracing::info!(
-        node = config.node_name, id, boot = boot.count, listen = bootstrap.me().1.client_address, peers = peer_port.address(),
-        http = http_port.as_ref().map(|port| port.address()), data = %config.data_dir.display(), "server starting"
+        node = config.node_name,
+        id,
+        boot = boot.count,
+        listen = bootstrap.me().1.client_address,
+        peers = peer_port.address(),
+        http = http_port.as_ref().map(|port| port.address()),
+        data = %config.data_dir.display(),
+        "server starting"
     );
     Ok((bootstrap, boot))
 }

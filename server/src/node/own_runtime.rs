@@ -39,6 +39,7 @@ impl Node {
             Err(error) => NodeError::Panicked(error.to_string()),
         })??;
         node.runtime = Some(runtime);
+
         match node.in_process.client() {
             Ok(_) => Ok(node),
             Err(error) => {

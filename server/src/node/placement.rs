@@ -128,6 +128,7 @@ impl<'a> Placement<'a> {
         };
         ranks.note_quorum(reaches_quorum(self.raft.me(), &self.roster.views().borrow(), counts));
         self.gate_elections();
+
         let previous = self.previous.take();
         match ranks.own() {
             _ if ranks.disk_is_low() => self.leave_low_disk().await,
@@ -136,6 +137,7 @@ impl<'a> Placement<'a> {
             _ if ranks.disk().is_stalled => {}
             rank => self.leave_worse_rank(rank, previous).await,
         }
+
         let checks = if ranks.own() > LeaderRank::Normal { ELECTION_CHECKS } else { 1 };
         for _ in 1..checks {
             sleep(ROUND / checks).await;
@@ -153,6 +155,7 @@ impl<'a> Placement<'a> {
         let heard =
             if self.serving().is_some() { Some(Instant::now()) } else { ranks.leader_heard() };
         self.led_until = self.led_until.max(heard.unwrap_or(self.led_until));
+
         let has_waited = |elections: u32| self.led_until.elapsed() > self.election_max * elections;
         let is_only_voter = || self.raft.membership().voters == BTreeSet::from([self.raft.me()]);
         self.raft.stand_for_election(match ranks.own() {
@@ -169,6 +172,7 @@ impl<'a> Placement<'a> {
         if Instant::now() < self.next_low_disk_transfer || self.serving().is_none() {
             return;
         }
+
         let is_better =
             |target: &TransferTarget| target.matched.is_some() && target.rank < LeaderRank::LowDisk;
         // A voter that cannot reach a quorum would end this term, and then lose the election.
@@ -183,12 +187,14 @@ impl<'a> Placement<'a> {
         let Some(best) = best else {
             return;
         };
+
         let to = (!unable.is_empty()).then_some(best.id);
         let term = raft.leadership().borrow().term;
         tracing::warn!(
             "the leader is low on disk space: transferring leadership to a server with more space"
         );
         self.proposer.hand_over(raft, to, LOW_DISK_STEP_LIMIT).await;
+
         let has_failed = raft.leadership().borrow().term == term;
         self.next_low_disk_transfer =
             Instant::now() + if has_failed { LOW_DISK_RETRY } else { LOW_DISK_AGAIN };
@@ -226,6 +232,7 @@ impl<'a> Placement<'a> {
     ) -> Option<u64> {
         let (raft, serving) = (self.raft, self.serving()?);
         self.previous = Some((serving, raft.positions().last_log));
+
         let membership = raft.membership();
         let mut healthy = match previous {
             Some((term, last_log))
@@ -235,6 +242,7 @@ impl<'a> Placement<'a> {
             }
             _ => Vec::new(),
         };
+
         let best = healthy.iter().map(|id| raft.ranks().of_peer(*id)).min();
         healthy.retain(|id| Some(raft.ranks().of_peer(*id)) == best);
         self.successors.choose(&healthy)
@@ -243,6 +251,7 @@ impl<'a> Placement<'a> {
     async fn leave_worse_rank(&mut self, rank: LeaderRank, previous: Option<(ServingTerm, u64)>) {
         let is_eligible = |report: RankReport| report.rank < rank.min(LeaderRank::Corrupt);
         let Some(target) = self.successor(previous, is_eligible) else { return };
+
         let (raft, membership) = (self.raft, self.raft.membership());
         let to = membership.members.get(&target).map(|member| member.name.as_str());
         match rank {
@@ -257,6 +266,7 @@ impl<'a> Placement<'a> {
                 "the leader has corrupt data, or has failed to replicate: transferring leadership"
             ),
         }
+
         self.proposer.hand_over(raft, Some(target), self.election_max).await;
         let took_over =
             raft.leadership().borrow().leader.as_ref().is_some_and(|(leader, _)| *leader == target);
@@ -318,6 +328,7 @@ impl Successors {
             |id: &u64| (*id, self.streaks.get(id).map_or(1, |rounds| rounds.saturating_add(1)));
         self.streaks = healthy.iter().map(streak).collect();
         self.pauses.retain(|_, (_, until)| now < *until + BACKOFF_KEPT);
+
         let steady =
             self.streaks.iter().filter(|(_, rounds)| **rounds >= HEALTHY_ROUNDS).map(|(id, _)| *id);
         let due = steady.filter(|id| self.pauses.get(id).is_none_or(|(_, until)| now >= *until));

@@ -88,6 +88,7 @@ pub async fn serve_public(
     }
     let health = health::service(reporter.clone(), admin.raft.clone());
     let (mut route, mut stuck) = (admin.edge.watch_route(), admin.proposer.stuck());
+
     // The size limit applies to the decompressed message.
     let lock_server = RaftLockServer::new(admin.lock_service())
         .max_decoding_message_size(SESSION_REQUEST_BYTES_MAX)
@@ -97,6 +98,7 @@ pub async fn serve_public(
         .max_decoding_message_size(SESSION_REQUEST_BYTES_MAX)
         .accept_compressed(CompressionEncoding::Gzip)
         .send_compressed(CompressionEncoding::Gzip);
+
     let described = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTOR)
@@ -109,6 +111,7 @@ pub async fn serve_public(
     let reflected_as_before = reflection.then(|| {
         described().build_v1alpha().expect(sound).accept_compressed(CompressionEncoding::Gzip)
     });
+
     let address = &admin.bootstrap.me().1.client_address;
     let advertised = address.rsplit_once(':').map_or("", |(host, _)| host).into();
     let mut routes = Routes::new(health).add_service(lock_server).add_service(admin_server);
@@ -121,10 +124,12 @@ pub async fn serve_public(
         .layer(Around(serve::Corrected))
         .layer(Around(Identify { acl, edge: admin.edge.clone() }))
         .service(routes.prepare());
+
     let mut server = serve::builder(STREAMS_PER_CONNECTION_MAX);
     server.http2().max_pending_accept_reset_streams(EARLY_CANCELLATIONS_MAX);
     server.http2().initial_stream_window_size(STREAM_WINDOW_BYTES);
     let threads = PortThreads::new(&connection_threads);
+
     let (ready, readiness) = watch::channel(false);
     let report = async {
         loop {
@@ -141,6 +146,7 @@ pub async fn serve_public(
             }
         }
     };
+
     tokio::select! {
         () = retire::serve(server, service, port, threads, readiness, stop) => {}
         () = report => {}
@@ -170,9 +176,11 @@ pub async fn serve_peers(
     let service = PeerServer::new(peers)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
+
     let mut server = serve::builder(STREAMS_PER_PEER_MAX).http2_only();
     // A follower resets all its session streams simultaneously when it learns of a new leader.
     server.http2().max_pending_accept_reset_streams(STREAMS_PER_PEER_MAX as usize);
+
     let routes = Routes::new(service).add_service(lock).add_service(admin).prepare();
     let threads = PortThreads::new(&connection_threads);
     peer_port::serve(server, Around(serve::Corrected).layer(routes), port, threads, stop).await;

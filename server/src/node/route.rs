@@ -57,9 +57,12 @@ async fn follow(
                         tokio::select! {
                             biased;
                             () = relay.ended(leading) => {}
-                            () = silent(leader.0, raft, roster, silence_max) => relay.abandon_calls(),
+                            () = silent(leader.0, raft, roster, silence_max) => {
+                                relay.abandon_calls()
+                            }
                         }
                     }
+
                     edge.set_route(Route::Nowhere(NoRouteReason::NoLeader));
                     tokio::time::sleep(REDIAL).await;
                 }
@@ -69,6 +72,7 @@ async fn follow(
                 }
             }
         };
+
         let has_moved =
             |next: &Leadership| (next.serving, &next.leader) != (now.serving, &now.leader);
         tokio::select! {
@@ -76,6 +80,7 @@ async fn follow(
             moved = leadership.wait_for(has_moved) => if moved.is_err() { return },
             () = route_ended => {}
         }
+
         // Clear the old route now, because connecting to the next leader can take seconds. With the
         // old route in place, this server would report ready although its requests are rejected.
         if destination(&leadership.borrow()) != destination(&now) {
