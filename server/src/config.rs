@@ -216,6 +216,7 @@ impl Config {
     /// Validates the configuration. The error names the invalid setting.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let wrong = |field, problem: String| Err(ConfigError { field, problem });
+
         let name = &self.node_name;
         if name.is_empty() || name.len() > 255 || name.chars().any(char::is_control) {
             return wrong("node-name", "must be 1 to 255 bytes, with no control characters".into());
@@ -223,6 +224,7 @@ impl Config {
         if self.cluster_name.is_empty() || self.cluster_name.len() > 255 {
             return wrong("cluster-name", "must be 1 to 255 bytes".into());
         }
+
         let http = match &self.http_listen {
             HttpListen::At(address) => Some(("http-listen", address, true)),
             HttpListen::Off | HttpListen::DefaultIfFree => None,
@@ -241,6 +243,7 @@ impl Config {
         if self.tls_optional && self.tls.is_none() {
             return wrong("tls-optional", "requires `tls`".into());
         }
+
         let advertised = [("advertise", &self.advertise), ("peer-advertise", &self.peer_advertise)];
         for (field, address) in advertised {
             if address
@@ -253,6 +256,7 @@ impl Config {
                 );
             }
         }
+
         if let Some(seed) = self.seeds.iter().find(|seed| port_of(&with_peer_port(seed)).is_none())
         {
             return wrong("seeds", format!("expected HOST or HOST:PORT, got {seed:?}"));
@@ -272,6 +276,7 @@ impl Config {
                 );
             }
         }
+
         if self.voters.is_multiple_of(2) || self.voters > VOTERS_MAX {
             return wrong(
                 "voters",
@@ -284,6 +289,7 @@ impl Config {
                 "must be at least 10s, so that a restart does not remove a server".into(),
             );
         }
+
         if !(TTL_MIN..=TTL_MAX).contains(&self.default_ttl) {
             return wrong(
                 "default-ttl",
@@ -305,12 +311,14 @@ impl Config {
                 ),
             );
         }
+
         if self.snapshot_log_bytes == 0 {
             return wrong("snapshot-log-bytes", "must be greater than 0".into());
         }
         if self.history_bytes.is_some_and(|bytes| bytes < HISTORY_BYTES_MIN) {
             return wrong("history", "must be at least 1MiB, or 0 to disable the history".into());
         }
+
         if self.heartbeat < Duration::from_millis(5) {
             return wrong("heartbeat", format!("must be at least 5ms, got {:?}", self.heartbeat));
         }
@@ -334,6 +342,7 @@ impl Config {
                 ),
             );
         }
+
         Ok(())
     }
 
