@@ -73,10 +73,12 @@ impl Call {
                 "this call has finished or belongs to the parent process",
             ));
         };
+
         let waker = waker(doorbell, number);
         let polled = running.as_mut().poll(&mut Context::from_waker(&waker));
         drop(slot);
         let Poll::Ready(output) = polled else { return Ok(None) };
+
         self.cancel();
         let to_python = output.map_err(|error| convert::error(py, &error))?;
         Ok(Some((to_python(py)?,)))

@@ -21,6 +21,7 @@ pub fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
         ))
     };
     let seconds: f64 = seconds.extract().map_err(wrong)?;
+
     Duration::try_from_secs_f64(seconds).map_err(|_| {
         let text =
             format!("{what} must be a finite, non-negative number of seconds, got {seconds}");
@@ -113,10 +114,12 @@ fn raised(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
     if let Error::System(source) = error {
         return Ok(PyOSError::new_err(source.to_string()));
     }
+
     let raised = class(py, class_name(error))?.call1((error.to_string(),))?;
     if let Some(reason) = lost_reason(error) {
         raised.setattr("cause", reason.code())?;
     }
+
     if let Error::WaitTimeout(timeout) = error {
         raised.setattr("name", &timeout.name)?;
         raised.setattr("holder", &timeout.holder)?;
@@ -130,6 +133,7 @@ fn raised(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
         raised.setattr("metadata", &done.metadata)?;
         raised.setattr("last_run", done.last_run.map(|ago| ago.as_secs_f64()))?;
     }
+
     Ok(PyErr::from_value(raised))
 }
 
@@ -175,6 +179,7 @@ pub fn lock_info(py: Python<'_>, lock: LockInfo) -> PyResult<Py<PyAny>> {
 
 fn holder(py: Python<'_>, holder: Holder) -> PyResult<Py<PyAny>> {
     let revoked = holder.revocation.map(|one| revocation(py, one)).transpose()?;
+
     let fields = PyDict::new(py);
     fields.set_item("owner", holder.owner)?;
     fields.set_item("token", holder.token.get())?;
@@ -184,6 +189,7 @@ fn holder(py: Python<'_>, holder: Holder) -> PyResult<Py<PyAny>> {
     fields.set_item("metadata", holder.metadata)?;
     fields.set_item("done", holder.done)?;
     fields.set_item("revocation", revoked)?;
+
     Ok(class(py, "Holder")?.call((), Some(&fields))?.unbind())
 }
 
@@ -209,6 +215,7 @@ pub fn summaries(py: Python<'_>, locks: Vec<LockSummary>) -> PyResult<Py<PyAny>>
             lock.done,
         ))
     };
+
     let locks = locks.into_iter().map(convert).collect::<PyResult<Vec<_>>>()?;
     Ok(locks.into_pyobject(py)?.into_any().unbind())
 }

@@ -37,6 +37,7 @@ impl EventQueue {
         doorbell: Option<&Doorbell>,
     ) -> PyResult<Option<Vec<Bound<'py, PyDict>>>> {
         let Some(receiver) = self.0.get() else { return Ok(None) };
+
         let (waker, mut events) = (waker(doorbell, 0), Vec::new());
         while events.len() < TAKEN_MAX {
             match lock(receiver).poll(&mut Context::from_waker(&waker)) {
@@ -45,6 +46,7 @@ impl EventQueue {
                 Poll::Ready(None) | Poll::Pending => break,
             }
         }
+
         events.into_iter().map(|event| fields(py, event)).collect::<PyResult<_>>().map(Some)
     }
 
@@ -65,11 +67,13 @@ impl EventQueue {
 fn fields(py: Python<'_>, event: LockEvent) -> PyResult<Bound<'_, PyDict>> {
     let fields = PyDict::new(py);
     fields.set_item("kind", event.kind())?;
+
     let set_hold = |names: Vec<String>, token: raftlock::FencingToken, time: &str, seconds: f64| {
         fields.set_item("names", pyo3::types::PyTuple::new(py, names)?)?;
         fields.set_item("token", token.get())?;
         fields.set_item(time, seconds)
     };
+
     match event {
         LockEvent::Acquired { names, token, waited, .. } => {
             set_hold(names, token, "waited", waited.as_secs_f64())?
@@ -92,5 +96,6 @@ fn fields(py: Python<'_>, event: LockEvent) -> PyResult<Bound<'_, PyDict>> {
         }
         _ => {}
     }
+
     Ok(fields)
 }

@@ -81,6 +81,7 @@ impl Guard {
         {
             return self.take_overdue().ok_or(lost);
         }
+
         let held = self.held.get().ok_or_else(|| convert::inherited(py))?;
         let guard = lock(held).take();
         guard.ok_or_else(|| self.gone(py))
@@ -128,6 +129,7 @@ impl Guard {
         let lost = lock(held).as_ref().map(LockGuard::lost);
         let gone =
             if self.overdue.get().is_some() { LostReason::MaxHold } else { LostReason::Released };
+
         let reason = async move {
             match lost {
                 Some(lost) => Ok(lost.await),

@@ -57,6 +57,7 @@ impl Client {
             false => settings.lazy().map(|client| Started { client, stub: None }),
         };
         let started = started.map_err(|error| convert::error(py, &error))?;
+
         let client = started.client.clone();
         *lock(&self.started) = Some(OfProcess::new(started));
         Ok(client)
@@ -67,8 +68,9 @@ impl Client {
 impl Client {
     #[new]
     #[pyo3(signature = (
-        endpoints, *, owner=None, default_ttl=None, default_max_hold=None, connect_timeout=None, tls=None, tls_ca_pem=None,
-        tls_identity_pem=None, tls_system_roots=false, auth_token=None, auth_token_file=None, stub=false,
+        endpoints, *, owner=None, default_ttl=None, default_max_hold=None, connect_timeout=None,
+        tls=None, tls_ca_pem=None, tls_identity_pem=None, tls_system_roots=false, auth_token=None,
+        auth_token_file=None, stub=false,
     ))]
     #[allow(clippy::too_many_arguments, reason = "Python's keyword arguments")]
     fn new(
@@ -93,6 +95,7 @@ impl Client {
         if let Some(limit) = default_max_hold {
             settings = settings.default_max_hold(convert::limit(&limit, "default_max_hold")?);
         }
+
         // If the timeout equals the default, leave it unset. The SDK counts the first DNS lookup
         // against any timeout that was set explicitly, but not against its default.
         let connect_timeout =
@@ -102,6 +105,7 @@ impl Client {
         {
             settings = settings.connect_timeout(timeout);
         }
+
         if let Some(ca) = tls_ca_pem {
             settings = settings.tls_ca_pem(ca);
         }
@@ -111,6 +115,7 @@ impl Client {
         if tls_system_roots {
             settings = settings.tls_system_roots();
         }
+
         if let Some(owner) = owner {
             settings = settings.owner(owner);
         }
@@ -123,6 +128,7 @@ impl Client {
         if let Some(file) = auth_token_file {
             settings = settings.auth_token_file(file);
         }
+
         settings.check().map_err(|error| convert::error(py, &error))?;
         Ok(Client { settings, is_stub: stub, started: Mutex::default() })
     }
@@ -133,6 +139,7 @@ impl Client {
         if self.is_started() {
             return Ok(Vec::new());
         }
+
         let logged = if logs_all { EventFilter::All } else { EventFilter::Rare };
         let filters = [logged].into_iter().chain(has_hook.then_some(EventFilter::All));
         let (senders, receivers): (Vec<_>, Vec<_>) = filters.map(raftlock::event_queue).unzip();
@@ -159,7 +166,10 @@ impl Client {
         lock(&self.started).as_ref().is_some_and(|client| client.get().is_some())
     }
 
-    #[pyo3(signature = (names, *, wait, ttl, max_hold, lock_delay, metadata, shared, permits, auto_renew, schedule=None, candidate=false, marks_done=false, is_block=false))]
+    #[pyo3(signature = (
+        names, *, wait, ttl, max_hold, lock_delay, metadata, shared, permits, auto_renew,
+        schedule=None, candidate=false, marks_done=false, is_block=false
+    ))]
     #[allow(clippy::too_many_arguments, reason = "Python's keyword arguments")]
     fn acquire(
         &self,
@@ -179,6 +189,7 @@ impl Client {
         is_block: bool,
     ) -> PyResult<Call> {
         let candidate = candidate.then(|| names.join(", "));
+
         let mut acquiring = self.started(py)?.lock_all(names).auto_renew(auto_renew);
         if let Some(wait) = wait {
             acquiring = acquiring.wait(duration(&wait, "wait")?);
@@ -195,6 +206,7 @@ impl Client {
         for (key, value) in metadata {
             acquiring = acquiring.metadata(key, value);
         }
+
         acquiring = match permits {
             Some((permits, capacity)) => acquiring.permits(permits, capacity),
             None if shared => acquiring.shared(),
@@ -206,6 +218,7 @@ impl Client {
         if marks_done {
             acquiring = acquiring.marks_done();
         }
+
         let to_python = move |py: Python<'_>, guard: raftlock::LockGuard| {
             let block = is_block
                 .then(|| guard.begin_work())
@@ -213,9 +226,11 @@ impl Client {
                 .map_err(|error| convert::error(py, &error))?;
             Ok(Py::new(py, Guard::new(guard, block))?.into_any())
         };
+
         let Some(name) = candidate else {
             return Ok(Call::new(async { acquiring.await }, to_python));
         };
+
         let warning = PendingWarning::default();
         let reported = warning.clone();
         let report = move |error: &raftlock::Error| {
