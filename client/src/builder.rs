@@ -53,7 +53,9 @@ impl Client {
     /// ```standalone_crate
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
-    /// # for name in ["TLS", "AUTH_TOKEN", "AUTH_TOKEN_FILE"] { unsafe { std::env::remove_var(format!("RAFTLOCK_{name}")) } }
+    /// # for name in ["TLS", "AUTH_TOKEN", "AUTH_TOKEN_FILE"] {
+    /// #     unsafe { std::env::remove_var(format!("RAFTLOCK_{name}")) }
+    /// # }
     /// # unsafe { std::env::set_var("RAFTLOCK_ENDPOINTS", cluster.endpoints()) };
     /// // RAFTLOCK_ENDPOINTS=n1:50051,n2:50051,n3:50051
     /// let client = raftlock::Client::from_env().await?;
@@ -126,6 +128,7 @@ impl ClientBuilder {
             |error| Error::InvalidArgument(format!("cannot read RAFTLOCK_ENDPOINTS: {error}"));
         let mut builder =
             Client::builder().endpoints(std::env::var("RAFTLOCK_ENDPOINTS").map_err(missing)?);
+
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         builder.tls.from_environment = variable("RAFTLOCK_TLS").map(PathBuf::from);
         if let Some(token) = variable("RAFTLOCK_AUTH_TOKEN") {
@@ -134,6 +137,7 @@ impl ClientBuilder {
         if let Some(file) = variable("RAFTLOCK_AUTH_TOKEN_FILE") {
             builder = builder.auth_token_file(file);
         }
+
         Ok(builder)
     }
 
@@ -341,18 +345,21 @@ impl ClientBuilder {
         limits::owner(&owner)?;
         limits::ttl(self.default_ttl)?;
         limits::max_hold(self.default_max_hold)?;
+
         let connect_timeout = self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT);
         if connect_timeout.is_zero() || connect_timeout > CONNECT_TIMEOUT_MAX {
             let message =
                 format!("connect timeout must be above 0 and at most 1h, got {connect_timeout:?}");
             return Err(Error::InvalidArgument(message));
         }
+
         let has_tls = self.tls.is_enabled();
         let endpoints = self.endpoints.addresses(has_tls)?;
         let mut environment = self.environment.unwrap_or_else(ClientEnvironment::production);
         environment.dial = self.tls.secure(environment.dial)?;
         environment.auth_token =
             self.auth_token.map(|token| AuthToken::new(token, has_tls)).or(environment.auth_token);
+
         Ok(ClientConfig {
             endpoints,
             owner,

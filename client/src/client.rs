@@ -69,6 +69,7 @@ impl Client {
         let system = |error| Error::System(Arc::new(error));
         let (queue, hook) =
             config.hook.take().map(EventHook::start).transpose().map_err(system)?.unzip();
+
         let executor = config.environment.executor.clone();
         let log = Log::start(&executor).map_err(system)?;
         let watchdog = matches!(executor, Executor::OwnThread)
@@ -76,6 +77,7 @@ impl Client {
             .transpose()
             .map_err(system)?;
         let queues = config.event_queues.drain(..).chain(queue).collect();
+
         let (commands, inbox) = mpsc::unbounded_channel();
         let handle = KeeperHandle::new(
             commands,
@@ -83,12 +85,14 @@ impl Client {
             hook,
             watchdog.as_ref().map(LeaseWatchdog::handle),
         );
+
         let keeper = keeper(config, Reporter { queues, log }, inbox).map_err(system)?;
         let keeper = async move {
             let _watchdog = watchdog;
             keeper.await;
         };
         environment::start(&executor, keeper).map_err(system)?;
+
         Ok(Client { handle })
     }
 
@@ -116,7 +120,8 @@ impl Client {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
     /// # let client = cluster.connect().await;
-    /// let _guard = client.lock("payment:42").await?; // `let _ =` would release the lock immediately
+    /// // `let _ =` would release the lock immediately
+    /// let _guard = client.lock("payment:42").await?;
     /// assert!(client.lock("payment:42").try_acquire().await?.is_none());
     /// # Ok(()) }
     /// ```
@@ -319,6 +324,7 @@ impl Client {
         let name = name.into();
         limits::names(std::slice::from_ref(&name))?;
         limits::reason(reason)?;
+
         let (by, reason) = (self.handle.shared.owner.clone(), reason.to_owned());
         match self.read(Query::Revoke { name, token, by, reason }).await? {
             QueryResponse::Revoked(ends_in) => Ok(ends_in),
@@ -431,7 +437,8 @@ impl Client {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
     /// # let client = cluster.connect().await;
     /// let guard = client.lock_all(["shard:2", "shard:1", "other"]).await?;
-    /// let names: Vec<String> = client.list("shard:").await?.into_iter().map(|lock| lock.name).collect();
+    /// let names: Vec<String> =
+    ///     client.list("shard:").await?.into_iter().map(|lock| lock.name).collect();
     /// assert_eq!(names, ["shard:1", "shard:2"]);
     /// # Ok(()) }
     /// ```

@@ -190,7 +190,10 @@ impl Error {
 /// # let client = cluster.connect().await;
 /// let guard = client.lock("import").await?;
 /// let error = client.lock("import").wait(Duration::ZERO).await.unwrap_err();
-/// assert!(matches!(error, raftlock::Error::WaitTimeout(busy) if busy.token == Some(guard.token())));
+/// assert!(matches!(
+///     error,
+///     raftlock::Error::WaitTimeout(busy) if busy.token == Some(guard.token())
+/// ));
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -340,6 +343,7 @@ impl fmt::Display for HumanDuration {
         if ms < 1_000 {
             return write!(f, "{ms}ms");
         }
+
         let tenths = (ms + 50) / 100;
         match tenths % 10 {
             0 => write!(f, "{}s", tenths / 10),
@@ -458,6 +462,7 @@ impl ServerFailure {
     pub(crate) fn from_status(status: tonic::Status) -> ServerFailure {
         let info = status.get_details_error_info();
         let leader = info.as_ref().and_then(|info| info.metadata.get("leader_endpoint")).cloned();
+
         let reason = match &info {
             Some(info) => format!("{} ({})", status.message(), info.reason),
             None => match status.source() {
@@ -465,6 +470,7 @@ impl ServerFailure {
                 None => format!("{} ({:?})", status.message(), status.code()),
             },
         };
+
         let retry_after = status.get_details_retry_info().and_then(|info| info.retry_delay);
         let is_rejection = status.code() == tonic::Code::Unauthenticated;
         ServerFailure { leader, is_rejection, retry_after, ..ServerFailure::new(reason) }
@@ -506,6 +512,7 @@ pub(crate) enum CallFailure {
 impl CallFailure {
     pub(crate) fn from_status(status: tonic::Status) -> CallFailure {
         use tonic::Code;
+
         let reason = status.get_details_error_info().map(|info| info.reason);
         match status.code() {
             Code::InvalidArgument => {

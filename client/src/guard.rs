@@ -304,6 +304,7 @@ impl LockGuard {
         // Declared first, so that it is dropped after `work`.
         let mut running = self.begin_work()?;
         let (mut lost, mut work) = (pin!(self.lost()), pin!(sigterm::under_lock(work)));
+
         let output = poll_fn(|cx| {
             // Check the clock instead of relying on `lost`. After a process pause, a timer in
             // `work` can wake this future before the keeper has signaled the loss.
@@ -316,6 +317,7 @@ impl LockGuard {
             running.is_suspended = true;
             output.map(Ok)
         });
+
         let output = output.await?;
         running.complete()?;
         Ok(output)
@@ -433,6 +435,7 @@ impl LockGuard {
             let (request, guard) = (self.handle.next_request(), self.request);
             self.handle.ask(|reply| KeeperCommand::Update { request, guard, update, reply })
         });
+
         let lost = self.lost();
         async move {
             tokio::select! {
@@ -532,14 +535,17 @@ impl LockGuard {
         let allowed = limits::keep(keep).and_then(|()| self.check_leased());
         let (handle, name, token) =
             (self.handle.clone(), self.name().to_owned(), Some(self.token()));
+
         // If validation failed, the guard is dropped here, which releases the lock.
         let finished =
             allowed.map(|()| self.end(HoldEvent::Finish, limits::whole_millis(keep), limit));
+
         async move {
             let finished = finished?.await;
             if !matches!(finished, Err(Error::Lost(reason)) if reason != LostReason::MaxHold) {
                 return finished;
             }
+
             // `Lost` is ambiguous here. The lock may have been lost before it could be marked done.
             // Or it was marked done, but the response went missing, and the client only learned
             // that it no longer holds the lock. Look for the done mark.
@@ -591,6 +597,7 @@ impl LockGuard {
     ) -> impl Future<Output = Result<(), Error>> + Send {
         let span =
             tracing::info_span!("lock.release", name = self.name(), token = self.token().get());
+
         let asked = self.check_leased().map(|()| {
             let ((hold, effects), request) = (self.cell.apply(event), self.request);
             let lost = hold.end.filter(|&reason| reason != LostReason::Released);
@@ -603,6 +610,7 @@ impl LockGuard {
             )
         });
         drop(self);
+
         let released = async move {
             let (lost, response) = asked?;
             let released = if let Some(response) = response { response.await } else { Ok(()) };

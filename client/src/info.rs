@@ -132,7 +132,8 @@ pub struct Holder {
 /// # let cluster = raftlock_testing::Cluster::start(1).await;
 /// # let client = cluster.connect().await;
 /// # let guard = client.lock("import").await?;
-/// let operator = raftlock::Client::builder().endpoints(cluster.endpoints()).owner("ops").connect().await?;
+/// let operator =
+///     raftlock::Client::builder().endpoints(cluster.endpoints()).owner("ops").connect().await?;
 /// operator.revoke("import", guard.token(), "it hangs").await?;
 /// assert_eq!(guard.revoked().await.to_string(), "ops: it hangs");
 /// # Ok(()) }

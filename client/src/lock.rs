@@ -220,7 +220,8 @@ impl LockBuilder {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let cluster = raftlock_testing::Cluster::start(1).await;
     /// # let client = cluster.connect().await;
-    /// let (hourly, started) = (raftlock::Schedule::every(Duration::from_secs(3600)), Instant::now());
+    /// let hourly = raftlock::Schedule::every(Duration::from_secs(3600));
+    /// let started = Instant::now();
     /// let run = client.lock("report").scheduled(hourly, started.elapsed());
     /// let guard = run.clone().await?;
     /// guard.finish_within_lease(hourly.keep(started.elapsed())).await?;
@@ -328,6 +329,7 @@ impl LockBuilder {
         let name = self.wanted.lock.names.first().map(String::as_str);
         let report =
             |error: &Error| tracing::warn!(name, %error, "cannot join the election yet; retrying");
+
         loop {
             let led = match self.clone().campaign(report).await {
                 Ok(guard) => {
@@ -340,6 +342,7 @@ impl LockBuilder {
                 }
                 Err(error) => Err(error),
             };
+
             match led {
                 Err(Error::Lost(_)) => {}
                 led => return led,
@@ -412,6 +415,7 @@ impl LockBuilder {
                 Error::InvalidArgument("once requires a single exclusive lock".to_owned()).into()
             );
         }
+
         let Ok(guard) = self.marks_done().acquire_job().await? else { return Ok(None) };
         let output = guard.run_callback(work).await??;
         guard.finish_within_lease(keep).await?;
@@ -446,6 +450,7 @@ impl LockBuilder {
             Duration::ZERO,
             self.handle.shared.clock.clone(),
         ));
+
         let guard = match self.for_run(run.clone()).acquire_job().await? {
             Ok(guard) => guard,
             Err(done) => {
@@ -465,6 +470,7 @@ impl LockBuilder {
                 return Ok(None);
             }
         };
+
         let output = guard.run_callback(work).await??;
         guard.finish_within_lease(run.schedule.keep(run.elapsed())).await?;
         Ok(Some(output))
@@ -493,6 +499,7 @@ impl LockBuilder {
         limits::max_hold(lock.max_hold)?;
         limits::mode(lock.mode)?;
         limits::metadata(&lock.metadata)?;
+
         if let Some(run) = &lock.run {
             limits::schedule(run.schedule)?;
             if lock.names.len() > 1 || lock.mode != Mode::Exclusive {
@@ -501,9 +508,11 @@ impl LockBuilder {
                 ));
             }
         }
+
         if kind == LeaseUse::Shared {
             self.handle.warn_of_short_ttl(terms.ttl);
         }
+
         // A lock with a maximum hold time needs its own session, so that its renewals can stop
         // without affecting other locks.
         let kind = if kind == LeaseUse::Shared && lock.max_hold.is_some() {
@@ -511,6 +520,7 @@ impl LockBuilder {
         } else {
             kind
         };
+
         let wait = wait.and_then(limits::finite);
         let LeaseTerms { ttl, lock_delay } = terms;
         let terms = LeaseTerms {
@@ -556,10 +566,12 @@ impl LockBuilder {
         );
         let (handle, has_span) = (self.handle.clone(), !span.is_disabled());
         let mut wanted = self.checked();
+
         let acquiring = async move {
             // Borrow the request, because moving it would store a second copy in the future.
             let wanted = wanted.as_mut().map_err(|error| error.clone())?;
             let wait_end = wanted.wait.map(|wait| Instant::now() + wait);
+
             loop {
                 let (request, asked) = (handle.next_request(), wanted.clone());
                 let mut pending = PendingAcquire { request, handle: &handle, is_pending: true };
@@ -570,6 +582,7 @@ impl LockBuilder {
                 // leak a granted lock.
                 pending.is_pending = false;
                 let Acquired { cell, attempts, endpoint } = acquired?;
+
                 // If the acquire's span is disabled, the current span is the caller's.
                 if has_span {
                     tracing::Span::current()
@@ -577,6 +590,7 @@ impl LockBuilder {
                         .record("attempt", attempts)
                         .record("endpoint", &*endpoint);
                 }
+
                 let guard = LockGuard::new(cell.clone(), request, handle.clone());
                 // The lock may already be lost if the caller polls late, after a blocked runtime or
                 // a suspended machine.
@@ -590,6 +604,7 @@ impl LockBuilder {
                     // if the cluster still holds it.
                     Err(_) => {}
                 }
+
                 wanted.wait = wait_end.map(|end| end.saturating_duration_since(Instant::now()));
             }
         };

@@ -72,7 +72,8 @@ pub(crate) fn stop_of_inner_wait() -> Option<CancellationToken> {
 /// # let _keeps_the_test_alive = client.lock("other").await?;
 /// client.lock("scheduler").lead(async |_| stop.run_until_cancelled(schedule()).await).await?;
 /// # assert!(client.get("scheduler").await?.is_free());
-/// # // Exit directly, because returning would release the last lock and let the signal terminate the test.
+/// # // Exit directly, because returning would release the last lock and let the signal terminate
+/// # // the test.
 /// # cluster.kill(0).await; drop(cluster); low_level::exit(0)
 /// # }
 /// ```
@@ -127,6 +128,7 @@ fn listen() -> std::io::Result<CancellationToken> {
     };
     // SAFETY: the handler calls only async-signal-safe functions.
     unsafe { low_level::register(SIGTERM, handler) }?;
+
     let mut signals = Signals::new([SIGTERM])?;
     let stop = CancellationToken::new();
     let stopped = stop.clone();
@@ -134,11 +136,13 @@ fn listen() -> std::io::Result<CancellationToken> {
         let exits_immediately = exits_immediately.clone();
         move || {
             signals.forever().next();
+
             let mut waited = Duration::ZERO;
             // Notify the clients first, so that no task can acquire a lock after seeing the
             // cancellation token fire.
             let mut is_done = have_all_done(EndStage::Work);
             stopped.cancel();
+
             // There is no timeout, because the supervisor that sent the signal kills the process
             // after its own grace period.
             while !is_done {
@@ -147,10 +151,12 @@ fn listen() -> std::io::Result<CancellationToken> {
                 exits_immediately.store(waited > DUPLICATE_SIGNAL_WINDOW, Ordering::Relaxed);
                 is_done = have_all_done(EndStage::Work);
             }
+
             wait_for_releases();
             end();
         }
     })?;
+
     exits_immediately.store(false, Ordering::Relaxed);
     Ok(stop)
 }

@@ -98,6 +98,7 @@ impl Stub {
             holds: BTreeMap::new(),
             last_token: 0,
         }));
+
         let client = Client::start_with(config, |_, reporter, commands| {
             locked(&state).reporter = reporter;
             Ok(run(state.clone(), commands))
@@ -181,9 +182,11 @@ async fn run(state: Arc<Mutex<StubState>>, mut commands: mpsc::UnboundedReceiver
             },
             () = tokio::time::sleep(TICK), if is_holding => {}
         }
+
         locked(&state).renew();
         closers.retain(|(_, since)| since.elapsed() < CLOSE_LIMIT);
     }
+
     drop(commands);
     let delivered = std::mem::take(&mut locked(&state).reporter).delivered();
     delivered.await;
@@ -256,6 +259,7 @@ impl StubState {
         if let Some(name) = lock.names.iter().find(|name| self.denied.contains(*name)) {
             return Err(Error::wait_timeout(name, wait.unwrap_or_default()));
         }
+
         self.last_token += 1;
         let (now, metadata) = (self.now(), lock.metadata.clone());
         let lease = Arc::new(LeaseCell::new(self.clock.clone(), now.plus(terms.ttl)));
@@ -267,6 +271,7 @@ impl StubState {
             None,
             Duration::ZERO,
         ));
+
         self.reporter.acquired(&cell, Duration::ZERO);
         self.holds.insert(request, StubHold { cell: cell.clone(), ttl: terms.ttl, kind, metadata });
         Ok(Acquired { cell, attempts: 1, endpoint: "stub".into() })
@@ -283,6 +288,7 @@ impl StubState {
             done: false,
             revocation: hold.cell.revocation().cloned(),
         };
+
         let holds =
             self.holders(&name).filter(|hold| token.is_none_or(|token| token == hold.cell.token));
         let holders: Vec<Holder> = holds.map(holder).collect();

@@ -37,7 +37,8 @@ use crate::session::tickets::AcquireId;
 /// use futures_util::TryStreamExt;
 ///
 /// let guard = client.lock("scheduler").await?;
-/// let mut tokens = client.watch("scheduler").map_ok(|lock| lock.holder().map(|leader| leader.token));
+/// let mut tokens =
+///     client.watch("scheduler").map_ok(|lock| lock.holder().map(|leader| leader.token));
 /// assert_eq!(tokens.try_next().await?, Some(Some(guard.token())));
 /// # Ok(()) }
 /// ```
@@ -78,6 +79,7 @@ impl Watch {
             }
             What::Prefix(prefix) => limits::prefix(prefix),
         };
+
         let request = handle.next_request();
         let query = Query::Watch { what, states: sender };
         let asked =
@@ -86,6 +88,7 @@ impl Watch {
             Ok(end) => (Some(end), Error::Closed),
             Err(error) => (None, error),
         };
+
         Watch {
             handle,
             request,
@@ -139,6 +142,7 @@ impl Watch {
             let Some(states) = ready!(self.states.poll_recv(cx)) else { break };
             self.changes = self.known.changes(states);
         }
+
         if let Some(end) = &mut self.end {
             if let Err(error) = ready!(end.poll_unpin(cx)) {
                 self.error = error;
@@ -168,6 +172,7 @@ impl KnownLocks {
         if states.begins {
             self.missing = Some(self.hashes.keys().cloned().collect());
         }
+
         let mut changes = VecDeque::new();
         for lock in states.locks {
             if let Some(missing) = &mut self.missing {
@@ -175,6 +180,7 @@ impl KnownLocks {
             }
             changes.extend(self.record(lock));
         }
+
         if states.complete {
             for name in self.missing.take().into_iter().flatten() {
                 changes.extend(self.record(LockInfo { name, ..Default::default() }));
