@@ -118,6 +118,7 @@ impl EventHook {
                     }
                 }
             })?;
+
         let thread = HookThread { id: thread.thread().id(), delivered: sender.delivered.clone() };
         Ok((sender, thread))
     }

@@ -43,6 +43,7 @@ impl Reporter {
         why_expired: &str,
     ) -> HoldEffects {
         let effects = self.apply_unlogged(now, cell, event, why_expired);
+
         let (name, token, held) = (cell.name(), cell.token.get(), cell.granted.until(now));
         match (effects.report, cell.detail().unwrap_or_default()) {
             (None | Some(LostReason::ClientClosed), _) => {}
@@ -50,9 +51,13 @@ impl Reporter {
                 log!(self.log, DEBUG, [name], name, token, ?held, "lock released")
             }
             (Some(cause), reason) => {
-                log!(self.log, WARN, [name, reason], name, token, cause = cause.code(), %reason, "lock lost")
+                log!(
+                    self.log, WARN, [name, reason],
+                    name, token, cause = cause.code(), %reason, "lock lost"
+                )
             }
         }
+
         effects
     }
 
@@ -66,6 +71,7 @@ impl Reporter {
         why_expired: &str,
     ) -> HoldEffects {
         let (_, effects) = cell.apply_explained(event, |reason| explain(cell, reason, why_expired));
+
         let (names, token, held) =
             (|| cell.lock.names.clone(), cell.token, cell.granted.until(now));
         let detail = || cell.detail().unwrap_or_default().to_owned();
@@ -82,6 +88,7 @@ impl Reporter {
                 detail: detail(),
             }),
         }
+
         effects
     }
 
