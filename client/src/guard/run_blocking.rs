@@ -28,7 +28,9 @@ impl LockGuard {
     /// # let client = cluster.connect().await;
     /// # fn import_row(_: u32) -> std::io::Result<()> { Ok(()) }
     /// let guard = client.lock("import").await?;
-    /// let import = guard.run_blocking(|stop| (0..500).take_while(|_| !stop.is_cancelled()).try_for_each(import_row));
+    /// let import = guard.run_blocking(|stop| {
+    ///     (0..500).take_while(|_| !stop.is_cancelled()).try_for_each(import_row)
+    /// });
     /// import.await??; // the first `?` is for the lock, the second for `import_row`
     /// assert!(guard.is_held());
     /// # Ok(()) }
@@ -43,8 +45,9 @@ impl LockGuard {
     /// # let client = cluster.connect().await;
     /// # const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
     /// # fn export() -> std::io::Result<()> { Err(std::io::Error::other("the disk is full")) }
-    /// let exported: Result<Option<()>, Box<dyn std::error::Error>> =
-    ///     client.every("export", DAY, async |guard| Ok(guard.run_blocking(|_| export()).await??)).await;
+    /// let exported: Result<Option<()>, Box<dyn std::error::Error>> = client
+    ///     .every("export", DAY, async |guard| Ok(guard.run_blocking(|_| export()).await??))
+    ///     .await;
     /// assert!(exported.is_err());
     /// assert!(client.lock("export").await.is_ok()); // not marked done
     /// # Ok(()) }
@@ -69,6 +72,7 @@ impl LockGuard {
                 (self.begin_work()?, self.cell.clone(), self.cancellation_token());
             let _stops_on_drop = stop.clone().drop_guard();
             let span = tracing::Span::current();
+
             // Owns `running`, so that the work has ended before the caller gets its output and
             // releases the lock.
             let run = move || {
@@ -80,11 +84,13 @@ impl LockGuard {
                 let output = sigterm::blocking_under_lock(|| span.in_scope(|| work(stop)));
                 running.complete().map(|()| output)
             };
+
             let (sender, output) = oneshot::channel();
             spawn(move || drop(sender.send(catch_unwind(AssertUnwindSafe(run)))))
                 .map_err(|error| Error::System(Arc::new(error)))?;
             output.await.map_err(|_| Error::Stopped)?.unwrap_or_else(|panic| resume_unwind(panic))
         };
+
         self.run(waiting).await?
     }
 }
@@ -94,9 +100,11 @@ fn spawn(task: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let Ok(runtime) = Handle::try_current() else {
         return std::thread::Builder::new().spawn(task).map(drop);
     };
+
     let task = Arc::new(Mutex::new(Some(task)));
     let take = move || task.lock().ok()?.take();
     let take_back = take.clone();
+
     // tokio panics if it cannot start a thread. Before 1.55, it also leaves the task queued, where
     // it would keep the lock held.
     match catch_unwind(AssertUnwindSafe(|| {
