@@ -24,6 +24,7 @@ impl LockBuilder {
         Arc::make_mut(&mut self.wanted.lock).is_election = true;
         let started = Instant::now();
         let wait_left = || self.wanted.wait.map(|wait| wait.saturating_sub(started.elapsed()));
+
         let mut reported: Option<Instant> = None;
         let mut attempt = self.clone();
         loop {
@@ -33,15 +34,18 @@ impl LockBuilder {
                 }
                 outcome => return outcome,
             };
+
             if reported.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
                 report(&error);
                 reported = Some(Instant::now());
             }
+
             // The client's background thread times the pause, because the caller's runtime may have
             // no timers.
             let (request, limit) = (self.handle.next_request(), wait_left());
             let pause = self.handle.ask(|reply| KeeperCommand::Pause { request, limit, reply });
             unless_stopped(self.stop.clone(), pause).await?;
+
             attempt = self.clone();
             attempt.wanted.wait = wait_left();
         }

@@ -50,6 +50,7 @@ pub(super) async fn unless_stopped<T>(
     if stops.iter().flatten().any(CancellationToken::is_cancelled) {
         return Err(Error::Stopped);
     }
+
     let [own, signal] =
         stops.map(|stop| OptionFuture::from(stop.map(CancellationToken::cancelled_owned)));
     tokio::select! {
