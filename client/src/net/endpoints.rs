@@ -85,6 +85,7 @@ impl EndpointRotation {
             let first = start % names.len();
             names.rotate_left(first);
         }
+
         let known =
             addresses.iter().map(|address| EndpointRecord::new(ConnectTarget::named(address)));
         let unknown = ServerFailure::new("DNS lookup has not completed");
@@ -179,8 +180,10 @@ impl EndpointRotation {
             }
         };
         of_name.failure = None;
+
         self.known
             .retain(|known| known.target.name != name || addresses.contains(&known.target.address));
+
         let before = self.known.len();
         for address in addresses {
             // Names that resolve to the same address count as one endpoint.
@@ -205,15 +208,18 @@ impl EndpointRotation {
             self.at(&target).into_iter().for_each(|known| known.tried = true);
             return Some(target);
         }
+
         if !self.has_untried(avoid) {
             self.begin_round();
         }
+
         let open = |known: &EndpointRecord| known.is_untried() && wanted(&known.target);
         let preferred =
             |known: &EndpointRecord| open(known) && prefer == Some(known.target.address.as_str());
         let preferred = self.known.iter().position(preferred);
         let in_turn = || (0..self.known.len()).map(|i| (self.next + i) % self.known.len());
         let index = preferred.or_else(|| in_turn().find(|&i| open(&self.known[i])))?;
+
         self.next = (index + 1) % self.known.len();
         self.known[index].tried = true;
         Some(self.known[index].target.clone())
@@ -260,6 +266,7 @@ impl EndpointRotation {
             Some(known) => Some(&known.target).filter(|_| known.is_untried()).cloned(),
             None => self.cluster.is_some().then(|| ConnectTarget::named(leader)),
         };
+
         if let Some(target) = target.filter(|_| !leader.is_empty())
             && avoid != Some(target.address.as_str())
         {
@@ -292,6 +299,7 @@ impl EndpointRotation {
             }
             (None, _) => "not a RaftLock server (no cluster ID); skipped".to_owned(),
         };
+
         let known = self.at(target);
         let should_warn = known.is_some_and(|known| !std::mem::replace(&mut known.warned, true));
         Reached::Foreign { reason, should_warn }
@@ -314,10 +322,12 @@ impl EndpointRotation {
                 Some(_) => silent.push(&other.target),
             }
         }
+
         silent.retain(|silent| {
             let same_name = naming.iter().filter(|named| named.name == silent.name);
             is_missed(&silent.address, same_name.map(|named| named.address.as_str()))
         });
+
         let unknown = self.names.iter().filter(|name| name.failure.is_some()).count();
         self.find(&target.address).is_some() && naming.len() > silent.len() + unknown
     }
@@ -383,6 +393,7 @@ impl EndpointRotation {
             },
             source: known.failure.as_ref().and_then(|failure| failure.source.clone()),
         });
+
         let unknown = self.names.iter().filter_map(|name| {
             let failure = name.failure.as_ref()?;
             let is_known = self.known.iter().any(|known| known.target.name == name.name);
@@ -393,6 +404,7 @@ impl EndpointRotation {
                 source: failure.source.clone(),
             })
         });
+
         known.chain(unknown).collect()
     }
 }

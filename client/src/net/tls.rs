@@ -78,6 +78,7 @@ impl TlsFiles {
                 })
                 .map_err(|error| wrong(name, error)),
         };
+
         Ok(TlsFiles {
             ca: read("ca.crt")?.ok_or_else(|| wrong("ca.crt", MISSING))?,
             system_roots: Vec::new(),
@@ -113,6 +114,7 @@ impl TlsFiles {
             roots.add_parsable_certificates(self.system_roots.iter().cloned());
             return Ok(Arc::new(roots));
         }
+
         for ca in items("ca.crt", &self.ca)? {
             roots.add(ca).map_err(|error| wrong("ca.crt", error))?;
         }
@@ -172,6 +174,7 @@ impl TlsFiles {
         let config = TlsConfig::builder_with_provider(provider());
         let config = config.with_protocol_versions(&[&TLS13]).expect("the provider has TLS 1.3");
         let config = config.with_webpki_verifier(self.server_verifier()?);
+
         let mut config = match self.identity()? {
             None => config.with_no_client_auth(),
             Some((chain, key)) => {
@@ -189,6 +192,7 @@ impl TlsFiles {
                 config.with_client_auth_cert(chain, key).map_err(wrong_key)?
             }
         };
+
         config.alpn_protocols = vec![HTTP2.to_vec()];
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
@@ -300,6 +304,7 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
         let is_due = self.loaded().next_read.take_if(|at| *at <= Instant::now()).is_some();
         if is_due {
             let directory = self.clone();
+
             if let Ok(Err(_)) =
                 timeout(READ_LIMIT, crate::system::blocking::run(move || directory.reload())).await
             {
@@ -307,6 +312,7 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
                 self.loaded().next_read = Some(Instant::now());
             }
         }
+
         self.loaded().config.clone()
     }
 
@@ -327,6 +333,7 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
             };
             is_new.then(|| (self.make)(&files).map(|config| (files, config))).transpose()
         });
+
         let mut loaded = self.loaded();
         loaded.next_read = Some(Instant::now() + READ_INTERVAL);
         // Unlock before logging. The subscriber may block, and every new connection needs
@@ -346,7 +353,10 @@ impl<C: Send + Sync + 'static> TlsDirectory<C> {
                     drop(loaded);
                     let folder = self.path.display();
                     // Do not reword this message: operators search their logs for it.
-                    tracing::warn!(%folder, error, "the TLS files are wrong; those from before stay in use");
+                    tracing::warn!(
+                        %folder, error,
+                        "the TLS files are wrong; those from before stay in use"
+                    );
                 }
             }
         }
@@ -422,10 +432,12 @@ fn describe(error: &Error) -> String {
         Error::InvalidCertificate(why) => format!("remote certificate {}", fault(why)),
         Error::InvalidMessage(_) => "remote host is not using TLS".to_owned(),
         Error::AlertReceived(AlertDescription::CertificateRequired) => {
-            "client certificate required: add tls.crt and tls.key to the certificate directory".to_owned()
+            "client certificate required: add tls.crt and tls.key to the certificate directory"
+                .to_owned()
         }
         Error::AlertReceived(AlertDescription::ProtocolVersion) => {
-            "remote host does not support TLS 1.3; if it is a proxy, enable TLS 1.3 on it".to_owned()
+            "remote host does not support TLS 1.3; if it is a proxy, enable TLS 1.3 on it"
+                .to_owned()
         }
         Error::AlertReceived(AlertDescription::NoApplicationProtocol) => {
             "remote host does not support HTTP/2; if it is a proxy, enable HTTP/2 or use a TCP proxy"

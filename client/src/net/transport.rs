@@ -93,10 +93,12 @@ impl Connector {
     pub(crate) async fn connect(&self, target: &ConnectTarget) -> Result<Conn, ServerFailure> {
         let authorization = Authorization::new(self.auth_token.as_ref(), &target.address).await;
         let authorization = authorization.map_err(ServerFailure::from_connecting)?;
+
         let connection =
             (self.dial)(target.clone()).await.map_err(ServerFailure::from_connecting)?;
         let greeted = greet(connection, &target.name, PING_INTERVAL, PING_TIMEOUT).await;
         let (channel, closed) = greeted.map_err(ServerFailure::from_connecting)?;
+
         Ok(Conn {
             channel: InterceptedService::new(channel.clone(), authorization),
             bare: channel,
@@ -179,11 +181,13 @@ async fn greet(
         .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(ping_timeout)
         .keep_alive_while_idle(true);
+
     let closed = CancellationToken::new();
     let (greeted, greeting) = oneshot::channel();
     let (reads, writes) = tokio::io::split(connection);
     let reads = GreetedReads { reads, greeting: Some(greeted), _ends: closed.clone().drop_guard() };
     let mut connection = Some(TokioIo::new(tokio::io::join(reads, writes)));
+
     // tonic calls the connector again after the connection closes. That call fails, so tonic never
     // reconnects by itself.
     let connector = tower::service_fn(move |_: http::Uri| {
@@ -194,6 +198,7 @@ async fn greet(
         )
     });
     let channel = endpoint.connect_with_connector(connector).await;
+
     match greeting.await {
         Ok(Ok(greeting)) => check_greeting(&greeting)?,
         // In TLS 1.3, the server checks the client's certificate after the client's handshake
@@ -229,6 +234,7 @@ impl AsyncRead for GreetedReads {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             read => read,
         };
+
         let Some(greeting) = self.greeting.take() else { return Poll::Ready(read) };
         // The receiver may be gone.
         let _ = match read {
@@ -248,6 +254,7 @@ impl AsyncRead for GreetedReads {
 fn check_greeting(greeting: &[u8]) -> io::Result<()> {
     /// Content type of a TLS alert (RFC 8446, 5.1).
     const TLS_ALERT: u8 = 21;
+
     match greeting.first() {
         None => Err(io::Error::other(
             "connection closed immediately; this may be a load balancer with no healthy server",
@@ -305,6 +312,7 @@ pub(crate) async fn open(conn: Conn) -> Result<AcceptedStream, ServerFailure> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_MESSAGES);
     let response = conn.client().session(ReceiverStream::new(requests)).await;
     let response = response.map_err(ServerFailure::from_status)?;
+
     if !text(response.metadata(), "content-type")
         .is_some_and(|kind| kind.starts_with("application/grpc"))
     {
@@ -312,6 +320,7 @@ pub(crate) async fn open(conn: Conn) -> Result<AcceptedStream, ServerFailure> {
             "the response is not gRPC; this may be a proxy with no healthy server or without HTTP/2",
         ));
     }
+
     let [cluster, leader] = [CLUSTER_ID_KEY, LEADER_KEY].map(|key| text(response.metadata(), key));
     Ok(AcceptedStream { conn, cluster, leader, outbound, inbound: Inbound(response.into_inner()) })
 }
@@ -383,11 +392,13 @@ async fn watch(
         .map_err(silence)?
         .map_err(CallFailure::from_status)?;
     check_cluster(response.metadata(), cluster)?;
+
     let (mut messages, mut begins) = (response.into_inner(), true);
     loop {
         let message = timeout(WATCH_SILENCE_MAX, messages.message()).await.map_err(silence)?;
         let ended = || CallFailure::Again(ServerFailure::new("the server closed the watch stream"));
         let message = message.map_err(CallFailure::from_open_watch)?.ok_or_else(ended)?;
+
         let locks = message.locks.into_iter().map(lock_info).collect();
         // An error means that the watch was dropped, in which case this task is about to
         // be aborted.
@@ -452,6 +463,7 @@ pub(crate) async fn read(
         }
         Query::Watch { what, states } => match watch(client, &cluster, what, &states).await? {},
     };
+
     check_cluster(&metadata, &cluster)?;
     Ok(response)
 }
@@ -468,12 +480,14 @@ fn lock_info(m: v1::GetLockResponse) -> LockInfo {
         revocation: Some(Revocation { by: m.revoked_by, reason: m.revoked_reason })
             .filter(|why| !why.by.is_empty()),
     };
+
     let waiter = |m: v1::LockWaiter| Waiter {
         mode: mode(m.mode(), 0, 0),
         owner: m.owner,
         place: m.place,
         waiting: millis(m.waiting_ms),
     };
+
     LockInfo {
         name: m.resource_id,
         holders: m.holders.into_iter().map(holder).collect(),

@@ -79,6 +79,7 @@ impl LockArguments {
             Mode::Shared => (v1::Mode::Shared, 0, 0),
             Mode::Permits { permits, capacity } => (v1::Mode::Permits, permits, capacity),
         };
+
         Op::Acquire(v1::Acquire {
             session: session.0,
             ticket: ticket.0,
@@ -271,6 +272,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
     use v1::session_event::Event as Wire;
     use v1::session_lost::Reason;
+
     Some(match event.event? {
         Wire::Opened(m) => ServerEvent::Opened {
             key: Key(m.key),
@@ -329,6 +331,7 @@ pub(crate) fn event(event: v1::SessionEvent) -> Option<ServerEvent> {
 fn outcome(outcome: v1::ticket_outcome::Outcome) -> Result<TicketResponse, Revocation> {
     use v1::finished::How;
     use v1::ticket_outcome::Outcome as Wire;
+
     Ok(match outcome {
         Wire::Granted(m) if m.unheard_ms == 0 => {
             TicketResponse::Granted(FencingToken::from(m.token))

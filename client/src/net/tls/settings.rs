@@ -40,6 +40,7 @@ impl TlsSettings {
             let Some(directory) = self.directory.or(self.from_environment) else { return Ok(dial) };
             return Ok(over(dial, TlsDirectory::open(&directory, TlsFiles::client_config)?));
         }
+
         if self.directory.is_some() {
             return Err(io::Error::other(
                 "a certificate directory cannot be combined with PEM data or the system's roots; use only one",
@@ -54,6 +55,7 @@ impl TlsSettings {
                 ));
             }
         };
+
         let (chain, key) = self.identity.unzip();
         let config = TlsFiles { ca, system_roots, chain, key, revoked: None }.client_config();
         let config =
