@@ -45,6 +45,7 @@ impl AuthToken {
             let text = "cannot send the auth token to a remote server without TLS";
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+
         let token = match &self.source {
             TokenSource::Text(token) => token.to_string(),
             TokenSource::File(path) => {
@@ -59,6 +60,7 @@ impl AuthToken {
                 })?
             }
         };
+
         let token = token.trim_start_matches('\u{feff}').trim();
         if token.len() > TOKEN_BYTES_MAX {
             let text = format!(

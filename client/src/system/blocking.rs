@@ -20,6 +20,7 @@ pub(crate) async fn run<T: Send + 'static>(
     let permit = THREADS
         .try_acquire()
         .map_err(|_| io::Error::other("too many lookups and file reads hang"))?;
+
     let (sender, result) = oneshot::channel();
     let thread = std::thread::Builder::new().name("raftlock-io".into()).spawn(move || {
         let _permit = permit;
@@ -27,5 +28,6 @@ pub(crate) async fn run<T: Send + 'static>(
     });
     thread
         .map_err(|error| io::Error::new(error.kind(), format!("cannot start a thread: {error}")))?;
+
     result.await.map_err(io::Error::other)
 }

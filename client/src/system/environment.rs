@@ -159,6 +159,7 @@ pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
+
     // The standard library parses `%2` but not `%eth0`. The system resolver accepts `%eth0`, but
     // only without the brackets.
     let bracketed = address.strip_prefix('[').and_then(|rest| rest.rsplit_once("]:"));
@@ -168,6 +169,7 @@ pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
     {
         return ask_resolver((host.to_owned(), port)).await;
     }
+
     ask_resolver(address.to_owned()).await
 }
 
@@ -184,6 +186,7 @@ pub async fn resolve(name: String) -> io::Result<Vec<String>> {
             addresses.push(address);
         }
     }
+
     if addresses.is_empty() {
         return Err(io::Error::new(io::ErrorKind::NotFound, "host name resolved to no addresses"));
     }
@@ -256,10 +259,12 @@ pub(crate) fn start(
                 let _ = started.send(
                     runtime.as_ref().map(drop).map_err(|error| io::Error::from(error.kind())),
                 );
+
                 if let Ok(runtime) = runtime {
                     runtime.block_on(keeper);
                 }
             })?;
+
             is_started.recv().map_err(io::Error::other)??;
         }
     }

@@ -58,6 +58,7 @@ impl ExitSignal {
             // registration fails for lack of memory, the process simply exits without waiting.
             unsafe { libc::atexit(wait_for_releases) };
         });
+
         let signal = Arc::new(ExitSignal { log, ..ExitSignal::default() });
         if let Some(mut keepers) = keepers() {
             keepers.retain(|(_, keeper)| keeper.strong_count() > 0);

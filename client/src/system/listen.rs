@@ -37,9 +37,11 @@ fn listen_on(
         }
         Some(Err(error)) => return Err(error),
     };
+
     // On Windows, this option would allow two listeners on one port.
     #[cfg(unix)]
     socket.set_reuseaddr(true)?;
+
     // Accepted connections inherit these options, so connections from dead hosts do not stay
     // open forever.
     socket.set_keepalive(true)?;
@@ -49,6 +51,7 @@ fn listen_on(
     SockRef::from(&socket).set_tcp_keepalive(
         &socket2::TcpKeepalive::new().with_time(std::time::Duration::from_secs(60)),
     )?;
+
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }

@@ -26,9 +26,15 @@ const LINES_MAX: usize = 16_384;
 /// feature of `tracing`. The check avoids `enabled!`, which would call the subscriber.
 macro_rules! log {
     ($log:expr, $level:ident, [$($borrowed:ident),*], $($line:tt)+) => {
-        if tracing::Level::$level <= tracing::level_filters::LevelFilter::current().max(tracing::level_filters::LevelFilter::INFO) {
+        if tracing::Level::$level
+            <= tracing::level_filters::LevelFilter::current()
+                .max(tracing::level_filters::LevelFilter::INFO)
+        {
             $(let $borrowed = $borrowed.to_owned();)*
-            $log.write(tracing::Level::$level, move || tracing::event!(tracing::Level::$level, $($line)+));
+            $log.write(
+                tracing::Level::$level,
+                move || tracing::event!(tracing::Level::$level, $($line)+)
+            );
         } else {
             tracing::event!(tracing::Level::$level, $($line)+);
         }
@@ -55,9 +61,11 @@ impl Log {
     /// Starts the thread that writes the lines. The thread exits after the last clone is dropped.
     pub(crate) fn start(executor: &Executor) -> io::Result<Log> {
         let Executor::OwnThread = executor else { return Ok(Log::default()) };
+
         let (sender, mut lines) = mpsc::channel(LINES_MAX);
         let log = Log { lines: Some(sender), counts: Arc::default() };
         let counts = log.counts.clone();
+
         std::thread::Builder::new().name("raftlock-log".into()).spawn(move || {
             while let Some(line) = lines.blocking_recv() {
                 let _ = catch_unwind(AssertUnwindSafe(line));
@@ -72,6 +80,7 @@ impl Log {
                 counts.unwritten.fetch_sub(1, Ordering::Release);
             }
         })?;
+
         Ok(log)
     }
 

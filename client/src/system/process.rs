@@ -46,6 +46,7 @@ struct Page(&'static AtomicU64);
 impl Page {
     fn map() -> Option<Page> {
         const LEN: usize = size_of::<AtomicU64>();
+
         let (access, kind) =
             (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         // SAFETY: a new anonymous mapping, placed by the kernel, touches no memory that is in use.
@@ -53,6 +54,7 @@ impl Page {
         if at == libc::MAP_FAILED {
             return None;
         }
+
         // SAFETY: `at` is the mapping created above, which no other code uses. `MADV_WIPEONFORK`
         // affects only forked children.
         if unsafe { libc::madvise(at, LEN, libc::MADV_WIPEONFORK) } != 0 {
@@ -60,6 +62,7 @@ impl Page {
             unsafe { libc::munmap(at, LEN) };
             return None;
         }
+
         // SAFETY: the mapping is readable, writable, page-aligned and never unmapped, and zero is a
         // valid value. A forked child has the mapping at the same address. The kernel zeroes the
         // child's copy before the child runs, and an atomic may change behind a shared reference.

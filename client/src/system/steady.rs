@@ -69,6 +69,7 @@ impl Span {
             ClockChoice::AtLeast => first.max(second),
             ClockChoice::AtMost => first.min(second),
         };
+
         let time = self.before + passed;
         if passed >= SPAN {
             *self = Span { began: now, before: time };
