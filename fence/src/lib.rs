@@ -12,7 +12,10 @@
 //! let (frozen, next) = (FencingToken::from(33), FencingToken::from(34));
 //! let charges = Fenced::new(Vec::new());
 //! charges.lock(next)?.push("payment 1");
-//! assert_eq!(charges.lock(frozen).unwrap_err().to_string(), "stale fencing token 33: the highest seen is 34");
+//! assert_eq!(
+//!     charges.lock(frozen).unwrap_err().to_string(),
+//!     "stale fencing token 33: the highest seen is 34"
+//! );
 //! # Ok::<(), raftlock_fence::Stale>(())
 //! ```
 //!
