@@ -59,11 +59,13 @@ impl<T: Message> Encoder for WireEncoder<T> {
     fn encode(&mut self, message: T, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
         let len = message.encoded_len();
         to.reserve(len);
+
         // SAFETY: the slice is never read, and only initialized bytes are written to it.
         let room = unsafe { to.chunk_mut().as_uninit_slice_mut() };
         let mut left = &mut room[..len];
         message.encode_raw(&mut left);
         assert!(left.is_empty(), "the encoded size must match `encoded_len`");
+
         // SAFETY: `len` bytes were reserved, and the assertion above shows that all of them
         // were written.
         unsafe { to.advance_mut(len) };
