@@ -54,6 +54,7 @@ impl Cluster {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let ports = FreePorts::take(count * 2);
         let seeds = &ports.addresses[..count];
+
         let configs = (0..count).map(|at| {
             let name = format!("n{}", at + 1);
             let mut config = Config::new(&name, dir.path().join(&name));
@@ -67,11 +68,13 @@ impl Cluster {
             config
         });
         let configs: Vec<Config> = configs.collect();
+
         let nodes = (0..count).map(|_| None).collect();
         let switchboard = Arc::new(Switchboard::default());
         let environment = Box::new(environment);
         let mut cluster =
             Cluster { nodes, configs, switchboard, environment, _ports: ports, _dir: dir };
+
         for at in 0..count {
             cluster.restart(at).await;
         }
@@ -90,6 +93,7 @@ impl Cluster {
             WiredNet { me: config.peer_listen.clone(), switchboard: self.switchboard.clone() };
         let environment =
             (self.environment)(at, Environment { net: Arc::new(net), ..Environment::default() });
+
         self.nodes[at] = Some(
             Node::start_on_its_own_runtime(config, environment)
                 .await

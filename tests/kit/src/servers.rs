@@ -48,9 +48,11 @@ impl Servers {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let children = (0..count).map(|_| None).collect();
         let mut servers = Servers { children, ports: FreePorts::take(2 * count), dir };
+
         for at in 0..count {
             servers.restart(at);
         }
+
         for at in 0..count {
             wait::eventually("the server is ready", async || {
                 servers.check(at);
@@ -67,6 +69,7 @@ impl Servers {
     /// If the server is already running, or the binary is not found.
     pub fn restart(&mut self, at: usize) {
         assert!(self.children[at].is_none(), "the server is already running");
+
         let (listens, peers) = self.ports.addresses.split_at(self.children.len());
         let binary = std::env::var_os("RAFTLOCK_PROGRAM").unwrap_or_else(|| "raftlock".into());
         let mut command = Command::new(&binary);
@@ -77,6 +80,7 @@ impl Servers {
                 command.env_remove(name);
             }
         }
+
         command
             .args(["serve", "--allow-volatile-data", "--ballast=0", "--http-listen=127.0.0.1:0"])
             .arg(format!("--node-name=n{}", at + 1))
@@ -91,6 +95,7 @@ impl Servers {
                 &peers.join(","),
             ])
             .args(["--bootstrap-expect", &peers.len().to_string()]);
+
         let log = File::options()
             .create(true)
             .append(true)

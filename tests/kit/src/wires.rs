@@ -112,6 +112,7 @@ impl Switchboard {
             }
             full
         };
+
         if full {
             self.cut(&link.0, &link.1);
         }
@@ -139,8 +140,10 @@ impl Net for WiredNet {
             if self.switchboard.faults.borrow().cut.contains(&link) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
+
             let wire = TcpNet.dial(address).await?;
             self.switchboard.lock().entry(link.clone()).or_default().dials += 1;
+
             let when = |hit: fn(&Faults, &Pair) -> bool, pair: Pair| -> FaultLatch {
                 let mut faults = self.switchboard.faults.subscribe();
                 FaultLatch::when(async move {
@@ -216,6 +219,7 @@ impl AsyncWrite for FaultyConnection {
         if self.cut.poll(cx) | self.mute.poll(cx) {
             return Poll::Ready(Ok(buf.len()));
         }
+
         let written = std::task::ready!(Pin::new(&mut self.wire).poll_write(cx, buf))?;
         self.switchboard.sent(&self.link, written as u64);
         Poll::Ready(Ok(written))
