@@ -50,6 +50,7 @@ async fn schedule(client: &Client) -> Result<()> {
     loop {
         let due = cron.find_next_occurrence(&Utc::now(), false)?;
         tokio::time::sleep((due - Utc::now()).to_std().unwrap_or_default()).await;
+
         // All runs use the same lock name, which keeps them from overlapping.
         let run =
             client.lock("report").ttl(TTL).every(PERIOD, async move |guard| job(guard, due).await);

@@ -2,8 +2,8 @@
 //! finishes, the next candidate takes over.
 //!
 //! ```sh
-//! cargo run --example leader_election                                      # starts a local cluster
-//! cargo run --example leader_election -- --endpoints s1:50051,s2:50051     # uses your cluster
+//! cargo run --example leader_election                                    # starts a local cluster
+//! cargo run --example leader_election -- --endpoints s1:50051,s2:50051   # uses your cluster
 //! ```
 //!
 //! To do the same from the command line, use
@@ -36,6 +36,7 @@ async fn work(address: &str, token: FencingToken) {
 async fn follow(endpoints: &str) -> Result<()> {
     let client = Client::connect(endpoints).await?;
     let (mut scheduler, mut known) = (client.watch("scheduler"), None);
+
     loop {
         let lock = scheduler.next().await?;
         let leader = lock.holder().and_then(|leader| leader.metadata.get("addr").cloned());
@@ -52,6 +53,7 @@ async fn main() -> Result<()> {
     // have to wait for the TTL. If your leader runs indefinitely, pass it the returned
     // cancellation token.
     raftlock::stop_on_sigterm()?;
+
     let servers = raftlock_examples::Servers::find().await;
     let campaign = |address| campaign(&servers.endpoints, address);
     let candidates = async {
@@ -62,10 +64,12 @@ async fn main() -> Result<()> {
         )
         .map(drop)
     };
+
     tokio::select! {
         ended = candidates => ended?,
         ended = follow(&servers.endpoints) => ended?,
     }
+
     servers.stop().await;
     Ok(())
 }

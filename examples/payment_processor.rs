@@ -3,8 +3,8 @@
 //! explains what each step prevents.
 //!
 //! ```sh
-//! cargo run --example payment_processor                                      # starts a local cluster
-//! cargo run --example payment_processor -- --endpoints s1:50051,s2:50051     # uses your cluster
+//! cargo run --example payment_processor                                   # starts a local cluster
+//! cargo run --example payment_processor -- --endpoints s1:50051,s2:50051  # uses your cluster
 //! ```
 //!
 //! In your own crate, save this file as `src/lib.rs`, run these commands, and implement `Provider`:
@@ -73,6 +73,7 @@ pub async fn pay(
     let key = format!("payment:{id}"); // the lock name, and the provider's idempotency key
     let guard = locks.lock(&key).max_hold(MAX_HOLD).wait(Duration::from_secs(5)).await?;
     let token = i64::from(guard.token());
+
     let claimed = claim(&*db.lock().await, id, token)?;
     if let Some(cents) = claimed {
         // Each of these errors leaves the payment `charging`: the outcome is unknown.
@@ -82,6 +83,7 @@ pub async fn pay(
         let is_approved = response.context("the provider failed")?;
         record(&mut *db.lock().await, id, token, is_approved)?;
     }
+
     final_state(&*db.lock().await, id) // and then drops the guard, which releases the lock
 }
 
@@ -100,6 +102,7 @@ pub fn claim(db: &Connection, id: i64, token: i64) -> Result<Option<i64>> {
 /// this holder's.
 pub fn record(db: &mut Connection, id: i64, token: i64, is_approved: bool) -> Result<()> {
     let state = if is_approved { "charged" } else { "declined" };
+
     let update =
         "UPDATE payments SET state = ?3 WHERE id = ?1 AND token = ?2 AND state = 'charging'";
     let transaction = db.transaction()?; // rolls back on an error
@@ -107,6 +110,7 @@ pub fn record(db: &mut Connection, id: i64, token: i64, is_approved: bool) -> Re
         transaction.execute(update, (id, token, state))? == 1,
         "the claim on payment {id} is stale"
     );
+
     if is_approved {
         transaction
             .execute("INSERT INTO ledger SELECT id, cents FROM payments WHERE id = ?1", [id])?;
@@ -119,6 +123,7 @@ fn final_state(db: &Connection, id: i64) -> Result<Payment> {
                  FROM payments WHERE id = ?1";
     let state = db.query_one(state, (id, RETRY_WINDOW_SECONDS), |row| row.get(0)).optional()?;
     let state: String = state.ok_or(Rejected::NoSuchPayment)?;
+
     match state.as_str() {
         "charged" => Ok(Payment::Charged),
         "declined" => Ok(Payment::Declined),
@@ -140,10 +145,13 @@ pub async fn transfer(
 ) -> Result<()> {
     ensure!(cents > 0, Rejected::Transfer("the amount must be positive"));
     ensure!(from != to, Rejected::Transfer("the accounts must differ"));
+
     let accounts = [format!("account:{from}"), format!("account:{to}")];
     let guard = locks.lock_all(accounts).wait(Duration::from_secs(5)).await?;
+
     let mut db = db.lock().await;
     let transaction = db.transaction()?; // rolls back on an error
+
     let details = (id, from, to, cents);
     let insert = "INSERT INTO transfers VALUES (?1, ?2, ?3, ?4) ON CONFLICT (id) DO NOTHING";
     if transaction.execute(insert, details)? == 0 {
@@ -152,6 +160,7 @@ pub async fn transfer(
         ensure!(is_retry, Rejected::Transfer("another transfer has this ID"));
         return Ok(()); // an earlier attempt has committed
     }
+
     let update = "UPDATE accounts SET balance = balance + ?1, token = max(token, ?2) WHERE id = ?3
                   RETURNING balance, token";
     let token = i64::from(guard.token());
@@ -164,6 +173,7 @@ pub async fn transfer(
         ensure!(highest_token == token, "a newer holder has written account {account}");
         ensure!(account == to || balance >= 0, Rejected::Transfer("insufficient funds"));
     }
+
     Ok(transaction.commit()?) // and then drops the guard
 }
 

@@ -22,6 +22,7 @@ pub async fn continue_in_three_processes() -> Result<()> {
         supervise().await?;
         process::exit(0);
     }
+
     // Stdin closes even if the original process is killed.
     thread::spawn(|| {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
@@ -32,6 +33,7 @@ pub async fn continue_in_three_processes() -> Result<()> {
 
 async fn supervise() -> Result<()> {
     let (servers, staged) = (raftlock_examples::Servers::find().await, tempfile::tempdir()?);
+
     let (output, stdout) = io::pipe()?;
     let runs = tokio::task::spawn_blocking(|| {
         let lines =
@@ -40,11 +42,15 @@ async fn supervise() -> Result<()> {
         finished.nth(RUNS - 1);
         finished // keeps the pipe open until the schedulers have been killed
     });
+
     let scheduler = || restart_after_a_crash(&servers.endpoints, staged.path(), &stdout);
     let _output = tokio::select! {
         output = runs => output?,
-        Err(error) = async { tokio::try_join!(scheduler(), scheduler(), scheduler()) } => return Err(error),
+        Err(error) = async { tokio::try_join!(scheduler(), scheduler(), scheduler()) } => {
+            return Err(error)
+        }
     };
+
     servers.stop().await;
     Ok(())
 }
@@ -59,6 +65,7 @@ async fn restart_after_a_crash(endpoints: &str, staged: &Path, stdout: &PipeWrit
         .env_remove("RAFTLOCK_AUTH_TOKEN_FILE");
     command.env("RAFTLOCK_ENDPOINTS", endpoints).env(STAGED, staged);
     command.stdin(Stdio::piped()).stdout(stdout.try_clone()?).kill_on_drop(true);
+
     loop {
         let mut scheduler = command.spawn()?;
         let _stdin = scheduler.stdin.take(); // `wait` would close it

@@ -42,8 +42,10 @@ async fn contend(me: &Me, coordinator: &Coordinator) -> Result<()> {
         let token = coordinator.lock(KEY, me.ttl).await?;
         let ttl = me.ttl.as_secs();
         me.says(format_args!("acquired {KEY} with fencing token {token} for {ttl} s"));
+
         let lost = coordinator.lost(KEY)?;
         tokio::pin!(lost);
+
         // Do your work here, sending the fencing token to the protected resource.
         let renewal = tokio::select! {
             why = &mut lost => {
@@ -52,6 +54,7 @@ async fn contend(me: &Me, coordinator: &Coordinator) -> Result<()> {
             }
             () = tokio::time::sleep(me.renew_after) => coordinator.renew(KEY, me.ttl).await,
         };
+
         match renewal {
             Ok(()) => me.says(format_args!("renewed {KEY} for {ttl} s")),
             // The lock was lost, or no server responded. `lost` resolves when the lease expires.
@@ -60,6 +63,7 @@ async fn contend(me: &Me, coordinator: &Coordinator) -> Result<()> {
             }
             Err(error) => return Err(error.into()),
         }
+
         let why = lost.await;
         me.says(format_args!("lost {KEY}: {why}"));
     }
@@ -97,13 +101,16 @@ async fn watch(me: &Me, coordinator: &Coordinator) -> Result<()> {
 async fn take_part(me: &Me, coordinator: &Coordinator) -> Result<()> {
     me.says("is joining the cluster");
     coordinator.connect().await?;
+
     let wait = until(me.start);
     me.says(format_args!("joined the cluster; starting in {} s, at {}", wait.as_secs(), me.start));
     tokio::time::sleep(wait).await;
+
     // Read the members only after the wait: a new server takes a moment to learn about all of them.
     let members: Vec<String> =
         coordinator.members().into_iter().map(|member| member.name).collect();
     me.says(format_args!("is starting; cluster members: {}", members.join(", ")));
+
     tokio::select! {
         ended = contend(me, coordinator) => ended,
         ended = watch(me, coordinator) => ended,
@@ -116,6 +123,7 @@ fn until(start: NaiveTime) -> Duration {
     let now = Local::now();
     let on_day =
         |days| (now.date_naive() + TimeDelta::days(days)).and_time(start).and_local_timezone(Local);
+
     // Shortly after midnight, `start` may refer to late yesterday. On the day when daylight saving
     // time begins, `start` may not exist.
     let mut ahead = (-1..=2).filter_map(|days| Some(on_day(days).latest()? - now));
@@ -149,13 +157,23 @@ struct Args {
     /// means tomorrow.
     start: NaiveTime,
     /// The lock's TTL, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = value_parser!(u64).range(2..=86_400))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 120,
+        value_parser = value_parser!(u64).range(2..=86_400)
+    )]
     ttl: u64,
     /// How long the holder waits before its single renewal, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 45)]
     renew_after: u64,
     /// The interval between status lines, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 10,
+        value_parser = value_parser!(u64).range(1..)
+    )]
     every: u64,
     /// Keep the server's data here, so that it rejoins as the same member after a restart.
     #[arg(long, value_name = "DIR")]
@@ -169,6 +187,7 @@ struct Args {
 #[tokio::main]
 async fn main() -> Result<()> {
     let args = Args::parse();
+
     let temporary = tempfile::tempdir().context("failed to create a temporary directory")?;
     let data = args.data_dir.clone().unwrap_or_else(|| temporary.path().to_owned());
     let mut node =
@@ -176,8 +195,10 @@ async fn main() -> Result<()> {
     if let Some(servers) = args.bootstrap_expect {
         node = node.bootstrap_expect(servers);
     }
+
     let seeds = args.seeds.split(',').map(str::trim).filter(|seed| !seed.is_empty());
     let coordinator = Coordinator::new(&args.bind, seeds, node);
+
     let seconds = Duration::from_secs;
     let me = Me {
         name: args.bind.clone(),
@@ -186,17 +207,20 @@ async fn main() -> Result<()> {
         renew_after: seconds(args.renew_after),
         every: seconds(args.every),
     };
+
     let ended = tokio::select! {
         ended = take_part(&me, &coordinator) => ended,
         pressed = tokio::signal::ctrl_c() => pressed.context("failed to listen for Ctrl+C"),
     };
+
     if let Err(error) = &ended
         && let Some(CoordinatorError::Node(raftlock_server::NodeError::Config(wrong))) =
             error.downcast_ref()
     {
-        drop(temporary);
+        drop(temporary); // `exit` runs no destructors
         Args::command().error(ErrorKind::ValueValidation, wrong).exit();
     }
+
     me.says("is shutting down");
     // Both calls release the lock and stop the server gracefully. A server whose data is about to
     // be deleted leaves the cluster permanently, so that the others do not count it as a

@@ -25,6 +25,7 @@ impl super::Provider for FakeProvider {
         if is_approved {
             self.charges.lock().await.entry(idempotency_key.to_owned()).or_insert(cents);
         }
+
         self.calls.send_modify(|calls| *calls += 1);
         drop(self.responses.read().await);
         Ok(is_approved)

@@ -36,12 +36,14 @@ struct Shop {
 
 pub async fn run() -> Result<()> {
     let mut servers = Servers::find().await;
+
     let db = Connection::open_in_memory()?;
     db.execute_batch(TABLES)?;
     db.execute_batch("INSERT INTO accounts (id, balance) VALUES (0, 1000), (1, 1000), (2, 1000)")?;
     for id in 1..=CRASH {
         db.execute("INSERT INTO payments (id, cents) VALUES (?1, ?1 * 100)", [id])?;
     }
+
     let endpoints = servers.endpoints.clone();
     let shop = Arc::new(Shop { db: Mutex::new(db), provider: FakeProvider::default(), endpoints });
 
@@ -88,15 +90,18 @@ impl Shop {
                 for id in 1..=CONTENDED {
                     let payment = retry(|| pay(&locks, &shop.db, &shop.provider, id)).await?;
                     ensure!(payment == Payment::Charged, "payment {id}: {payment:?}");
+
                     let transfer_id = format!("transfer:{id}");
                     retry(|| transfer(&locks, &shop.db, &transfer_id, (id % 3, (id + 1) % 3), 10))
                         .await?;
                 }
+
                 locks.close().await; // waits for the cluster to confirm all releases
                 Ok(())
             });
         }
         processors.join_all().await.into_iter().collect::<Result<()>>()?;
+
         let balances = "SELECT group_concat(balance, ', ') FROM accounts";
         let balances: String = self.db.lock().await.query_row(balances, [], |row| row.get(0))?;
         println!(
@@ -116,6 +121,7 @@ impl Shop {
         let locks = self.processor(1, ttl).await?;
         let (delay, mut calls) =
             (self.provider.responses.write().await, self.provider.calls.subscribe());
+
         let token = || async {
             let lock = locks.get(format!("payment:{id}")).await?;
             anyhow::Ok(lock.holder().context("the lock is free")?.token)
@@ -131,6 +137,7 @@ impl Shop {
             drop(delay);
             Ok(())
         };
+
         let (state, ()) =
             tokio::try_join!(retry(|| pay(&locks, &self.db, &self.provider, id)), stage)?;
         ensure!(state == Payment::Charged, "payment {id}: {state:?}");
@@ -144,6 +151,7 @@ impl Shop {
     async fn pause_holder(&self) -> Result<()> {
         let (paused, next) =
             (self.processor(1, SHORT_TTL).await?, self.processor(2, SHORT_TTL).await?);
+
         let key = format!("payment:{STALE}");
         let guard = paused.lock(&key).auto_renew(false).wait(Duration::from_secs(5)).await?;
         let token = i64::from(guard.token());
@@ -156,6 +164,7 @@ impl Shop {
         println!(
             "   processor-2 takes over with the same idempotency key: payment {STALE} is charged"
         );
+
         let stale_write = record(&mut *self.db.lock().await, STALE, token, is_approved);
         let rejection = stale_write.err().context("the database accepted a stale write")?;
         println!("   processor-1 resumes, and its write is rejected: {rejection}");
@@ -170,6 +179,7 @@ impl Shop {
         let ledger: BTreeMap<String, i64> = totals
             .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?
             .collect::<Result<_, _>>()?;
+
         ensure!(ledger == *charges, "the ledger has {ledger:?}, but the provider has {charges:?}");
         println!(
             "\nThe ledger matches the provider: {} payments, each charged once.",

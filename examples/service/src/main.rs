@@ -75,10 +75,12 @@ async fn main() -> Result<()> {
         sigterm.recv().await;
         stop.cancel();
     };
+
     let listener = tokio::net::TcpListener::bind(address).await?;
     let served = axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned());
     let settlement = repeat("settlement", &stop, async || service.settle(&stop).await);
     let sweep = stop.run_until_cancelled(repeat("sweep", &stop, async || service.sweep().await));
+
     let (served, ..) = tokio::join!(served.into_future(), settlement, sweep, stopped);
     served?;
     service.locks.close().await;

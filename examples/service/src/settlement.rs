@@ -29,11 +29,13 @@ impl Service {
                     sleep(Duration::from_millis(200)).await;
                     continue;
                 };
+
                 timeout(
                     PROVIDER_TIMEOUT,
                     self.provider.pay_out(&format!("settlement:{id}"), cents),
                 )
                 .await??;
+
                 let record =
                     "UPDATE settlements SET ended = clock_timestamp() WHERE id = $1 AND token = $2";
                 timeout(
@@ -44,6 +46,7 @@ impl Service {
             }
             Ok(())
         });
+
         match settled.await {
             Err(Error::Stopped) => Ok(()),
             led => led?,
@@ -58,6 +61,7 @@ impl Service {
         query("SET LOCAL idle_in_transaction_session_timeout = '10s'")
             .execute(&mut *transaction)
             .await?;
+
         let fence = "INSERT INTO fences VALUES ('settlement', $1)
                      ON CONFLICT (resource) DO UPDATE SET token = $1 WHERE fences.token <= $1";
         let fenced = query(fence).bind(token).execute(&mut *transaction).await?;
@@ -79,11 +83,13 @@ impl Service {
                 id
             }
         };
+
         let total = "SELECT coalesce(sum(cents), 0)::bigint FROM ledger WHERE settlement = $1";
         let cents: i64 = query_scalar(total).bind(id).fetch_one(&mut *transaction).await?;
         if cents == 0 {
             return Ok(None); // rolls back
         }
+
         transaction.commit().await?;
         Ok(Some((id, cents)))
     }
