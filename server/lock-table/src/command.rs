@@ -360,6 +360,7 @@ fn read_batch(body: &[u8]) -> Result<Batch, DecodeError> {
             _ => {}
         }
     }
+
     match batch.rules {
         RULES_OLDEST..=RULES_NEWEST => Ok(batch),
         found => Err(DecodeError::UnknownRules { found }),
