@@ -219,10 +219,8 @@ fn execute(command: Subcommands, target: Result<Target, Failure>) -> Result<Exit
         // `serve`, `cert`, `token`, `check` and `completions` call no server, so they ignore
         // invalid endpoints in the environment.
         Subcommands::Serve(_) if target.as_ref().is_ok_and(|target| target.is_named) => {
-            Err(Failure::Usage(
-                "--host, --port and --endpoints are client options; to set the address of `serve`, use --listen ADDRESS:PORT"
-                    .to_owned(),
-            ))
+            let text = "--host, --port and --endpoints are client options; to set the address of `serve`, use --listen ADDRESS:PORT";
+            Err(Failure::Usage(text.to_owned()))
         }
         Subcommands::Serve(args) => done(serve::execute(*args, &env::unknown(&Cli::command()))),
         Subcommands::Cert(args) => done(cert::execute(args)),
@@ -247,25 +245,59 @@ fn execute(command: Subcommands, target: Result<Target, Failure>) -> Result<Exit
             logging::start("warn", LogFormat::Text)?;
             done(block_on(redis::execute(args, target?)))
         }
-        Subcommands::Lock(args) => run_with_target(target, async |target| lock::execute(args, target).await),
-        Subcommands::Unlock(args) => run_with_target(target, async |target| unlock::execute(args, target).await),
-        Subcommands::Renew(args) => run_with_target(target, async |target| renew::execute(args, target).await),
-        Subcommands::Revoke(args) => run_with_target(target, async |target| revoke::execute(args, target).await),
-        Subcommands::Get(args) => run_with_target(target, async |target| get::execute(args, target).await),
-        Subcommands::Watch(args) => run_with_target(target, async |target| watch::execute(args, target).await),
-        Subcommands::Why(args) => run_with_target(target, async |target| why::execute(args, target).await),
+        Subcommands::Lock(args) => {
+            run_with_target(target, async |target| lock::execute(args, target).await)
+        }
+        Subcommands::Unlock(args) => {
+            run_with_target(target, async |target| unlock::execute(args, target).await)
+        }
+        Subcommands::Renew(args) => {
+            run_with_target(target, async |target| renew::execute(args, target).await)
+        }
+        Subcommands::Revoke(args) => {
+            run_with_target(target, async |target| revoke::execute(args, target).await)
+        }
+        Subcommands::Get(args) => {
+            run_with_target(target, async |target| get::execute(args, target).await)
+        }
+        Subcommands::Watch(args) => {
+            run_with_target(target, async |target| watch::execute(args, target).await)
+        }
+        Subcommands::Why(args) => {
+            run_with_target(target, async |target| why::execute(args, target).await)
+        }
         Subcommands::List(args) => run_client(async || list::execute(args, target).await),
-        Subcommands::History(args) => run_with_target(target, async |target| history::execute(args, target).await),
-        Subcommands::Teams(args) => run_with_target(target, async |target| teams::execute(args, target).await),
-        Subcommands::Status(args) => run_with_target(target, async |target| status::execute(args, target).await),
-        Subcommands::Members(args) => run_with_target(target, async |target| members::execute(args, target).await),
-        Subcommands::Limits(args) => run_with_target(target, async |target| limits::execute(args, target).await),
-        Subcommands::LogLevel(args) => run_with_target(target, async |target| log_level::execute(args, target).await),
-        Subcommands::TransferLeader(args) => run_with_target(target, async |target| transfer_leader::execute(args, target).await),
-        Subcommands::Health(args) => run_with_target(target, async |target| health::execute(args, target).await),
+        Subcommands::History(args) => {
+            run_with_target(target, async |target| history::execute(args, target).await)
+        }
+        Subcommands::Teams(args) => {
+            run_with_target(target, async |target| teams::execute(args, target).await)
+        }
+        Subcommands::Status(args) => {
+            run_with_target(target, async |target| status::execute(args, target).await)
+        }
+        Subcommands::Members(args) => {
+            run_with_target(target, async |target| members::execute(args, target).await)
+        }
+        Subcommands::Limits(args) => {
+            run_with_target(target, async |target| limits::execute(args, target).await)
+        }
+        Subcommands::LogLevel(args) => {
+            run_with_target(target, async |target| log_level::execute(args, target).await)
+        }
+        Subcommands::TransferLeader(args) => {
+            run_with_target(target, async |target| transfer_leader::execute(args, target).await)
+        }
+        Subcommands::Health(args) => {
+            run_with_target(target, async |target| health::execute(args, target).await)
+        }
         Subcommands::Backup(args) => run_client(async || backup::execute(args, target).await),
-        Subcommands::Restore(args) => run_with_target(target, async |target| restore::execute(args, target).await),
-        Subcommands::Dashboard(args) => run_with_target(target, async |target| dashboard::execute(args, target).await),
+        Subcommands::Restore(args) => {
+            run_with_target(target, async |target| restore::execute(args, target).await)
+        }
+        Subcommands::Dashboard(args) => {
+            run_with_target(target, async |target| dashboard::execute(args, target).await)
+        }
     }
 }
 
