@@ -29,8 +29,8 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
 
 /// Lists the commands in groups, one line each.
 pub fn with_groups(program: Command) -> Command {
-    let (header, literal) =
-        (*program.get_styles().get_header(), *program.get_styles().get_literal());
+    let header = *program.get_styles().get_header();
+    let literal = *program.get_styles().get_literal();
     let width =
         program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
 

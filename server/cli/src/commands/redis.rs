@@ -72,8 +72,10 @@ pub async fn execute(args: Args, target: Target) -> Result<(), Failure> {
     let mut stops = Stops::listen()?;
 
     let mut settings = Settings::new(target.endpoints);
-    (settings.listen, settings.listen_tls) = (args.listen, args.listen_tls);
-    (settings.insecure, settings.ttl_if_missing) = (args.insecure, args.ttl_if_missing);
+    settings.listen = args.listen;
+    settings.listen_tls = args.listen_tls;
+    settings.insecure = args.insecure;
+    settings.ttl_if_missing = args.ttl_if_missing;
     // Keep the gateway's own `dial`, because the CLI's always presents the client certificate. On a
     // non-loopback address, the gateway must connect without that certificate, so that remote Redis
     // clients cannot act with its permissions.
