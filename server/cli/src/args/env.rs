@@ -113,9 +113,12 @@ pub fn unknown(program: &Command) -> Vec<String> {
     add_flags(program, &mut known);
 
     let ours = std::env::vars_os().filter_map(|(name, value)| {
-        let (name, value) = (name.into_string().ok()?, value.to_string_lossy().into_owned());
-        (name.starts_with(PREFIX) && !known.contains(&name) && !is_from_kubernetes(&name, &value))
-            .then_some(name)
+        let name = name.into_string().ok()?;
+        let value = value.to_string_lossy().into_owned();
+        let is_unknown = name.starts_with(PREFIX)
+            && !known.contains(&name)
+            && !is_from_kubernetes(&name, &value);
+        is_unknown.then_some(name)
     });
     let mut unknown: Vec<String> = ours.collect();
     unknown.sort();

@@ -14,9 +14,9 @@ pub fn explain(error: &mut clap::Error, program: &Command, line: &[OsString]) {
 
     let command = line.iter().skip(1).find_map(|word| program.find_subcommand(word));
     let tip = equivalent(command.map_or("", Command::get_name), argument);
-    if let Some(tip) = tip.filter(|_| {
-        matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)
-    }) {
+    if let Some(tip) = tip
+        && matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)
+    {
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));

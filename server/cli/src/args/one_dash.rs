@@ -15,7 +15,8 @@ pub fn with_two_dashes(
 ) -> Vec<OsString> {
     let mut line = line.into_iter();
     let mut read: Vec<OsString> = line.next().into_iter().collect();
-    let (mut command, mut positionals) = (program, 0);
+    let mut command = program;
+    let mut positionals = 0;
 
     while let Some(word) = line.next() {
         let bytes = word.as_encoded_bytes();

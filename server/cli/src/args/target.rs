@@ -101,8 +101,8 @@ impl Target {
     /// or `--port`.
     pub fn settled(self, matches: &ArgMatches) -> Result<Target, Failure> {
         let is_given = |flag| matches.value_source(flag) == Some(ValueSource::CommandLine);
-        let one = is_given("host") || is_given("port");
-        if is_given("endpoints") && one {
+        let has_host_or_port = is_given("host") || is_given("port");
+        if is_given("endpoints") && has_host_or_port {
             return Err(Failure::Usage(
                 "--endpoints cannot be combined with --host or --port".into(),
             ));
@@ -110,10 +110,9 @@ impl Target {
 
         let has_tls = self.tls.is_some();
         let mut endpoints = Vec::new();
-        if !one {
-            for endpoint in
-                self.endpoints.iter().map(|given| given.trim()).filter(|given| !given.is_empty())
-            {
+        if !has_host_or_port {
+            let trimmed = self.endpoints.iter().map(|given| given.trim());
+            for endpoint in trimmed.filter(|given| !given.is_empty()) {
                 endpoints.push(address(endpoint, has_tls)?);
             }
         }
@@ -137,13 +136,8 @@ impl Target {
 
         let has_id =
             matches.value_source("id").is_some_and(|source| source != ValueSource::DefaultValue);
-        Ok(Target {
-            endpoints,
-            has_id,
-            is_named: one || is_given("endpoints"),
-            environment,
-            ..self
-        })
+        let is_named = has_host_or_port || is_given("endpoints");
+        Ok(Target { endpoints, has_id, is_named, environment, ..self })
     }
 
     /// The auth token to send. A token file is validated here, because a missing file would later
