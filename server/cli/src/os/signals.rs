@@ -298,9 +298,10 @@ pub fn stop_this_process() {
 /// shell could resume the job, because the kernel does not stop an orphaned process group.
 pub fn suspend_job(signal: i32) {
     // SAFETY: as in `is_ignored`.
-    let (mut default, mut before): (libc::sigaction, libc::sigaction) =
-        unsafe { std::mem::zeroed() };
+    let mut default: libc::sigaction = unsafe { std::mem::zeroed() };
     default.sa_sigaction = libc::SIG_DFL;
+    // SAFETY: as in `is_ignored`.
+    let mut before: libc::sigaction = unsafe { std::mem::zeroed() };
 
     // SAFETY: both structs outlive the calls. The signal has its default action between the two
     // calls of `sigaction`, and the old handler afterwards.
