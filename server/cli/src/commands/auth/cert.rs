@@ -76,9 +76,9 @@ pub fn execute(args: Args) -> Result<(), Failure> {
     for (flag, names) in [("--node", &args.node), ("--client", &args.client)] {
         names.iter().try_for_each(|name| check(flag, name))?;
     }
-    args.also
-        .iter()
-        .try_for_each(|name| check("--also", name.strip_prefix("*.").unwrap_or(name)))?;
+    for name in &args.also {
+        check("--also", name.strip_prefix("*.").unwrap_or(name))?;
+    }
     if let Some(name) = args.node.iter().find(|server| args.client.contains(server)) {
         return Err(Failure::Usage(format!(
             "{name} is listed in both --node and --client; use different names"
@@ -195,7 +195,8 @@ struct Ca {
 impl Ca {
     /// Reads the CA in `directory`, or creates a new CA there.
     fn open(directory: &Path) -> Result<Ca, Failure> {
-        let (ca_crt, ca_key) = (directory.join("ca.crt"), directory.join("ca.key"));
+        let ca_crt = directory.join("ca.crt");
+        let ca_key = directory.join("ca.key");
         let read = |path: &Path| {
             let read = raftlock::small_file::read_to_string(path);
             read.map_err(|error| Failure::Other(format!("cannot read {}: {error}", path.display())))
@@ -274,7 +275,8 @@ impl Ca {
 
 fn valid_for(params: &mut CertificateParams, time: Duration) {
     let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(SystemClock::shared().unix_seconds());
-    (params.not_before, params.not_after) = (now - SLOW_CLOCK, now + time);
+    params.not_before = now - SLOW_CLOCK;
+    params.not_after = now + time;
 }
 
 /// Replaces a file atomically, so that no reader sees a partial file.
