@@ -51,28 +51,23 @@ impl CostReading {
             all(self).saturating_sub(all(before)) as f64
         };
         let work = |status: &StatusResponse| status.counters.unwrap_or_default();
-        let (batches, commands) = (sum(&|s| work(s).batches), sum(&|s| work(s).commands));
+        let batches = sum(&|s| work(s).batches);
+        let commands = sum(&|s| work(s).commands);
         let wal = sum(&|s| work(s).wal_bytes) / self.statuses.len().max(1) as f64;
         let term = |reading: &CostReading| {
             reading.statuses.iter().map(|status| status.term).max().unwrap_or(0)
         };
 
         // The readings are comparable only if no server has restarted, which resets its counters.
+        let mut pairs = self.statuses.iter().zip(&before.statuses);
         let is_comparable = self.statuses.len() == before.statuses.len()
-            && self
-                .statuses
-                .iter()
-                .zip(&before.statuses)
-                .all(|(now, then)| work(now).flushes >= work(then).flushes);
+            && pairs.all(|(now, then)| work(now).flushes >= work(then).flushes);
 
+        let server_cpu = self.server_cpu.zip(before.server_cpu).map(|(now, then)| now - then);
         Cost {
             wal_bytes_per_op: (is_comparable && commands > 0.0).then(|| wal / commands),
             ops_per_batch: (is_comparable && batches > 0.0).then(|| commands / batches),
-            cpu_s_server: self
-                .server_cpu
-                .zip(before.server_cpu)
-                .map(|(now, then)| now - then)
-                .filter(|cpu| *cpu >= 0.0),
+            cpu_s_server: server_cpu.filter(|cpu| *cpu >= 0.0),
             cpu_s_client: self.client_cpu - before.client_cpu,
             elections: term(self).saturating_sub(term(before)),
         }

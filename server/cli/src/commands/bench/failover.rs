@@ -58,8 +58,10 @@ pub async fn run(bench: &mut Bench, args: &Args, clients: usize) -> Result<Measu
 
     let working = tokio::task::LocalSet::new();
     for number in 0..clients {
-        let (client, gaps, over, errors) =
-            (client.clone(), gaps.clone(), over.clone(), errors.clone());
+        let client = client.clone();
+        let gaps = gaps.clone();
+        let over = over.clone();
+        let errors = errors.clone();
         working.spawn_local(async move {
             while !over.get() {
                 let pair = async {

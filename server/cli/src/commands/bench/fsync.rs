@@ -46,7 +46,8 @@ fn one_writer(directory: &Path, number: usize, time: Duration) -> io::Result<His
     file.write_all_at(&vec![1; FILE_BYTES], 0)?;
     file.sync_all()?;
 
-    let (clock, mut times) = (SystemClock::shared(), histogram());
+    let clock = SystemClock::shared();
+    let mut times = histogram();
     let began = clock.monotonic();
     let pages = (0..FILE_BYTES / PAGE).cycle();
     for (turn, page) in pages.enumerate() {

@@ -54,14 +54,17 @@ where
     F: Fn(usize) -> Fut + 'static,
     Fut: Future<Output = Result<(), Failure>> + 'static,
 {
-    let (op, began) = (Rc::new(op), clock.monotonic());
+    let op = Rc::new(op);
+    let began = clock.monotonic();
     let working = tokio::task::LocalSet::new();
     let ended = working.run_until(async {
         let times = Rc::new(RefCell::new(histogram()));
         let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
         for client in 0..clients {
-            let (op, clock, times, should_continue) =
-                (op.clone(), clock.clone(), times.clone(), should_continue.clone());
+            let op = op.clone();
+            let clock = clock.clone();
+            let times = times.clone();
+            let should_continue = should_continue.clone();
             tasks.spawn_local(async move {
                 loop {
                     let at = clock.monotonic();
@@ -97,7 +100,8 @@ where
     F: Fn(usize) -> Fut + 'static,
     Fut: Future<Output = Result<(), Failure>> + 'static,
 {
-    let (op, began) = (Rc::new(op), clock.monotonic());
+    let op = Rc::new(op);
+    let began = clock.monotonic();
     let working = tokio::task::LocalSet::new();
     let ended = working.run_until(async {
         let mut tasks: JoinSet<Result<u64, Failure>> = JoinSet::new();
@@ -122,7 +126,8 @@ where
                 )));
             }
 
-            let (op, clock) = (op.clone(), clock.clone());
+            let op = op.clone();
+            let clock = clock.clone();
             tasks.spawn_local(async move {
                 op(number).await?;
                 Ok(micros(clock.monotonic() - due))

@@ -144,10 +144,8 @@ impl SpawnedCluster {
                         )));
                     }
 
-                    if calls::status(&self.target, &server.address)
-                        .await
-                        .is_ok_and(|status| status.ready)
-                    {
+                    let status = calls::status(&self.target, &server.address).await;
+                    if status.is_ok_and(|status| status.ready) {
                         return Ok(());
                     }
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -183,13 +181,12 @@ impl SpawnedCluster {
     pub async fn leader(&self) -> Result<usize, Failure> {
         let looking = async {
             loop {
-                for (at, server) in
-                    self.servers.iter().enumerate().filter(|(_, server)| server.child.is_some())
-                {
-                    if calls::status(&self.target, &server.address)
-                        .await
-                        .is_ok_and(|status| leads(&status))
-                    {
+                for (at, server) in self.servers.iter().enumerate() {
+                    if server.child.is_none() {
+                        continue;
+                    }
+                    let status = calls::status(&self.target, &server.address).await;
+                    if status.is_ok_and(|status| leads(&status)) {
                         return at;
                     }
                 }
@@ -217,8 +214,8 @@ impl SpawnedCluster {
             let ended =
                 |error: &dyn std::fmt::Display| Failure::Other(format!("{}: {error}", server.name));
 
-            if let Some(pid) = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32))
-            {
+            let pid = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32));
+            if let Some(pid) = pid {
                 rustix::process::kill_process(pid, rustix::process::Signal::TERM)
                     .map_err(|error| ended(&error))?;
             }

@@ -304,11 +304,15 @@ async fn measure(
     let mut bench = match servers {
         0 => Bench::of(target, None),
         servers => {
+            let mut settings = Vec::new();
+            if let Some(file) = &args.settings {
+                settings.push(format!("--config={}", file.display()));
+            }
             // Lower the snapshot threshold, so that a snapshot is nearly always in progress.
-            let snapshots = (args.workload == Workload::Snapshot)
-                .then(|| "--snapshot-log-bytes=4MiB".to_owned());
-            let settings = args.settings.iter().map(|file| format!("--config={}", file.display()));
-            let settings: Vec<String> = settings.chain(snapshots).collect();
+            if args.workload == Workload::Snapshot {
+                settings.push("--snapshot-log-bytes=4MiB".to_owned());
+            }
+
             let local = SpawnedCluster::start(servers as usize, &settings, &target).await?;
             Bench::of(local.target.clone(), Some(local))
         }
@@ -370,10 +374,8 @@ impl Bench {
         let fsync_us = match &self.local {
             Some(local) => {
                 let median = |writers| {
-                    Ok::<_, Failure>(Some(
-                        measure_fsyncs(local.directory(), writers, FLOOR_TIME)?
-                            .value_at_quantile(0.5),
-                    ))
+                    let times = measure_fsyncs(local.directory(), writers, FLOOR_TIME)?;
+                    Ok::<_, Failure>(Some(times.value_at_quantile(0.5)))
                 };
                 [median(1)?, median(fsync::WRITERS)?]
             }

@@ -36,7 +36,10 @@ const WARM_UP_LIMIT: Duration = Duration::from_secs(10);
 pub async fn warm_up(bench: &Bench) -> Result<(), Failure> {
     let client = connect(&bench.target).await?;
     let deadline = bench.clock.monotonic() + WARM_UP_LIMIT;
-    for _ in (0..WARM_UP_PAIRS).take_while(|_| bench.clock.monotonic() < deadline) {
+    for _ in 0..WARM_UP_PAIRS {
+        if bench.clock.monotonic() >= deadline {
+            break;
+        }
         private(client.clone(), 0).await?;
     }
     client.close().await;
@@ -110,17 +113,17 @@ async fn mixed(bench: &Bench, clients: usize, time: Duration) -> Result<Measured
     let holders = holders.map(|(number, guard)| MixedClient { turn: number, guard: Some(guard) });
     let holders: Rc<RefCell<Vec<MixedClient>>> = Rc::new(RefCell::new(holders.collect()));
 
-    let (worker, kept) = (client.clone(), holders.clone());
+    let worker = client.clone();
+    let kept = holders.clone();
     let op = move |number: usize| {
-        let (client, holders) = (worker.clone(), kept.clone());
+        let client = worker.clone();
+        let holders = kept.clone();
         async move {
             let (turn, guard) = {
                 let holder = &mut holders.borrow_mut()[number];
                 holder.turn += 1;
-                (
-                    holder.turn % 100,
-                    holder.guard.take().expect("one operation of a client at a time"),
-                )
+                let guard = holder.guard.take().expect("one operation of a client at a time");
+                (holder.turn % 100, guard)
             };
 
             let guard = match turn {
@@ -184,7 +187,8 @@ async fn unary_pair(
     client: &mut RaftLockClient<raftlock::ServerChannel>,
     number: usize,
 ) -> Result<(), Failure> {
-    let (resource_id, client_id) = (format!("bench-{number}"), format!("bench-{number}"));
+    let resource_id = format!("bench-{number}");
+    let client_id = format!("bench-{number}");
     let lock = LockRequest {
         resource_id: resource_id.clone(),
         client_id: client_id.clone(),
@@ -227,14 +231,17 @@ where
 /// holder has its grant.
 async fn hot(bench: &Bench, clients: usize, time: Duration) -> Result<Measured, Failure> {
     let client = connect(&bench.target).await?;
-    let (worker, clock) = (client.clone(), bench.clock.clone());
+    let worker = client.clone();
+    let clock = bench.clock.clone();
     let released: Rc<Cell<Option<Duration>>> = Rc::default();
     let times = Rc::new(RefCell::new(histogram()));
     let noted = times.clone();
 
     let hand_over = move |_| {
-        let (client, clock, released, times) =
-            (worker.clone(), clock.clone(), released.clone(), noted.clone());
+        let client = worker.clone();
+        let clock = clock.clone();
+        let released = released.clone();
+        let times = noted.clone();
         async move {
             let guard = client.lock("bench-hot").await?;
             if let Some(at) = released.take() {

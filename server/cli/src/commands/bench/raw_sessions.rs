@@ -147,7 +147,8 @@ impl RawStream {
         ops: Vec<Op>,
         mut is_response: impl FnMut(Event) -> bool,
     ) -> Result<(), Failure> {
-        let (mut ops, mut in_flight) = (ops.into_iter().peekable(), 0);
+        let mut ops = ops.into_iter().peekable();
+        let mut in_flight = 0;
         while ops.peek().is_some() || in_flight > 0 {
             while in_flight < self.in_flight_max && ops.peek().is_some() {
                 let room = MESSAGE_OPS.min(self.in_flight_max - in_flight);
@@ -158,7 +159,9 @@ impl RawStream {
             }
 
             for event in self.next_events().await? {
-                in_flight -= usize::from(is_response(event));
+                if is_response(event) {
+                    in_flight -= 1;
+                }
             }
         }
         Ok(())
@@ -183,10 +186,9 @@ impl RawStream {
 
         let events: Vec<Event> =
             message.events.into_iter().filter_map(|SessionEvent { event }| event).collect();
-        match events
-            .iter()
-            .find(|event| matches!(event, Event::Error(_) | Event::Lost(_) | Event::Moved(_)))
-        {
+        let is_fatal =
+            |event: &Event| matches!(event, Event::Error(_) | Event::Lost(_) | Event::Moved(_));
+        match events.iter().find(|event| is_fatal(event)) {
             Some(wrong) => {
                 Err(Failure::Other(format!("unexpected event on a session stream: {wrong:?}")))
             }
@@ -197,12 +199,11 @@ impl RawStream {
     /// Renews all sessions of the stream in one operation, and waits until all are renewed.
     pub async fn renew(&mut self) -> Result<(), Failure> {
         self.number += 1;
-        let (sessions, number) = (self.sessions.clone(), self.number);
+        let sessions = self.sessions.clone();
+        let number = self.number;
         let mut missing: BTreeSet<u64> = sessions.iter().copied().collect();
-        self.send_ops(vec![SessionOp {
-            op: Some(Op::Renew(RenewSessions { sessions, number, ttl_ms: 0 })),
-        }])
-        .await?;
+        let renew = Op::Renew(RenewSessions { sessions, number, ttl_ms: 0 });
+        self.send_ops(vec![SessionOp { op: Some(renew) }]).await?;
 
         while !missing.is_empty() {
             for event in self.next_events().await? {
@@ -224,7 +225,9 @@ impl RawStream {
         let mut ops = Vec::with_capacity(names.len());
         for (at, name) in names.into_iter().enumerate() {
             let turn = at % self.sessions.len();
-            self.ticket += u64::from(turn == 0);
+            if turn == 0 {
+                self.ticket += 1;
+            }
             ops.push(Op::Acquire(Acquire {
                 session: self.sessions[turn],
                 ticket: self.ticket,

@@ -68,7 +68,8 @@ async fn renew(bench: &Bench, count: usize, time: Duration) -> Result<Measured, 
     };
 
     let cpu = || Some(usage_of(leader?)?.cpu_seconds);
-    let (before, began) = (cpu(), bench.clock.monotonic());
+    let before = cpu();
+    let began = bench.clock.monotonic();
     let mut measured = renewed(bench, &mut raw_sessions, count, time).await?;
     if let Some((now, before)) = cpu().zip(before) {
         let share = (now - before) / (bench.clock.monotonic() - began).as_secs_f64();
@@ -86,7 +87,8 @@ async fn renewed(
     count: usize,
     time: Duration,
 ) -> Result<Measured, Failure> {
-    let (clock, began) = (bench.clock.clone(), bench.clock.monotonic());
+    let clock = bench.clock.clone();
+    let began = bench.clock.monotonic();
     let renewing = raw_sessions.streams.iter_mut().enumerate().map(|(at, stream)| {
         let clock = clock.clone();
         async move {
@@ -103,7 +105,8 @@ async fn renewed(
         }
     });
 
-    let (mut times, mut ops) = (histogram(), 0);
+    let mut times = histogram();
+    let mut ops = 0;
     for (of_stream, sessions) in try_join_all(renewing).await? {
         ops += sessions * of_stream.len() as u64;
         of_stream.into_iter().for_each(|time| times.saturating_record(micros(time)));
@@ -233,7 +236,8 @@ async fn snapshot(bench: &mut Bench, count: usize, time: Duration) -> Result<Mea
     let lagging = (leader + 1) % bench.addresses.len();
     local.kill(lagging).await?;
 
-    let (target, addresses) = (bench.target.clone(), bench.addresses.clone());
+    let target = bench.target.clone();
+    let addresses = bench.addresses.clone();
     let status = async |at: usize| calls::status(&target, &addresses[at]).await;
     let before = status(leader).await?;
 
