@@ -38,7 +38,8 @@ impl DashboardApi<'_> {
         let response = match call {
             "overview" => Ok(self.overview(text("prefix")).await),
             "list" => {
-                let (prefix, page_token) = (text("prefix"), text("page_token"));
+                let prefix = text("prefix");
+                let page_token = text("page_token");
                 let request = ListLocksRequest {
                     prefix,
                     page_token,
@@ -82,9 +83,8 @@ impl DashboardApi<'_> {
         let request = GetLockRequest { resource_id, ..Default::default() };
         let mut lock = get::ask(request.clone(), self.target).await?;
         if lock.holders.last().is_some_and(|last| last.fencing_token < fencing_token) {
-            lock.holders.extend(
-                get::ask(GetLockRequest { fencing_token, ..request }, self.target).await?.holders,
-            );
+            let request = GetLockRequest { fencing_token, ..request };
+            lock.holders.extend(get::ask(request, self.target).await?.holders);
         }
         Ok(as_json("GetLockResponse", &lock))
     }
