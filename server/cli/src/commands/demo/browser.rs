@@ -38,7 +38,8 @@ pub async fn show(
 async fn play(port: u16, servers: &mut DemoServers) -> Result<(), Failure> {
     servers.leader().await?;
 
-    let (scene, endpoints) = (DemoScene::default(), servers.endpoints());
+    let scene = DemoScene::default();
+    let endpoints = servers.endpoints();
     let target = target_of(endpoints.clone());
     let addition = PageAddition {
         script: include_str!("demo.js"),
@@ -66,8 +67,8 @@ async fn kill_leaders(servers: &mut DemoServers, scene: &DemoScene) -> Result<()
 
         let successor = servers.leader().await?;
         scene.narrate(format!("The other two servers elected {successor}, which already had a replica of the lock and its queue."));
-        if let Some(AccountWrite { worker, token }) = scene.write_after(scene.highest_token()).await
-        {
+        let next_write = scene.write_after(scene.highest_token()).await;
+        if let Some(AccountWrite { worker, token }) = next_write {
             scene.narrate(format!(
                 "The workers continued taking turns. {worker} was next, with fencing token {}.",
                 short(token)

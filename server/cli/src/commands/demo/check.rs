@@ -36,7 +36,9 @@ pub fn check(holds: &[Hold]) -> Result<Findings, String> {
 
     for hold in by_time {
         if let Some(before) = last.insert(&hold.lock, hold) {
-            let (worker, other, lock) = (&hold.worker, &before.worker, &hold.lock);
+            let worker = &hold.worker;
+            let other = &before.worker;
+            let lock = &hold.lock;
             if hold.from < before.until {
                 return Err(format!("{worker} acquired {lock} while {other} held it"));
             }

@@ -105,7 +105,8 @@ pub fn execute(args: Args) -> Result<(), Failure> {
 }
 
 async fn play(args: Args, directory: &Path) -> Result<(), Failure> {
-    let (workers, time) = (args.workers, Duration::from_secs(args.seconds));
+    let workers = args.workers;
+    let time = Duration::from_secs(args.seconds);
     print::line(format_args!(
         "Starting three servers in one process, with data in {}",
         directory.display()
@@ -200,7 +201,8 @@ async fn work(name: String, endpoints: Vec<String>, state: Arc<DemoState>) -> Re
 /// Holds a lock for a while, and records when the worker believed that it held it.
 async fn hold(worker: &str, guard: LockGuard, state: &DemoState) -> Result<(), Failure> {
     let from = state.clock.monotonic();
-    let (lock, token) = (guard.name().to_owned(), guard.token().get());
+    let lock = guard.name().to_owned();
+    let token = guard.token().get();
     state.say(format_args!("{worker:<10} holds {lock:<9} fencing token {token}"))?;
 
     tokio::select! {

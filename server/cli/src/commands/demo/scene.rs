@@ -82,7 +82,9 @@ impl DemoScene {
         self.0.send_if_modified(|state| {
             let begins = pressed.is_some() && !state.is_playing;
             if begins {
-                (state.button, state.is_pending, state.is_playing) = (pressed, true, true);
+                state.button = pressed;
+                state.is_pending = true;
+                state.is_playing = true;
                 state.story.clear();
                 state.writes.retain(|(_, higher)| higher.is_none());
             }
@@ -118,9 +120,10 @@ impl DemoScene {
     /// [`end_story`](Self::end_story). Cancel safe.
     pub async fn pressed(&self, button: Button) {
         let mut changes = self.0.subscribe();
-        while !self.0.send_if_modified(|state| {
+        let claim_press = |state: &mut SceneState| {
             state.button == Some(button) && std::mem::take(&mut state.is_pending)
-        }) {
+        };
+        while !self.0.send_if_modified(claim_press) {
             changes.changed().await.expect("the sender is in `self`");
         }
     }

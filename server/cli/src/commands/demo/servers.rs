@@ -69,10 +69,9 @@ impl DemoServers {
             loop {
                 let leaders: Vec<String> =
                     self.running.values().map(|server| server.status().leader_name).collect();
-                if leaders
-                    .iter()
-                    .all(|leader| self.running.contains_key(leader) && *leader == leaders[0])
-                {
+                let is_agreed =
+                    |leader: &String| self.running.contains_key(leader) && *leader == leaders[0];
+                if leaders.iter().all(is_agreed) {
                     return leaders[0].clone();
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;

@@ -85,7 +85,8 @@ impl<'a> DemoWorker<'a> {
 
     /// Simulates a process that pauses between checking its lease and writing.
     async fn freeze(&self, guard: &Arc<LockGuard>) {
-        let (name, token) = (self.name, short(guard.token().get()));
+        let name = self.name;
+        let token = short(guard.token().get());
         // A paused process sends no renewals. The SDK's renewal thread cannot be paused, so cut its
         // connections instead.
         self.wires.isolate(name, self.endpoints);
@@ -147,9 +148,8 @@ impl<'a> DemoWorker<'a> {
     }
 
     async fn narrate_next_holder(&self, guard: &LockGuard) {
-        if let Some(AccountWrite { worker, token }) =
-            self.scene.write_after(guard.token().get()).await
-        {
+        let next_write = self.scene.write_after(guard.token().get()).await;
+        if let Some(AccountWrite { worker, token }) = next_write {
             let token = short(token);
             self.scene.narrate(format!(
                 "The cluster granted the lock to {worker}, which wrote with the higher fencing token {token}."
