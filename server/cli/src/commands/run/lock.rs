@@ -162,7 +162,8 @@ impl CommandLock {
     async fn request_patiently(&self, started: Instant) -> Result<LockGuard, Error> {
         match self.request_with_capacity(started).await {
             Err(error @ Error::Unavailable(_)) if self.marks_done() && self.wait.is_none() => {
-                let (failure, limit) = (Failure::from(error), print::brief(SERVERS_LIMIT));
+                let failure = Failure::from(error);
+                let limit = print::brief(SERVERS_LIMIT);
                 print::aside(format_args!(
                     "raftlock: {failure}\nraftlock: retrying for up to {limit}"
                 ));
@@ -224,7 +225,8 @@ impl CommandLock {
         let token = var(TOKEN).and_then(|token| token.parse::<u64>().ok());
         let name = &self.name;
 
-        if let Some(token) = token.filter(|_| var(NAME).as_ref() == Some(name))
+        if let Some(token) = token
+            && var(NAME).as_ref() == Some(name)
             && let Ok(lock) = self.client.get(name).await
             && lock.holders.iter().any(|holder| holder.token.get() == token)
         {
@@ -248,8 +250,9 @@ impl CommandLock {
             && let Ok(lock) = self.client.get(&self.name).await
             && let Some(holder) = lock.holders.first()
         {
-            let (owner, held, waiting) =
-                (&holder.owner, print::brief(holder.held), lock.queue_length);
+            let owner = &holder.owner;
+            let held = print::brief(holder.held);
+            let waiting = lock.queue_length;
             print::aside(format_args!(
                 "raftlock: waiting for {}: held by {owner} for {held} so far; {waiting} in the queue",
                 self.name
@@ -271,14 +274,12 @@ impl CommandLock {
         outcome: &Result<ExitCode, Failure>,
         asked_to_end: Option<i32>,
     ) -> bool {
+        // On a terminal, Ctrl-C reaches only the command.
+        let was_told_to_stop =
+            |code: ExitCode| asked_to_end.is_some() || code == exit_code(128 + libc::SIGINT);
+
         match outcome {
-            // On a terminal, Ctrl-C reaches only the command.
-            Ok(code)
-                if self.at_end == AtEnd::Rejoin
-                    && (asked_to_end.is_some() || *code == exit_code(128 + libc::SIGINT)) =>
-            {
-                false
-            }
+            Ok(code) if self.at_end == AtEnd::Rejoin && was_told_to_stop(*code) => false,
             Ok(code) if *code == exit_code(TIMED_OUT) => self.has_delay,
             // A shell also exits with such a code if a signal has terminated its child.
             Ok(code) => {
@@ -332,7 +333,8 @@ impl CommandLock {
         finished.map_err(|error| self.not_finished(error))?;
 
         if keep.overruns(since_start) {
-            let (name, took) = (&self.name, print::brief(since_start));
+            let name = &self.name;
+            let took = print::brief(since_start);
             print::aside(format_args!(
                 "raftlock: {name} took {took}, which leaves little or nothing of its period; the next run may be delayed or skipped"
             ));

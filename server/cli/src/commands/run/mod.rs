@@ -158,9 +158,11 @@ pub struct CommandArgs {
 }
 
 fn max_hold(text: &str) -> Result<Duration, String> {
-    Some(values::duration(text)?)
-        .filter(|limit| !limit.is_zero())
-        .ok_or("must be greater than 0; omit the flag for no limit".to_owned())
+    let limit = values::duration(text)?;
+    if limit.is_zero() {
+        return Err("must be greater than 0; omit the flag for no limit".to_owned());
+    }
+    Ok(limit)
 }
 
 /// Waits for the lock, runs the command, and returns its exit code.

@@ -28,11 +28,15 @@ impl PermitsArgs {
 /// Warns if RAFTLOCK_SHARED or RAFTLOCK_PERMITS is set although the lock will be acquired
 /// exclusively.
 pub fn warn_of_ignored_variables(mode: Mode) {
+    if mode != Mode::Exclusive {
+        return;
+    }
+
     let is_set = |name: &&str| {
         std::env::var(name).is_ok_and(|value| !["", "0", "false", "no"].contains(&&*value))
     };
     let ignored = ["RAFTLOCK_SHARED", "RAFTLOCK_PERMITS"].into_iter().filter(is_set);
-    for variable in ignored.filter(|_| mode == Mode::Exclusive) {
+    for variable in ignored {
         print::aside(format_args!(
             "raftlock: {variable} applies only to `lock` and `hold`; this command acquires the lock exclusively"
         ));

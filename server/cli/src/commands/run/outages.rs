@@ -41,7 +41,8 @@ impl Outages {
         let _ = tokio::time::timeout(OUTAGE_MIN / 2, failures.changed()).await;
 
         loop {
-            let (began, mut is_reported) = (Instant::now(), false);
+            let began = Instant::now();
+            let mut is_reported = false;
             while let Err(error @ Error::Unavailable(_)) = client.get(name).await {
                 if !is_reported && began.elapsed() >= OUTAGE_MIN {
                     print::aside(format_args!(

@@ -19,7 +19,9 @@ const RULES_OF_SCHEDULES: u32 = 3;
 
 /// Reports that `once` skipped its job, `waited` after this process started.
 pub async fn report(done: &Done, keep: Keep, waited: Duration, target: &Target) {
-    let (name, owner, next) = (&done.name, &done.owner, print::in_utc(done.remaining));
+    let name = &done.name;
+    let owner = &done.owner;
+    let next = print::in_utc(done.remaining);
     // `last_run` is also missing if this run started first, as it can when cron starts two jobs in
     // the same minute.
     let last_run = done.last_run.unwrap_or_default();

@@ -51,9 +51,9 @@ pub async fn hold(
     // Listen for SIGCHLD before the watchdog can exit, or its exit would be missed.
     signals.add_job_control_signals()?;
     if terminal::serves_own_group() {
-        terminal::REQUESTS
-            .into_iter()
-            .try_for_each(|signal| signals.add(signal, SignalRequest::ReturnTerminal))?;
+        for signal in terminal::REQUESTS {
+            signals.add(signal, SignalRequest::ReturnTerminal)?;
+        }
     }
 
     let lost_before = || {
@@ -172,7 +172,8 @@ impl Supervisor<'_> {
     async fn run(mut self) -> Result<ExitCode, Failure> {
         let ended = self.wait_for_exit().await;
         // Determine whether the command exited within its lease, before doing anything slow.
-        let (held, why) = (self.guard.is_held(), self.why_not_renewed());
+        let held = self.guard.is_held();
+        let why = self.why_not_renewed();
 
         let patience = match ended {
             Some(_) => FINISH_LIMIT,
@@ -263,8 +264,10 @@ impl Supervisor<'_> {
     /// A process that survives SIGKILL may continue its work. So the lock stays held and renewed,
     /// and this function returns `StillRunning` only when the lock is lost.
     async fn terminate_all(&mut self, patience: Duration) -> Remaining {
-        let (began, mut terminated, mut killed, mut has_warned) =
-            (Instant::now(), None, None, false);
+        let began = Instant::now();
+        let mut terminated = None;
+        let mut killed = None;
+        let mut has_warned = false;
         // After a revocation or at the maximum hold time, a service drains its own workers. They
         // get SIGTERM when it has exited.
         let mut spares_workers =
@@ -278,13 +281,14 @@ impl Supervisor<'_> {
 
             let remaining = self.guard.remaining().min(self.overtime_left());
             self.watchdog.kill_at(remaining, self.plan.watchdog_at());
+            // This records the cause if the maximum hold time has been reached in the meantime.
             self.hold_time_left();
-            let is_time = self.plan.next(remaining) == Next::Kill;
+            let is_kill_due = self.plan.next(remaining) == Next::Kill;
 
             // Skip SIGTERM if SIGKILL is already due. SIGCONT is sent along with SIGTERM, so that a
             // suspended command can handle the signal. A command that was resumed now could run
             // past the end of its lease.
-            if terminated.is_none() && !is_time && began.elapsed() >= patience {
+            if terminated.is_none() && !is_kill_due && began.elapsed() >= patience {
                 if !patience.is_zero() {
                     self.report_leftovers();
                 }
@@ -295,14 +299,14 @@ impl Supervisor<'_> {
                     self.watchdog.terminate();
                 }
                 terminated = Some(Instant::now());
-            } else if spares_workers && self.has_exited && !is_time {
+            } else if spares_workers && self.has_exited && !is_kill_due {
                 spares_workers = false;
                 self.watchdog.terminate();
             }
 
-            let is_time =
-                is_time || terminated.is_some_and(|at| at.elapsed() >= self.args.kill_after);
-            if killed.is_none() && is_time {
+            let should_kill =
+                is_kill_due || terminated.is_some_and(|at| at.elapsed() >= self.args.kill_after);
+            if killed.is_none() && should_kill {
                 self.watchdog.kill();
                 killed = Some(Instant::now());
             }
@@ -318,6 +322,7 @@ impl Supervisor<'_> {
                 has_warned = true;
             }
 
+            let pause = if has_warned { POLL_INTERVAL } else { EXIT_POLL_INTERVAL };
             tokio::select! {
                 request = self.signals.next() => match request {
                     SignalRequest::Forward(signal) => self.forward(signal),
@@ -325,9 +330,7 @@ impl Supervisor<'_> {
                     SignalRequest::Suspend | SignalRequest::CheckChild => {}
                 },
                 Some(report) = self.reports.next() => self.note(report),
-                () = tokio::time::sleep(
-                    if has_warned { POLL_INTERVAL } else { EXIT_POLL_INTERVAL }
-                ) => {}
+                () = tokio::time::sleep(pause) => {}
             }
         }
     }
@@ -349,7 +352,9 @@ impl Supervisor<'_> {
     }
 
     fn note(&mut self, report: Message) {
-        self.has_exited |= matches!(report, Message::Ended(_));
+        if matches!(report, Message::Ended(_)) {
+            self.has_exited = true;
+        }
         if report == Message::CtrlC {
             self.signals.note_ctrl_c();
             ctrl_c::note_missed(self.tree.group);
@@ -406,7 +411,8 @@ impl Supervisor<'_> {
     }
 
     fn report_termination(&self) {
-        let (name, left) = (self.guard.name(), print::brief(self.guard.remaining()));
+        let name = self.guard.name();
+        let left = print::brief(self.guard.remaining());
         let what = self.cause.as_deref().unwrap_or("could not be renewed");
         print::aside(format_args!(
             "raftlock: the lock {name} {what}; terminating the command ({left} left on the lease)"
@@ -421,7 +427,8 @@ impl Supervisor<'_> {
     }
 
     fn report_unkillable(&self, held: bool) {
-        let (survivors, name) = (tree::names(&self.tree.living()), self.guard.name());
+        let survivors = tree::names(&self.tree.living());
+        let name = self.guard.name();
         let then = match held {
             true => format!("The lock {name} stays held until all processes exit"),
             false => format!("The lock {name} is lost, but the command may still be running"),

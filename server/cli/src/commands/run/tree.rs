@@ -173,7 +173,9 @@ fn with_parent(stat: &str) -> Option<(i32, Process)> {
     let (start, rest) = stat.rsplit_once(") ")?;
     let (id, name) = start.split_once(" (")?;
     let fields: Vec<&str> = rest.split(' ').collect();
-    let (state, parent, threads) = (*fields.first()?, *fields.get(1)?, *fields.get(17)?);
+    let state = *fields.first()?;
+    let parent = *fields.get(1)?;
+    let threads = *fields.get(17)?;
 
     let has_ended = state == "Z" && threads == "1";
     let process = Process { id: id.parse().ok()?, name: name.to_owned() };

@@ -243,10 +243,8 @@ fn watch(socket: &UnixStream, run: u32, clock: &LeaseClock, command: Command) {
                 match start(socket, command, signals) {
                     Ok(started) => tree = Some(started),
                     Err(error) => {
-                        return tell(
-                            socket,
-                            Message::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL)),
-                        );
+                        let errno = error.raw_os_error().unwrap_or(libc::EINVAL);
+                        return tell(socket, Message::NotStarted(errno));
                     }
                 }
             }
@@ -364,7 +362,9 @@ fn spawn(
             if libc::setpgid(0, 0) != 0 {
                 return Err(io::Error::last_os_error());
             }
-            invitation.as_ref().map_or(Ok(()), listener::invite)?;
+            if let Some(invitation) = &invitation {
+                listener::invite(invitation)?;
+            }
             if let Some(terminal) = terminal {
                 terminal.give_to(libc::getpid());
             }
@@ -374,7 +374,9 @@ fn spawn(
     }
 
     let started = command.spawn();
-    if let (Err(_), Some(terminal)) = (&started, terminal) {
+    if started.is_err()
+        && let Some(terminal) = terminal
+    {
         // The child made itself the terminal's foreground group before its `exec` failed. Return
         // the terminal to our group, which may include a shell script that started `run`.
         terminal.take_back();
@@ -458,7 +460,8 @@ fn block_signals() -> libc::sigset_t {
         // the command ended.
         libc::signal(libc::SIGCHLD, libc::SIG_DFL);
 
-        let (mut all, mut before): (libc::sigset_t, libc::sigset_t) = std::mem::zeroed();
+        let mut all: libc::sigset_t = std::mem::zeroed();
+        let mut before: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&raw mut all);
         libc::pthread_sigmask(libc::SIG_SETMASK, &raw const all, &raw mut before);
         crate::os::signals::allow_reloads(&mut before);

@@ -72,7 +72,8 @@ fn does_job_control(process: i32) -> Option<bool> {
         u128::from_str_radix(status.lines().find_map(|line| line.strip_prefix(name))?.trim(), 16)
             .ok()
     };
-    let (ignored, caught) = (mask("SigIgn:")?, mask("SigCgt:")?);
+    let ignored = mask("SigIgn:")?;
+    let caught = mask("SigCgt:")?;
 
     // A setting that the command has inherited from this process proves nothing.
     let has = |mask: u128, signal: i32| {

@@ -82,9 +82,12 @@ fn listen(report: impl Fn(i32)) {
 fn next_signal() -> (i32, bool) {
     // SAFETY: all zeros is valid for both structs, which outlive the calls.
     unsafe {
-        let (mut all, mut info): (libc::sigset_t, libc::siginfo_t) = std::mem::zeroed();
+        let mut all: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&raw mut all);
-        (libc::sigwaitinfo(&raw const all, &raw mut info), info.si_code == libc::SI_KERNEL)
+
+        let mut info: libc::siginfo_t = std::mem::zeroed();
+        let signal = libc::sigwaitinfo(&raw const all, &raw mut info);
+        (signal, info.si_code == libc::SI_KERNEL)
     }
 }
 

@@ -85,10 +85,10 @@ impl<'a> JobControl<'a> {
     /// Gives the terminal to a process in this group that was stopped for using it. Returns `false`
     /// in a background job.
     pub fn serve_own_group(&mut self) -> bool {
-        let Some(terminal) = self.terminal.filter(|&terminal| self.is_in_foreground(terminal))
-        else {
+        let Some(terminal) = self.terminal else { return false };
+        if !self.is_in_foreground(terminal) {
             return false;
-        };
+        }
 
         self.is_lent = false;
         terminal.take_back();
@@ -118,7 +118,9 @@ impl<'a> JobControl<'a> {
     }
 
     pub fn take_back(&self) {
-        self.terminal.inspect(|terminal| terminal.take_back_from(self.tree.group));
+        if let Some(terminal) = self.terminal {
+            terminal.take_back_from(self.tree.group);
+        }
     }
 
     /// Suspends the command first, so that it never runs while the lease is unmonitored. `stop`
@@ -135,7 +137,9 @@ impl<'a> JobControl<'a> {
             return;
         }
 
-        if let Some(terminal) = self.terminal.filter(|terminal| self.is_lent && terminal.is_ours())
+        if let Some(terminal) = self.terminal
+            && self.is_lent
+            && terminal.is_ours()
         {
             terminal.give_to(self.tree.group);
         }
