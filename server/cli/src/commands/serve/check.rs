@@ -47,14 +47,15 @@ pub fn execute(args: Args) -> Result<(), Failure> {
         .map_err(|error| wrong(error.to_string()))?;
 
     // No TOML document starts with a brace.
-    if text.trim_start_matches('\u{feff}').trim_start().starts_with('{') && args.may.is_empty() {
+    let is_json = text.trim_start_matches('\u{feff}').trim_start().starts_with('{');
+    if is_json && args.may.is_empty() {
         let keys = KeySet::parse(&text).map_err(wrong)?;
-        keys.skipped
-            .iter()
-            .for_each(|why| print::aside(format_args!("note: {why}, so servers skip it")));
-        keys.malformed
-            .iter()
-            .for_each(|why| print::aside(format_args!("warning: {why}; servers skip it")));
+        for why in &keys.skipped {
+            print::aside(format_args!("note: {why}, so servers skip it"));
+        }
+        for why in &keys.malformed {
+            print::aside(format_args!("warning: {why}; servers skip it"));
+        }
         return print::line(format_args!(
             "{path} is a valid JWKS file (signing keys: {})",
             keys.count()

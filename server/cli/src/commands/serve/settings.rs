@@ -282,7 +282,7 @@ pub fn extra_config(
     file: &ServeSettings,
     flags: &ServeSettings,
 ) -> Result<ExtraConfig, ConfigError> {
-    let issuers = flags.jwks.iter().chain(&file.jwks).next().into_iter().flatten();
+    let issuers = flags.jwks.as_deref().or(file.jwks.as_deref()).unwrap_or_default().iter();
     let issuers =
         issuers.filter(|text| !text.trim().is_empty()).map(|text| text.parse::<IssuerKeys>());
 
