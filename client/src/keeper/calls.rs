@@ -173,6 +173,7 @@ impl Timers {
 impl Keeper {
     pub(super) fn on_command(&mut self, now: Now, command: KeeperCommand) {
         self.turn = now.boot;
+
         match command {
             KeeperCommand::Close { done } => self.close(Some(done)),
             KeeperCommand::Skipped { name, last_run } => self.reporter.skipped(&name, last_run),
@@ -214,6 +215,7 @@ impl Keeper {
                     reply,
                     failures: ReadFailures::default(),
                 };
+
                 if is_watch {
                     self.begin(now, request, state);
                 } else {
@@ -229,6 +231,7 @@ impl Keeper {
                     .random
                     .around(CAPACITY_PAUSE, 0.5)
                     .min(limit.unwrap_or(Duration::MAX));
+
                 self.begin(now, request, CallState::Pausing { reply });
                 self.set_timer(request, now.at + pause, Timer::PauseEnd);
             }
@@ -417,6 +420,7 @@ impl Keeper {
         else {
             return;
         };
+
         let (slot, is_queued) = (*slot, position.is_some() || self.exit_stage.is_some());
         let rate_limited =
             self.sessions.get(slot).and_then(|session| session.tickets.rate_limited(request));
@@ -459,6 +463,7 @@ impl Keeper {
             }
             _ => {}
         }
+
         self.respond(request, Err(error));
     }
 
@@ -471,12 +476,14 @@ impl Keeper {
         else {
             return;
         };
+
         let (share, id, mut expects_response) = (self.streams.share(), stream.id, false);
         for request in std::mem::take(&mut self.unsent_reads) {
             let call = self.calls.get_mut(&request).map(|call| &mut call.state);
             let Some(CallState::Reading { query, task, .. }) = call else { continue };
             expects_response |= !query.is_watch();
             let limit = if query.is_watch() { Duration::MAX } else { share.max(READ_ATTEMPT_MIN) };
+
             let asked = transport::read(stream.conn.clone(), cluster.clone(), query.clone());
             *task = Some(self.streams.spawn(async move {
                 let result = timeout(limit, asked).await;
@@ -485,6 +492,7 @@ impl Keeper {
                 KeeperEvent::ReadResult { stream: id, request, result }
             }));
         }
+
         if let Some(probe) = self.streams.probe_of(id).filter(|_| expects_response) {
             probe.asked(now.at);
         }

@@ -46,12 +46,14 @@ impl Keeper {
         let closing = self.closing.get_or_insert_default();
         closing.callers.extend(done);
         closing.callers_until.get_or_insert(now.at + CLOSE_LIMIT);
+
         // Check maximum hold times first. A lock that has just exceeded its limit is lost, so its
         // lock delay (the wait before a lost lock is granted again) must apply. Closing its session
         // would free the lock immediately. The check removes such a session from `sessions`, so
         // that it expires instead of being closed.
         self.sessions.wake_all();
         self.end_overdue_holds(now);
+
         self.end_calls();
         self.shared.clear();
         self.continue_closing(now);
@@ -66,6 +68,7 @@ impl Keeper {
             for slot in self.sessions.awake().into_iter().filter(|slot| !in_use.contains(slot)) {
                 self.session(slot).close();
             }
+
             // A done mark has its own deadline: it is retried for the rest of its lease.
             let is_marking = !self.has_ended(EndStage::Work);
             if let Some(closing) =
@@ -74,6 +77,7 @@ impl Keeper {
                 closing.until = Some(now.at + CLOSE_LIMIT);
             }
         }
+
         // A lock delay can outlast the process, so let those leases expire.
         for slot in self.sessions.awake() {
             if self.sessions.get(slot).is_some_and(ClientSession::only_delays) {
@@ -99,6 +103,7 @@ impl Keeper {
                 Some(action) => self.end_hold(now, request, action, Duration::ZERO, None),
             }
         }
+
         let mut open: BTreeSet<Slot> = unused.iter().map(|(slot, _)| *slot).collect();
         open.retain(|&slot| in_use.contains(&slot) || self.session(slot).must_stay_open());
         for (slot, request) in unused.into_iter().filter(|(slot, _)| open.contains(slot)) {

@@ -77,6 +77,7 @@ impl Endpoints {
                 addresses.push(address);
             }
         }
+
         if addresses.is_empty() {
             return Err(Error::InvalidArgument(
                 "no endpoints given; specify at least one host:port".into(),
@@ -93,6 +94,7 @@ impl Endpoints {
 pub fn address(endpoint: &str, tls: bool) -> Result<String, Error> {
     let rejected = |why: &str| Error::InvalidArgument(format!("endpoint {endpoint:?} {why}"));
     let wrong = |why: &str| rejected(&format!("{why}; expected host:port"));
+
     let (scheme, address) = endpoint.split_once("://").unwrap_or(("", endpoint));
     // Schemes are case-insensitive (RFC 3986, 3.1).
     match (scheme.to_ascii_lowercase().as_str(), tls) {
@@ -105,6 +107,7 @@ pub fn address(endpoint: &str, tls: bool) -> Result<String, Error> {
         }
         _ => return Err(wrong("is invalid")),
     }
+
     let address = address.strip_suffix('/').unwrap_or(address);
     let authority: http::uri::Authority = address.parse().map_err(|_| wrong("is invalid"))?;
     if authority.host().is_empty() || authority.as_str().contains('@') {

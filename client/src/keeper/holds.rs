@@ -36,6 +36,7 @@ impl Keeper {
             // The call is a watch, or the lock was lost before the command arrived.
             _ => return drop(reply.map(|reply| reply.send(Err(LostReason::Expired.into())))),
         };
+
         // If the caller waits for a release, the cluster's response decides the report. Nobody
         // waits out a lock delay.
         if reply.is_none()
@@ -44,6 +45,7 @@ impl Keeper {
         {
             self.settle(&cell, LostReason::Released, self.sessions.get(slot));
         }
+
         match action {
             HoldAction::Release => self.abandon(slot, request),
             HoldAction::MarkDone => self.session(slot).tickets.finish(request, keep),
@@ -62,6 +64,7 @@ impl Keeper {
             // Forgetting the session also keeps a close from freeing the lock.
             HoldAction::LetExpire => return drop(self.forget(slot)),
         }
+
         let marks_done = action == HoldAction::MarkDone;
         self.begin(now, request, CallState::Releasing { reply, cell, marks_done });
         if let Some(until) = until {
@@ -120,6 +123,7 @@ impl Keeper {
         for request in self.session(slot).take_extends() {
             self.respond(request, Err(LostReason::MaxHold.into()));
         }
+
         for request in self.session(slot).tickets.requests() {
             if let Some((_, cell)) = self.live_hold(request)
                 && let Some(action) =

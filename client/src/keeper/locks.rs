@@ -41,6 +41,7 @@ impl Keeper {
             request,
             CallState::Acquiring { slot: Slot::NONE, wanted, position: None, reply },
         );
+
         match wait {
             Some(Duration::ZERO) if is_exiting => {
                 self.not_acquired(request, LockContention::default(), Vec::new())
@@ -53,6 +54,7 @@ impl Keeper {
             None if is_exiting || self.streams.reached_any => {}
             None => self.set_timer(request, now.at + self.connect_timeout, Timer::Contact),
         }
+
         if !is_exiting {
             self.submit(now, request);
         }
@@ -66,6 +68,7 @@ impl Keeper {
         else {
             return;
         };
+
         let chosen = self.slot_for(wanted.kind, wanted.terms);
         if let Some(Call { started, state: CallState::Acquiring { wanted, slot, .. }, .. }) =
             self.calls.get_mut(&request)
@@ -86,12 +89,14 @@ impl Keeper {
         if let Some(&slot) = self.shared.get(&terms).filter(|_| kind == LeaseUse::Shared) {
             return slot;
         }
+
         let slot = self.next_slot();
         let (secret, owner, clock) =
             (self.streams.random.secret(), self.owner.clone(), self.clock.clone());
         let endpoints = self.streams.endpoints.len() as u32;
         self.sessions
             .insert(slot, ClientSession::new(kind, terms, secret, owner, clock, endpoints));
+
         if kind == LeaseUse::Shared {
             self.shared.insert(terms, slot);
         }
@@ -125,6 +130,7 @@ impl Keeper {
             return drop(reply.send(Err(LostReason::Expired.into())));
         };
         self.begin_limited(now, request, CallState::Updating { slot, reply });
+
         match update {
             HoldUpdate::Annotate(metadata) => {
                 self.session(slot).tickets.annotate(guard, request, metadata)
@@ -145,12 +151,14 @@ impl Keeper {
         if self.warned_of_own_lock {
             return;
         }
+
         // The check scans all guards, so it is rate-limited.
         let next = self.own_locks_seen.map(|seen| seen + OWN_LOCKS_CHECK_INTERVAL);
         if let Some(next) = next.filter(|&next| now.at < next) {
             return self.set_timer(request, next, Timer::OwnLock);
         }
         self.own_locks_seen = Some(now.at);
+
         let is_in_the_way = |held: &LockArguments| {
             let are_shared = (held.mode, lock.mode) == (Mode::Shared, Mode::Shared);
             !are_shared && held.names.iter().any(|name| lock.names.contains(name))
@@ -159,6 +167,7 @@ impl Keeper {
             CallState::Holding { cell, .. } if is_in_the_way(&cell.lock) => Some(cell.name()),
             _ => None,
         });
+
         if let Some(name) = held {
             log!(
                 self.reporter.log,
@@ -182,6 +191,7 @@ impl Keeper {
             // A deliberate pause before reconnecting (see `spread.rs`) is not an outage.
             self.streams.silent_since = None;
         }
+
         match (self.logged_outage, self.streams.silent_since) {
             (None, Some(since)) if now.at >= since + OUTAGE_MIN => {
                 self.logged_outage = Some(since);
@@ -191,6 +201,7 @@ impl Keeper {
                     holders().filter_map(|session| session.remaining(now)).min().map(HumanDuration);
                 let why: Vec<String> =
                     self.streams.report().iter().map(ToString::to_string).collect();
+
                 log!(
                     self.reporter.log,
                     WARN,
@@ -259,18 +270,21 @@ impl Keeper {
         let Some(lease) = lease.filter(|lease| lease.remaining().is_some()).cloned() else {
             return;
         };
+
         self.clear_timers(request);
         let Some(call) = self.calls.get_mut(&request) else { return };
         let CallState::Acquiring { wanted, .. } = &call.state else { return };
         let (lock, delay) = (wanted.lock.clone(), wanted.terms.lock_delay);
         let cell = Arc::new(GuardCell::new(lock, token, lease, now.boot, unconfirmed, delay));
         self.reporter.acquired(&cell, now.at - call.started);
+
         if let Some(limit) = cell.lock.max_hold {
             self.sessions
                 .get_mut(slot)
                 .expect("the session exists")
                 .limit_hold(now.boot.plus(limit));
         }
+
         let holding = CallState::Holding { slot, cell: cell.clone() };
         if let CallState::Acquiring { reply, .. } = std::mem::replace(&mut call.state, holding) {
             let endpoint = self.streams.current.as_ref().map(|stream| stream.endpoint.clone());
@@ -295,6 +309,7 @@ impl Keeper {
         else {
             return;
         };
+
         // A request with a zero wait timeout never queued, so do not report its round trip as
         // waiting time.
         let waited =
@@ -317,6 +332,7 @@ impl Keeper {
                 Error::WaitTimeout(Box::new(WaitTimeout { unreachable, ..timeout }))
             }
         };
+
         let _ = reply.send(Err(error));
     }
 
@@ -389,6 +405,7 @@ impl Keeper {
         if let Some(cell) = session.cell() {
             cell.end();
         }
+
         let why =
             if session.holds_locks() { self.why_expired(Some(&session)) } else { String::new() };
         let mut lost = BTreeMap::new();
@@ -411,14 +428,27 @@ impl Keeper {
             }
             self.respond(request, Err(reason.into()));
         }
+
         for request in session.take_extends() {
             self.respond(request, Err(reason.into()));
         }
+
         if let Some((token, (first, cause))) = lost.first_key_value() {
             let reason = first.detail().unwrap_or_default();
             let (name, token, locks, cause) = (first.name(), token.get(), lost.len(), cause.code());
-            log!(self.reporter.log, WARN, [name, reason], name, token, locks, cause, %reason, "lease lost");
+            log!(
+                self.reporter.log,
+                WARN,
+                [name, reason],
+                name,
+                token,
+                locks,
+                cause,
+                %reason,
+                "lease lost"
+            );
         }
+
         if reason == LostReason::Expired
             && let Some(session) = session.left_behind(self.now())
         {

@@ -191,6 +191,7 @@ impl Keeper {
     ) -> io::Result<Keeper> {
         let environment = config.environment;
         let mut random = Random::new(environment.seed)?;
+
         // Start at a random endpoint, so that clients with the same endpoint list spread across
         // the servers.
         let start = random.below(config.endpoints.len());
@@ -199,10 +200,12 @@ impl Keeper {
         };
         let (addresses, names) = config.endpoints.into_iter().partition(is_address);
         let endpoints = EndpointRotation::new(addresses, names, start);
+
         let (sender, keeper_events) = mpsc::channel(KEEPER_EVENTS_MAX);
         let connector = Connector { dial: environment.dial, auth_token: environment.auth_token };
         let network = (environment.resolve, connector, random);
         let log = reporter.log.clone();
+
         Ok(Keeper {
             commands,
             keeper_events,
@@ -268,8 +271,10 @@ impl Keeper {
                 // Polled last, because `tick` checks the timers after every event anyway.
                 () = sleep_until(wake) => {}
             }
+
             self.take_commands();
             self.tick();
+
             if self.is_closed() {
                 return self.end().await;
             }
@@ -289,6 +294,7 @@ impl Keeper {
         } else {
             LINGER_YIELDS_MAX
         };
+
         let (mut taken, mut yields) = (0, 0);
         while taken < BURST {
             match self.commands.try_recv() {
@@ -321,12 +327,14 @@ impl Keeper {
         let now = self.now();
         let need = self.need_of_stream(now);
         let streams = self.streams.wakes_at(need);
+
         let probe =
             self.streams.current.as_ref().filter(|_| need.stream).map(|stream| &stream.probe);
         let may_wait =
             || self.calls.len() > CALLS_SCANNED_MAX || self.calls.values().any(Call::is_pending);
         let probe =
             probe.filter(|probe| !probe.is_at_rest() || may_wait()).and_then(Probe::wakes_at);
+
         let all = [
             self.sessions.wakes_at(),
             self.timers.first(),
@@ -376,6 +384,7 @@ impl Keeper {
         let now = self.now();
         self.turn = now.boot;
         self.sessions.wake_due(now);
+
         self.end_delays_if_due(now);
         self.end_overdue_leases(now);
         self.end_overdue_holds(now);
@@ -384,9 +393,11 @@ impl Keeper {
         self.leave_silent_stream(now);
         self.resume_if_responses_missing(now);
         self.close_unused_sessions(now);
+
         self.renew(now);
         self.send(now);
         self.send_reads(now);
+
         self.skip_probe_if_idle(now);
         self.streams.probe(now.at, || self.calls.values().any(Call::is_pending));
         if self.replacement_due_at().is_some_and(|at| at <= now.at) {
@@ -396,6 +407,7 @@ impl Keeper {
             self.streams.start_due_attempts(self.need(now));
         }
         self.streams.flush(now.at);
+
         for (endpoint, reason) in self.streams.failovers.drain(..) {
             self.reporter.failover(&endpoint, &reason);
         }
@@ -480,6 +492,7 @@ impl Keeper {
                 session.close();
                 self.shared.retain(|_, shared| *shared != slot);
             }
+
             let session = self.session(slot);
             if session.is_closing() && session.has_no_server_session(now) {
                 self.forget(slot);
@@ -493,8 +506,10 @@ impl Keeper {
         if !self.sessions.any_awake(|session| session.wants_renewal(now)) {
             return;
         }
+
         self.last_number += 1;
         let number = Number(self.last_number);
+
         // Read the clock again, right before the renewal is queued: the lease counts from
         // this time.
         let now = self.now();
@@ -505,6 +520,7 @@ impl Keeper {
             let pause = self.streams.random.around(session.renewal_interval(), RENEWAL_SPREAD);
             due.entry(session.renew(now, number, pause)).or_default().push(id.0);
         }
+
         for (ttl, sessions) in due {
             for sessions in sessions.chunks(RENEWED_TOGETHER) {
                 let count = sessions.len();
@@ -536,6 +552,7 @@ impl Keeper {
             if is_paused {
                 session.skip_attach_timer(now);
             }
+
             if let Some(attachment) =
                 attachment.filter(|_| !is_paused && session.wants_attachment(now))
             {
@@ -545,9 +562,11 @@ impl Keeper {
                 self.by_key.insert(key, slot);
                 ops.push(session.attach(now, key, number, attachment));
             }
+
             session.note_risk(now);
             session.take_ops(now, &mut ops);
         }
+
         if awake.len() > 1 {
             // An acquire must not overtake the release of the same lock in another session.
             ops.sort_by_key(|op| !matches!(op, Op::Release(_)));
@@ -555,6 +574,7 @@ impl Keeper {
         for op in ops {
             self.streams.push(op);
         }
+
         let has_two = attachment.is_some() && self.streams.retired.is_some();
         if has_two && self.sessions.iter().all(ClientSession::is_attached) {
             // Every session has moved to the current stream, so responses on the previous stream
@@ -567,6 +587,7 @@ impl Keeper {
 
     fn on_keeper_event(&mut self, now: Now, event: KeeperEvent) {
         self.turn = now.boot;
+
         match event {
             KeeperEvent::LookedUp { name, found } => {
                 self.streams.looked_up(&name, found, self.need(now));
@@ -590,6 +611,7 @@ impl Keeper {
                 if let Some(probe) = self.streams.probe_of(stream) {
                     probe.heard(now.at);
                 }
+
                 let mut effects = Vec::new();
                 for event in events {
                     self.on_event(now, stream, event, &mut effects);
@@ -680,6 +702,7 @@ impl Keeper {
                     self.by_key.remove(&key);
                     self.streams.served(now.at);
                 }
+
                 let resumed = self.session(slot).resumed(now, part, more, effects);
                 self.apply_effects(now, slot, effects);
                 self.unless_over(slot, resumed);

@@ -51,6 +51,7 @@ impl Keeper {
         {
             return Duration::ZERO;
         }
+
         let spare = self.sessions.iter().map(|session| match session.remaining(now) {
             Some(remaining) if session.is_idle() => remaining.saturating_sub(RESERVE) / 2,
             _ => Duration::ZERO,
@@ -66,6 +67,7 @@ impl Keeper {
         if slack.is_zero() || self.is_paused(now) {
             return;
         }
+
         let (spread, random) = (self.streams.spread, self.streams.random.around(slack / 2, 1.0));
         let pauses = self.sessions.iter().map(|session| match session.until_renewal(now) {
             Some(until) => until
@@ -73,6 +75,7 @@ impl Keeper {
             None => random,
         });
         self.paused_until = pauses.min().map(|pause| now.at + pause.min(slack));
+
         // Also postpone dialing the standby connection (a spare connection to a second server). Its
         // TLS handshake is expensive, and would slow the servers down while other clients are still
         // resuming their sessions.

@@ -69,6 +69,7 @@ impl Standby {
     ) {
         self.last_id += 1;
         let id = self.last_id;
+
         let task = tokio::spawn(async move {
             let dialing = connector.connect(&target);
             if let Ok(Ok(conn)) = tokio::time::timeout(limit, dialing).await {
@@ -80,6 +81,7 @@ impl Standby {
             }
             let _ = keeper_events.send(KeeperEvent::StandbyGone { id }).await;
         });
+
         self.attempt = Some(StandbyAttempt { id, open: None, _task: AbortOnDropHandle::new(task) });
     }
 

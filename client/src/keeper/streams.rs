@@ -268,6 +268,7 @@ impl ServerStreams {
         if self.wants_attempt(need) && self.next_try.is_none_or(|at| at <= need.now) {
             self.start_attempt(need);
         }
+
         let is_due = self.standby.wakes_at(need.now).is_some_and(|at| at <= need.now);
         if is_due && self.wants_standby(need) {
             let in_use = self.current.as_ref().map_or("", |stream| &*stream.endpoint);
@@ -294,11 +295,13 @@ impl ServerStreams {
             stream.leader_to_try.is_some() || drains || is_replaced || stream.probe.is_suspect()
         });
         let needs_lookup = || self.endpoints.is_empty() && self.lookups.is_idle();
+
         // While an idle client is giving an attempt extra time, it starts no other attempt, even if
         // the old stream closes.
         let is_extended = |attempt: &ConnectAttempt| {
             attempt.patience.is_some() && attempt.usual_patience.is_some()
         };
+
         need.stream
             && leaves
             && !self.attempts.iter().any(is_extended)
@@ -318,16 +321,19 @@ impl ServerStreams {
             .or_else(|| self.endpoints.choose(avoid.as_deref(), self.standby.address()));
         self.look_names_up();
         let Some(target) = chosen else { return };
+
         let conn = self.standby.take(&target);
         // If the standby connection was just taken, a replacement would be dialed right away, as
         // long as the old stream is still open. Postpone that handshake, so that it does not
         // compete with the failover.
         self.standby.postpone(need.now, self.spread, &mut self.random);
+
         let slack = need.slack.min(if conn.is_some() { STANDBY_SLACK_MAX } else { DIAL_LIMIT });
         let usual_patience = (slack > HEAD_START).then(|| self.patience(need));
         let patience = self.patience(need).max(slack);
         let limit = self.connect_timeout.max(DIAL_LIMIT).max(slack);
         self.next_try = Some(need.now + patience.min(HEAD_START.max(slack)));
+
         self.endpoints.set_dialing(&target, true);
         let id = self.next_id();
         let (connector, to) = (self.connector.clone(), target.clone());
@@ -344,6 +350,7 @@ impl ServerStreams {
                 .unwrap_or_else(|_| Err(ServerFailure::silence(limit)));
             KeeperEvent::Connected { attempt: id, result }
         });
+
         let (started, patience) = (need.now, Some(patience));
         self.attempts.push(ConnectAttempt {
             id,
@@ -382,6 +389,7 @@ impl ServerStreams {
             if attempt.is_optional && self.current.is_some() {
                 continue;
             }
+
             self.attempt_failed(&attempt.target, &failure, need);
             if !self.attempts.iter().any(|older| older.target == attempt.target) {
                 self.attempts.push(attempt);
@@ -404,6 +412,7 @@ impl ServerStreams {
             if self.lookups.is_running(&name) {
                 continue;
             }
+
             let (lookup, looked_up) = (resolve(name.clone()), name.clone());
             let task = self.spawn(async move {
                 let found = match timeout(LOOKUP_LIMIT, lookup).await {
@@ -431,6 +440,7 @@ impl ServerStreams {
             addresses.rotate_left(first);
             addresses
         });
+
         if self.endpoints.looked_up(name, found) {
             self.next_try = self.next_try.filter(|_| !self.attempts.is_empty());
         } else if self.endpoints.is_empty() && self.lookups.is_idle() {
@@ -467,6 +477,7 @@ impl ServerStreams {
         if patience.is_some() {
             self.endpoints.set_dialing(&target, false);
         }
+
         let checked = result.and_then(|accepted| self.check_cluster(&target, accepted, need));
         match checked {
             Ok(accepted) => {
@@ -556,6 +567,7 @@ impl ServerStreams {
         let id = Attachment(self.next_id());
         let endpoint = &target.address;
         log!(self.log, DEBUG, [endpoint], endpoint, attachment = id.0, "stream opened");
+
         let keeper_events = self.keeper_events.clone();
         let reader = tokio::spawn(async move {
             loop {
@@ -568,6 +580,7 @@ impl ServerStreams {
                 }
             }
         });
+
         let leader = leader.filter(|_| !self.reached_any);
         let stream = OpenStream {
             id,
@@ -582,6 +595,7 @@ impl ServerStreams {
             target,
             _reader: AbortOnDropHandle::new(reader),
         };
+
         self.send_queue.clear();
         let replaced_because = self.replacement.finish();
         if let Some(old) = self.current.replace(stream) {
@@ -594,6 +608,7 @@ impl ServerStreams {
             }
             self.retired = Some(old);
         }
+
         self.abort_attempts();
         self.reached_any = true;
     }
@@ -624,6 +639,7 @@ impl ServerStreams {
         // Schedule a health check. If there is no other endpoint, only a failed check makes the
         // client redial this endpoint.
         stream.probe.asked(need.now);
+
         if stream.is_steady(need.now) {
             self.restart_search(need.now);
         } else {
@@ -777,6 +793,7 @@ impl ServerStreams {
         self.silent_since.get_or_insert(need.now);
         let (endpoint, reason) = (&stream.target.address, &failure.reason);
         log!(self.log, DEBUG, [endpoint, reason], endpoint, reason, "stream lost");
+
         self.send_queue.clear();
         if stream.is_steady(need.now) {
             self.begin_round(need.now);
@@ -805,6 +822,7 @@ impl ServerStreams {
         if !self.send_queue.is_empty() {
             stream.probe.asked(now);
         }
+
         while !self.send_queue.is_empty()
             // A closed stream is ignored here, because its reader task reports the failure.
             && let Ok(permit) = stream.outbound.try_reserve()

@@ -70,12 +70,14 @@ fn run(inbox: &NewLocks) {
     loop {
         let Some(new) = locked(inbox).as_mut().map(std::mem::take) else { return };
         cells.extend(new);
+
         let mut pause = CHECK_INTERVAL;
         // `remaining` signals the loss if a deadline has passed.
         cells.retain(|cell| {
             let left = cell.upgrade().and_then(|cell| cell.remaining().ok());
             left.inspect(|&left| pause = pause.min(left)).is_some()
         });
+
         std::thread::park_timeout(if pause < CHECK_INTERVAL { pause + GRACE } else { pause });
     }
 }
