@@ -100,6 +100,7 @@ impl ClientSession {
         if self.is_overdue() && self.holds_locks() {
             return None;
         }
+
         let ends =
             self.lease.free_at().filter(|_| self.id.is_some() && !self.tickets.is_empty())?;
         let terms = LeaseTerms { ttl: self.lease.ttl, lock_delay: self.lease.lock_delay };

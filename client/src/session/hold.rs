@@ -165,6 +165,7 @@ impl HoldState {
             HoldEvent::Settled(outcome) => report = Some(self.end_with(outcome)),
             HoldEvent::Exit => report = Some(self.end_with(ClientClosed)),
         }
+
         let (action, report) =
             (action.filter(|_| self.set_once(ACTED)), report.filter(|_| self.set_once(REPORTED)));
         HoldEffects { signal: self.stop().is_some() && *self != before, action, report }

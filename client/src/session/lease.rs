@@ -193,11 +193,13 @@ impl Lease {
         if !self.queued.contains_key(&number) {
             return RenewalResponse::Known;
         }
+
         let end = self.queued.range(number..).map(|(_, queued)| queued.end()).min();
         let end = end.expect("the number itself is in the range");
         if now >= end {
             return RenewalResponse::Late;
         }
+
         self.latencies = [self.latencies[1], Some(self.queued[&number].at.until(now))];
         self.highest_acked = Some((number, self.queued[&number]));
         self.queued.retain(|&queued, _| queued > number);
@@ -252,10 +254,12 @@ impl Deadline {
                 NEVER => return Some(Duration::MAX),
                 _ => {}
             }
+
             let now = BootTime::read(clock).nanos();
             if now < deadline {
                 return Some(Duration::from_nanos(deadline - now));
             }
+
             // If another thread has moved the deadline since the load, check again.
             if self.0.compare_exchange(deadline, OVER, Ordering::AcqRel, Ordering::Acquire).is_ok()
             {

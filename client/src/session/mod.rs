@@ -277,6 +277,7 @@ impl ClientSession {
             self.closing = CloseState::Wanted;
         }
         self.stage = Stage::Attaching(Resumed::default());
+
         let secret = self.secret.to_vec().into();
         match self.id {
             Some(session) => {
@@ -381,6 +382,7 @@ impl ClientSession {
         // A session without an ID has sent an open rather than a resume, so it ignores
         // this response.
         let (Some(_), Stage::Attaching(whole)) = (self.id, &mut self.stage) else { return Ok(()) };
+
         whole.held.extend(part.held);
         whole.queued.extend(part.queued);
         whole.finished.extend(part.finished);
@@ -388,9 +390,11 @@ impl ClientSession {
         if more {
             return Ok(());
         }
+
         let whole = std::mem::take(whole);
         self.stage = Stage::Attached;
         self.note_response();
+
         self.renewed(now, whole.number, effects)?;
         if self.lease.has_pending() {
             self.renew_at = Some(now.at);
@@ -459,6 +463,7 @@ impl ClientSession {
         for (_, queued) in &mut self.extends {
             queued.get_or_insert(number);
         }
+
         self.renew_at = Some(now.at + pause);
         let limit = self.response_limit(now);
         self.expect_response(now, limit);
@@ -496,11 +501,13 @@ impl ClientSession {
             }
         }
         self.rejection = None;
+
         let was_unconfirmed = self.tickets.is_unconfirmed();
         self.tickets.confirm(number, now.boot, effects);
         if was_unconfirmed && !self.tickets.is_unconfirmed() {
             self.renew_at = Some(now.at + self.renewal_interval());
         }
+
         if self.lease.has_pending() {
             let limit = self.response_limit(now);
             self.response_by = self.response_by.map(|_| now.at + limit);
@@ -509,6 +516,7 @@ impl ClientSession {
             self.owes_renewal = false;
             self.set_at_risk(false);
         }
+
         let completed = self
             .extends
             .extract_if(.., |(_, queued)| queued.is_some_and(|queued| queued <= number));
@@ -531,12 +539,14 @@ impl ClientSession {
             self.close_later(now, error);
             return Vec::new();
         }
+
         let is_final = !error.is_transient() && error.retry_after.is_none();
         if is_final && self.lease.forget_ttl() {
             self.renew_now(now);
             self.note_response();
             return self.take_extends();
         }
+
         self.renew_at = Some(now.at + self.pause(now, error));
         self.owes_renewal = true;
         self.set_at_risk(true);
@@ -601,8 +611,10 @@ impl ClientSession {
                 self.renew_at = self.renew_at.map(|at| at.min(now.at + BUSY_LIMIT));
             }
         }
+
         let held = self.tickets.held();
         self.tickets.outcome(ticket, outcome, now, &self.lease, effects);
+
         // Without automatic renewal, renew once now, so that the lock starts with its full TTL. A
         // lock with a maximum hold time may stop renewing soon, so if it was granted after waiting,
         // confirm the grant immediately.
@@ -610,6 +622,7 @@ impl ClientSession {
         if (self.kind == LeaseUse::Manual || confirms) && self.tickets.held() > held {
             self.renew_now(now);
         }
+
         let renew_by = now.at + self.renewal_interval();
         self.renew_at = self.renew_at.map(|at| at.min(renew_by));
     }

@@ -233,6 +233,7 @@ impl Tickets {
         let (lock, asked) = (Some(lock), Some(now));
         let entry =
             PendingTicket { request: Some(request), lock, wait, asked, ..Default::default() };
+
         self.entries.insert(ticket, entry);
         self.by_request.insert(request, ticket);
         self.unsent.insert(ticket);
@@ -293,6 +294,7 @@ impl Tickets {
             }
         }
         self.unsent.extend(self.rate_limited.pop_due(now));
+
         let acked = self.acked();
         while let Some(&ticket) = self.unsent.first().filter(|ticket| ticket.0 < acked.0 + WINDOW) {
             self.unsent.remove(&ticket);
@@ -302,6 +304,7 @@ impl Tickets {
             if let Phase::Held(_) = entry.phase {
                 entry.update.iter_mut().for_each(|update| update.is_sent = true);
             }
+
             ops.push(match (entry.phase, &entry.lock, &entry.update) {
                 (Phase::Asking, Some(lock), _) => lock.acquire(session, ticket, entry.wait, acked),
                 (Phase::Canceling, ..) => {
@@ -323,6 +326,7 @@ impl Tickets {
                 }),
                 (Phase::Asking | Phase::Queued | Phase::Held(_), ..) => continue,
             });
+
             let limit = now + RESPONSE_LIMIT * entry.unacked_sends.min(RESPONSE_LIMIT_GROWTH);
             let by = entry.rejected_since.map_or(limit, |since| limit.min(since + BUSY_LIMIT));
             self.await_response(ticket, Some(by));
@@ -366,6 +370,7 @@ impl Tickets {
             entry.rate_limited = None;
             entry.update.iter_mut().for_each(|update| update.is_sent = false);
         }
+
         // Clear all timers. The resume has its own timeout, and its response determines what
         // to resend.
         self.later.clear();
@@ -395,6 +400,7 @@ impl Tickets {
             }
             return;
         };
+
         let effect = match (entry.phase, outcome) {
             (Phase::Asking, TicketResponse::Error(error)) if error.is_busy() => {
                 let backoff =
@@ -479,6 +485,7 @@ impl Tickets {
                     TicketResponse::Error(error) => Effect::Failed(error),
                     _ => Effect::Done,
                 };
+
                 let sent = std::mem::replace(&mut entry.update, entry.next_update.take());
                 if entry.update.is_some() {
                     entry.ambiguous = entry.duplicates;
@@ -486,6 +493,7 @@ impl Tickets {
                 }
                 let callers = sent.into_iter().flat_map(|update| update.callers);
                 effects.extend(callers.map(|caller| (caller, effect.clone())));
+
                 if entry.update.is_none() && entry.keep.is_some() {
                     return self.enter(ticket, Phase::Releasing(token));
                 }
@@ -537,6 +545,7 @@ impl Tickets {
             }
             (Phase::Releasing(_), _) => return,
         };
+
         self.end(ticket, effect, effects);
     }
 
@@ -586,6 +595,7 @@ impl Tickets {
                 }
             }
         }
+
         for (&ticket, &token) in &held {
             self.clean_up_orphan(ticket, Phase::Releasing(token));
         }

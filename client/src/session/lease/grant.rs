@@ -132,9 +132,11 @@ impl GuardCell {
             effects = hold.apply(event);
             Some(hold.pack())
         });
+
         if let Some(detail) = effects.report.and_then(explain) {
             self.detail.get_or_init(|| detail.into());
         }
+
         // A forked child must not take the cancellation token's mutex.
         if effects.signal && !self.lease.is_inherited() {
             // Pairs with the fence in `over`: either this call sees the cancellation token, or

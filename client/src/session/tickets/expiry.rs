@@ -45,11 +45,13 @@ impl Tickets {
         let since = renewed.max(entry.asked).expect("a waiter has a request time");
         let end =
             LockEnd { held_until: since.plus(lasts - margin(lasts)), free_at: since.plus(lasts) };
+
         // If too little time is left, retry the acquire. If the lock is still held, the response
         // grants it for the full lease.
         if now.until(end.held_until) < CONFIRM_MIN {
             return self.enter(ticket, Phase::Asking);
         }
+
         entry.unconfirmed = Some((renewal, end));
         self.unconfirmed.insert((end, ticket));
         self.granted(ticket, token, effects);
@@ -109,12 +111,14 @@ impl Tickets {
             self.unconfirmed.remove(&(end, ticket));
             self.lose(ticket, end, LostReason::Expired, effects);
         }
+
         while let Some(&(end, ticket)) =
             self.revoked.first().filter(|(end, _)| end.held_until <= now)
         {
             self.revoked.remove(&(end, ticket));
             self.lose(ticket, end, LostReason::Revoked, effects);
         }
+
         while let Some(&(free_at, ticket)) =
             self.lost.first().filter(|(free_at, _)| *free_at <= now)
         {

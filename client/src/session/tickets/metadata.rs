@@ -26,6 +26,7 @@ impl Tickets {
     ) {
         let Some(&ticket) = self.by_request.get(&guard) else { return };
         let entry = self.entries.get_mut(&ticket).expect("indexed tickets have an entry");
+
         let update = if entry.update.is_none() {
             entry.ambiguous = entry.duplicates;
             self.unsent.insert(ticket);
@@ -33,6 +34,7 @@ impl Tickets {
         } else {
             entry.next_update.get_or_insert_default()
         };
+
         update.metadata = metadata;
         if update.callers.len() == ANNOTATORS_MAX {
             update.callers.remove(0);
