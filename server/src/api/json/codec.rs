@@ -180,8 +180,9 @@ fn invalid_field(message: &MessageDescriptor, fields: &Map<String, Value>) -> Op
         let field =
             message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name))?;
         let error = DynamicMessage::deserialize(message.clone(), json!({ name: value })).err()?;
-        if let (Kind::Message(inner), Some(fields), false) =
-            (field.kind(), value.as_object(), field.is_map())
+        if let Kind::Message(inner) = field.kind()
+            && let Some(fields) = value.as_object()
+            && !field.is_map()
             && let Some(why) = invalid_field(&inner, fields)
         {
             return Some(format!("{name}.{why}"));

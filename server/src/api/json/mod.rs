@@ -61,7 +61,8 @@ impl Step for Json {
             return Either::Right(inner.call(request));
         }
 
-        let (advertised, inner) = (self.advertised.clone(), inner.clone());
+        let advertised = self.advertised.clone();
+        let inner = inner.clone();
         // If the client disconnects, the HTTP server drops this future, which cancels the call and
         // any wait for a lock.
         let response = async move {
@@ -134,9 +135,9 @@ async fn translate_call(
 
     let response = timeout(time, called).await.unwrap_or_else(|_| Err(error::time_over()));
     let mut response = response.unwrap_or_else(|status| failure(kind, status.into()));
-    response
-        .headers_mut()
-        .extend(cluster.map(|cluster| (HeaderName::from_static(CLUSTER_ID_KEY), cluster)));
+    if let Some(cluster) = cluster {
+        response.headers_mut().append(HeaderName::from_static(CLUSTER_ID_KEY), cluster);
+    }
     Ok(response)
 }
 
@@ -150,11 +151,15 @@ fn failure(kind: ContentKind, error: CallError) -> Response<Body> {
 /// Takes the request of a server-streaming call out of its envelope.
 fn only_message(encoding: Option<HeaderValue>, body: Bytes) -> Result<Bytes, CallError> {
     const COMPRESSED: u8 = 1;
-    let (flags, mut rest) = (body.first().copied(), BytesMut::from(body));
-    match (flags, unframed(&mut rest).filter(|_| rest.is_empty())) {
-        (Some(0), Some(message)) => Ok(message.freeze()),
-        (Some(COMPRESSED), Some(message)) if encoding.is_some() =>
-            uncompressed(encoding, message.freeze()),
+    let flags = body.first().copied();
+    let mut rest = BytesMut::from(body);
+    let message = unframed(&mut rest);
+
+    match (flags, message) {
+        (Some(0), Some(message)) if rest.is_empty() => Ok(message.freeze()),
+        (Some(COMPRESSED), Some(message)) if rest.is_empty() && encoding.is_some() => {
+            uncompressed(encoding, message.freeze())
+        }
         _ => Err(CallError::invalid(
             "the request body must be exactly one Connect envelope, with connect-content-encoding if it is compressed; \
              to send plain JSON, use application/json"
@@ -220,7 +225,8 @@ fn check_origin(head: &Parts, advertised: &str) -> Result<(), CallError> {
 
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     // A name without a dot belongs to this machine or its local network.
-    let is_local = !host.is_empty() && !host.contains('.')
+    let is_single_label = !host.is_empty() && !host.contains('.');
+    let is_local = is_single_label
         || PRIVATE_SUFFIXES.iter().any(|end| host.to_ascii_lowercase().ends_with(end));
     if is_address || is_local || host.eq_ignore_ascii_case(advertised) {
         return Ok(());
