@@ -48,7 +48,9 @@ impl Step for Identify {
             Some(acl) => {
                 match Requester::identify(acl, remote(&request), authorization(&request)) {
                     Err(AccessDenied::UnknownKey { issuer, .. }) => {
-                        let (acl, edge, inner) = (acl.clone(), self.edge.clone(), inner.clone());
+                        let acl = acl.clone();
+                        let edge = self.edge.clone();
+                        let inner = inner.clone();
                         let response = async move {
                             Ok(after_reload(&acl, &edge, &issuer, inner, request).await)
                         };
@@ -77,7 +79,8 @@ async fn after_reload(
     inner: impl Inner,
     request: Request<Body>,
 ) -> Response<Body> {
-    let (remote, authorization) = (remote(&request), authorization(&request));
+    let remote = remote(&request);
+    let authorization = authorization(&request);
     let requester = Requester::identify_after_reload(acl, remote, authorization, issuer).await;
 
     match identified(request, requester) {
@@ -90,7 +93,9 @@ async fn after_reload(
             // The key may still appear, so the client should retry. But a client that is connecting
             // for the first time retries only if it knows that it has reached a cluster. The
             // cluster ID tells it so.
-            if let (AccessDenied::NewKey(_), Some(cluster)) = (&denial, edge.cluster()) {
+            if let AccessDenied::NewKey(_) = &denial
+                && let Some(cluster) = edge.cluster()
+            {
                 status.metadata_mut().insert(CLUSTER_ID_KEY, cluster.clone());
             }
             status.into_http()

@@ -75,7 +75,8 @@ impl PacerLane {
     /// Reading all of the body also frees the connection's flow-control window. Otherwise a
     /// follower's waiting acquires would fill that window, and block its renewals.
     pub async fn of_batch(self, mut body: Body) -> (PacerLane, Body) {
-        let (mut bytes, mut end) = (BytesMut::new(), None);
+        let mut bytes = BytesMut::new();
+        let mut end = None;
         let read = async {
             while end.is_none() && bytes.len() <= SESSION_REQUEST_BYTES_MAX {
                 match body.frame().await {

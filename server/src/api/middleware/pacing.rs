@@ -110,7 +110,8 @@ impl Pacer {
 
     fn call(&self, lane: PacerLane) -> Arc<PacedCall> {
         let arrived = (!lane.is("Session") && !lane.is("Watch")).then(Instant::now);
-        let (is_new, frame_bytes) = (AtomicBool::new(true), AtomicUsize::new(0));
+        let is_new = AtomicBool::new(true);
+        let frame_bytes = AtomicUsize::new(0);
         Arc::new(PacedCall { pacer: self.clone(), lane, arrived, is_new, frame_bytes })
     }
 }
@@ -123,7 +124,9 @@ impl Step for Pacer {
 
         let lane = PacerLane::of_path(request.uri().path());
         if lane.is("Batch") {
-            let (pacer, inner, (head, body)) = (self.clone(), inner.clone(), request.into_parts());
+            let pacer = self.clone();
+            let inner = inner.clone();
+            let (head, body) = request.into_parts();
             let response = async move {
                 let (lane, body) = lane.of_batch(body).await;
                 pacer.call(lane).respond(inner.oneshot(Request::from_parts(head, body))).await
@@ -167,8 +170,8 @@ impl PacedCall {
         let Some(bytes) = frame.data_ref().map(Bytes::len) else { return };
         let mean = self.frame_bytes.load(Ordering::Relaxed);
         self.is_new.store(mean == 0, Ordering::Relaxed);
-        self.frame_bytes
-            .store(if mean == 0 { bytes } else { (3 * mean + bytes) / 4 }, Ordering::Relaxed);
+        let new_mean = if mean == 0 { bytes } else { (3 * mean + bytes) / 4 };
+        self.frame_bytes.store(new_mean, Ordering::Relaxed);
     }
 
     fn task(self: &Arc<Self>) -> PacedTask {
@@ -217,7 +220,8 @@ impl Breaks {
     /// so the time until the next forced yield starts over. Needless yields are costly: they split
     /// commands that arrived together across two log entries.
     pub async fn next_input<T>(&mut self, input: impl Future<Output = T>) -> T {
-        let (mut input, mut polls) = (pin!(input), 0u64);
+        let mut input = pin!(input);
+        let mut polls = 0u64;
         let input = poll_fn(|context| {
             polls += 1;
             input.as_mut().poll(context)
@@ -267,7 +271,8 @@ impl PacedTask {
 
     /// Ready if the task may be polled now, with the backlog of its lane, if any.
     fn poll_turn(&mut self, waker: &Waker) -> Poll<Option<Arc<RequestBacklog>>> {
-        let (pacer, lane) = (&self.call.pacer, self.call.lane());
+        let pacer = &self.call.pacer;
+        let lane = self.call.lane();
         let mut state = lock(&pacer.0);
 
         let was_dispatching = !state.lanes.is_empty();
@@ -276,7 +281,8 @@ impl PacedTask {
             None => !was_dispatching || self.slice == Some(state.slice),
         };
         if has_turn && state.spent < SLICE {
-            (self.position, self.slice) = (None, Some(state.slice));
+            self.position = None;
+            self.slice = Some(state.slice);
             return Poll::Ready(state.lanes.get(&lane).map(|queue| queue.backlog.clone()));
         }
 
