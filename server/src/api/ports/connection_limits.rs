@@ -131,7 +131,8 @@ impl Gate {
             let count = open.by_address.entry(address).or_default();
             if !count.has_room(self.max_per_address) {
                 if count.note_rejection() {
-                    let (port, max) = (self.port, self.max_per_address);
+                    let port = self.port;
+                    let max = self.max_per_address;
                     tracing::warn!(
                         port,
                         %address,
@@ -172,7 +173,9 @@ impl Count {
         self.connections -= 1;
         // Reset only when the count is an eighth below the limit. Otherwise churn at the limit
         // would flood the log with warnings.
-        self.is_rejecting &= self.connections >= max - max / 8;
+        if self.connections < max - max / 8 {
+            self.is_rejecting = false;
+        }
     }
 }
 
@@ -283,10 +286,12 @@ impl AsyncRead for LimitedConnection {
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         let bytes = buf.filled().len() - before;
 
-        self.preface.take_if(|preface| {
+        if let Some(preface) = &mut self.preface {
             preface.missing = preface.missing.saturating_sub(bytes);
-            preface.missing == 0
-        });
+            if preface.missing == 0 {
+                self.preface = None;
+            }
+        }
         Poll::Ready(self.note_read(bytes))
     }
 }

@@ -34,7 +34,9 @@ pub async fn serve(
     threads: PortThreads,
     stop: CancellationToken,
 ) {
-    let (server, threads, runtime) = (Arc::new(server), Arc::new(threads), Handle::current());
+    let server = Arc::new(server);
+    let threads = Arc::new(threads);
+    let runtime = Handle::current();
     let mut open = JoinSet::new();
 
     while let Some(connection) =

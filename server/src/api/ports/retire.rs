@@ -59,8 +59,10 @@ pub async fn serve(
     stop: CancellationToken,
 ) {
     let (retiring, is_retiring) = watch::channel(false);
-    let (server, mut open) = (Arc::new(server), JoinSet::new());
-    let (connections, stopped) = (&mut open, stop.clone());
+    let server = Arc::new(server);
+    let mut open = JoinSet::new();
+    let connections = &mut open;
+    let stopped = stop.clone();
 
     let accept_all = async move {
         loop {
@@ -68,8 +70,9 @@ pub async fn serve(
             let connection = serve::accept(&mut *port, &gate, &thread.runtime).await;
             while connections.try_join_next().is_some() {}
 
-            let (server, service, runtime) =
-                (server.clone(), service.clone(), thread.runtime.clone());
+            let server = server.clone();
+            let service = service.clone();
+            let runtime = thread.runtime.clone();
             // Every poll of a cancellation token locks a mutex inside it. A child token per
             // connection avoids contention.
             let served = serve_client(
@@ -122,7 +125,13 @@ async fn serve_client(
     let service = service.map_request(move |mut request: Request<Body>| {
         noted.attach(&mut request);
         let now = if request.uri().path() == SESSION_PATH { Usage::Session } else { Usage::Calls };
-        used.send_if_modified(|usage| std::mem::replace(usage, now.max(*usage)) < now);
+        used.send_if_modified(|usage| {
+            let has_risen = now > *usage;
+            if has_risen {
+                *usage = now;
+            }
+            has_risen
+        });
         request
     });
 

@@ -141,8 +141,9 @@ pub async fn run_http<A>(
         handler(request.into_parts().0).map(|response| Ok::<_, Infallible>(response.map(Body::new)))
     });
 
-    let (server, runtime, mut open) =
-        (Arc::new(builder(HTTP_STREAMS)), Handle::current(), JoinSet::new());
+    let server = Arc::new(builder(HTTP_STREAMS));
+    let runtime = Handle::current();
+    let mut open = JoinSet::new();
     loop {
         let connection = accept(&mut *port, &gate, &runtime).await;
         while open.try_join_next().is_some() {}
@@ -232,7 +233,8 @@ fn corrected(mut response: Response<Body>) -> Response<Body> {
     let headers = response.headers_mut();
     let text =
         |name: &str| headers.get(name).and_then(|text| text.to_str().ok()).unwrap_or_default();
-    let (code, message) = (text("grpc-status"), text("grpc-message"));
+    let code = text("grpc-status");
+    let message = text("grpc-message");
 
     let better = match code {
         "11" => status::too_large(),
