@@ -97,7 +97,8 @@ impl Edge {
 
         let mut expelled = pin!(requester.expelled());
         let mut expired = pin!(requester.expired());
-        let (mut slot, mut breaks) = (None, Breaks::new());
+        let mut slot = None;
+        let mut breaks = Breaks::new();
         let ending = loop {
             tokio::select! {
                 biased;
@@ -152,8 +153,9 @@ impl Edge {
     ) -> Result<Vec<Event>, AccessDenied> {
         let access = requester.access()?;
         let needs_table = message.ops.iter().flat_map(|op| &op.op).any(|op| access.needs_table(op));
-        let Some(raft) = raft.filter(|_| needs_table) else {
-            return Ok(access.admit_all(message, slot, None));
+        let raft = match raft {
+            Some(raft) if needs_table => raft,
+            _ => return Ok(access.admit_all(message, slot, None)),
         };
 
         // Continue even if catching up fails. A stale table cannot cause harm: a retry that is
@@ -201,7 +203,8 @@ impl StreamRoute {
             }
             Route::There(link) => {
                 let (requests, waiting) = mpsc::channel(REQUESTS_QUEUED_MAX);
-                let (link, queue) = (link.clone(), queue.clone());
+                let link = link.clone();
+                let queue = queue.clone();
                 let relay = pacing::spawn(async move { link.session(waiting, &queue).await });
                 StreamRoute::There { requests, relay: AbortOnDropHandle::new(relay) }
             }

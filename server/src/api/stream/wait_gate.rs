@@ -65,19 +65,15 @@ impl WaitGate {
     ) -> Option<(Box<WaitGate>, mpsc::Receiver<SessionRequest>)> {
         let acl = requester.acl_changes()?;
         let (cancels, receiver) = mpsc::channel(1);
-        let (requester, machine, waits) =
-            (requester.clone(), machine.clone(), QueuedTickets::default());
-        Some((
-            Box::new(WaitGate {
-                requester,
-                acl,
-                machine,
-                cancels,
-                waits,
-                next_round: Instant::now(),
-            }),
-            receiver,
-        ))
+        let gate = WaitGate {
+            requester: requester.clone(),
+            acl,
+            machine: machine.clone(),
+            cancels,
+            waits: QueuedTickets::default(),
+            next_round: Instant::now(),
+        };
+        Some((Box::new(gate), receiver))
     }
 
     /// The next message for the client, or the end of the stream. Not cancel safe.
@@ -127,13 +123,11 @@ impl WaitGate {
         // Waiting for room in `cancels` could deadlock. On a follower, that channel drains only
         // while the leader reads the stream's requests. The leader may in turn be waiting for this
         // task to consume its events.
-        if !denied.is_empty()
-            && self
-                .cancels
-                .try_send(SessionRequest { ops: denied.iter().map(cancel).collect() })
-                .is_ok()
-        {
-            self.waits.note_cancelled(&denied);
+        if !denied.is_empty() {
+            let request = SessionRequest { ops: denied.iter().map(cancel).collect() };
+            if self.cancels.try_send(request).is_ok() {
+                self.waits.note_cancelled(&denied);
+            }
         }
 
         let is_complete = !tickets.iter().any(|key| self.waits.due.contains(key));
@@ -233,10 +227,12 @@ impl QueuedTickets {
 
     /// The unchecked tickets that this message would grant.
     fn unchecked_grants(&self, message: &SessionResponse) -> Vec<TicketKey> {
+        if self.due.is_empty() {
+            return Vec::new();
+        }
+
         let mut granted = Vec::new();
-        for event in
-            message.events.iter().filter(|_| !self.due.is_empty()).flat_map(|event| &event.event)
-        {
+        for event in message.events.iter().flat_map(|event| &event.event) {
             match event {
                 Event::Outcome(v1::TicketOutcome {
                     session,
@@ -273,11 +269,10 @@ impl QueuedTickets {
                 // reports that the resume request with that key failed.
                 Some(Event::Lost(lost)) if lost.key == 0 => {
                     let tickets = self.all.range((lost.session, 0)..=(lost.session, u64::MAX));
-                    tickets
-                        .map(|(key, _)| *key)
-                        .collect::<Vec<_>>()
-                        .into_iter()
-                        .for_each(|key| self.forget(key));
+                    let keys: Vec<TicketKey> = tickets.map(|(key, _)| *key).collect();
+                    for key in keys {
+                        self.forget(key);
+                    }
                 }
                 // The leader changed, so events may have been lost. The client will resume its
                 // sessions, and the responses list the remaining tickets.
@@ -302,7 +297,9 @@ impl QueuedTickets {
             Outcome::Queued(_) => self.set(key, WaitStanding::Unchecked),
             // The leader rejected the `Cancel`. Send it again if the error is retryable.
             Outcome::Error(error) if self.is_denied(key) => {
-                self.due.extend((error.retry_after_ms > 0).then_some(key));
+                if error.retry_after_ms > 0 {
+                    self.due.insert(key);
+                }
             }
             // The client retried its waiting acquire, and the retry was denied. The original is
             // still queued, so cancel it.
@@ -329,7 +326,9 @@ impl QueuedTickets {
 
         let mut passes = |ticket: u64, outcome: Outcome| {
             let passes = self.passes((*session, ticket), &outcome);
-            finished.extend((!passes && ticket >= *acked).then_some(ticket));
+            if !passes && ticket >= *acked {
+                finished.push(ticket);
+            }
             passes
         };
         held.retain(|held| passes(held.ticket, Outcome::Granted(v1::Granted::default())));
