@@ -94,17 +94,22 @@ impl BatchCall {
         }
 
         let shed = self.to_shed(&request);
-        if shed.len() == count && !shed.contains(&false) {
-            self.counts.iter().for_each(|counts| {
-                (0..count).for_each(|_| counts.begin("Lock").code = Code::Unavailable)
-            });
+        let is_all_shed = shed.len() == count && !shed.contains(&false);
+        if is_all_shed {
+            if let Some(counts) = &self.counts {
+                for _ in 0..count {
+                    counts.begin("Lock").code = Code::Unavailable;
+                }
+            }
             return Err(status::busy());
         }
 
+        let call = Arc::new(self);
         // A single operation is forwarded as the equivalent unary call.
-        let (call, relay) = (Arc::new(self), (count > 1).then(Arc::<BatchRelay>::default));
+        let relay = (count > 1).then(Arc::<BatchRelay>::default);
         let running = (0..).zip(request.operations).map(|(index, operation)| {
-            let (call, relay) = (call.clone(), relay.clone());
+            let call = call.clone();
+            let relay = relay.clone();
             let is_shed = shed.get(index as usize) == Some(&true);
             async move {
                 let outcome =
@@ -118,7 +123,10 @@ impl BatchCall {
         let mut responses = responses(running.collect(), relay).boxed();
         let first = responses.next().await;
         let mut is_open = vec![true; count];
-        first.iter().for_each(|first| close(&mut is_open, first));
+        if let Some(first) = &first {
+            close(&mut is_open, first);
+        }
+
         let rest = is_open.contains(&true).then(|| in_background(responses, is_open));
         Ok(stream::iter(first).chain(stream::iter(rest).flatten()).map(Ok).boxed())
     }
@@ -127,9 +135,10 @@ impl BatchCall {
     /// [`AGE_MAX`]. Only acquires of free locks are rejected, because any other acquire may be the
     /// retry of a holder or a waiter.
     fn to_shed(&self, request: &BatchRequest) -> Vec<bool> {
-        let Some(raft) = self.calls.raft.get().filter(|_| pacing::age() > AGE_MAX) else {
+        let Some(raft) = self.calls.raft.get() else { return Vec::new() };
+        if pacing::age() <= AGE_MAX {
             return Vec::new();
-        };
+        }
 
         let is_new =
             |table: MidBatchView<'_>, operation: &BatchOperation| match &operation.operation {
@@ -168,9 +177,10 @@ impl BatchCall {
         let counted = self.counts.as_ref().map(|counts| counts.begin(method));
         CallSubject::set(counted.as_ref().and_then(|call| call.subject.as_ref()), name, owner);
 
-        let (calls, requester, options) =
-            (&self.calls, &self.requester, CallOptions { batch, ..self.options });
-        let permit = (!is_first).then(|| room.try_acquire()).transpose();
+        let calls = &self.calls;
+        let requester = &self.requester;
+        let options = CallOptions { batch, ..self.options };
+        let permit = if is_first { Ok(None) } else { room.try_acquire().map(Some) };
         let outcome = match (&permit, operation) {
             _ if is_shed => Err(status::busy()),
             (Err(_), _) => Err(status::busy()),
@@ -250,7 +260,8 @@ fn responses(
 ) -> impl Stream<Item = BatchResponse> {
     let mut forwarded = FuturesUnordered::new();
     stream::poll_fn(move |context| {
-        let (mut results, mut bytes) = (Vec::new(), 0);
+        let mut results = Vec::new();
+        let mut bytes = 0;
         while let Poll::Ready(Some(result)) = running.poll_next_unpin(context) {
             bytes += metadata_bytes(&result);
             results.push(result);

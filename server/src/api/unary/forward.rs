@@ -75,7 +75,9 @@ pub async fn forward<Q: Batchable>(
     request: Q,
     limit: Option<Duration>,
 ) -> Result<Q::Response, Status> {
-    if let Some(batch) = batch.filter(|_| link.takes_batches()) {
+    if let Some(batch) = batch
+        && link.takes_batches()
+    {
         let (result, receiver) = oneshot::channel();
         let operation = request.clone().into_operation();
         lock(&batch.pending).push(PendingOperation { link: link.clone(), kind, operation, result });
@@ -147,12 +149,8 @@ impl ForwardedBatch {
             self.operations.into_iter().map(parts).unzip();
 
         let call = async |leader, request| deliver_results(leader, request, &mut senders).await;
-        let sent = self.cancel.run_until_cancelled(self.link.call(
-            kind,
-            BatchRequest { operations },
-            None,
-            call,
-        ));
+        let request = BatchRequest { operations };
+        let sent = self.cancel.run_until_cancelled(self.link.call(kind, request, None, call));
         let rest = match sent.await.unwrap_or_else(|| Err(status::outcome_unknown())) {
             Ok(BatchSupport::Missing) => {
                 self.link.note_no_batches();

@@ -45,8 +45,10 @@ impl UnaryCalls {
         options: CallOptions<'_>,
     ) -> Result<v1::LockResponse, Status> {
         let name = request.resource_id.clone();
-        let machine =
-            self.raft.get().filter(|_| request.wait_ms > 0).map(|raft| raft.machine().clone());
+        let machine = match self.raft.get() {
+            Some(raft) if request.wait_ms > 0 => Some(raft.machine().clone()),
+            _ => None,
+        };
         let mut call = WaitingCall { request, machine };
 
         let response = async {
@@ -143,7 +145,8 @@ impl UnaryCalls {
         denial: AccessDenied,
         options: CallOptions<'_>,
     ) -> Result<v1::LockResponse, Status> {
-        let (resource_id, client_id) = (request.resource_id.clone(), request.client_id.clone());
+        let resource_id = request.resource_id.clone();
+        let client_id = request.client_id.clone();
         let response =
             self.try_lock(v1::LockRequest { wait_ms: 0, answer_ms: 0, ..request }, options).await?;
 

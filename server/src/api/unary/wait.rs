@@ -112,10 +112,9 @@ pub async fn lock(
 ) -> Result<LockResponse, Status> {
     // Reject long polls before state machine version 2. The leader might not know `answer_ms`, and
     // a client could not cancel its wait between two polls.
-    if options.forwarding == Forwarding::Allowed
-        && call
-            .is_long_poll_and(|table| table.settings().is_some() && table.rules() < RULES_OF_WAITS)
-    {
+    let lacks_long_polls =
+        |table: MidBatchView<'_>| table.settings().is_some() && table.rules() < RULES_OF_WAITS;
+    if options.forwarding == Forwarding::Allowed && call.is_long_poll_and(lacks_long_polls) {
         return Err(status::invalid(
             // Do not reword: released Go, JavaScript and Java clients look for `answerMs` in
             // this message.
@@ -155,7 +154,9 @@ pub async fn lock(
         }
     };
 
-    if let Some(slot) = slot.filter(|_| response.queued) {
+    if let Some(slot) = slot
+        && response.queued
+    {
         slot.reserve_for_next_poll();
     }
     expiry.map_or(Ok(response), |denial| Err(status::access_denied(&denial)))
@@ -210,7 +211,8 @@ async fn send_until_expiry(
     request: &mut LockRequest,
     options: CallOptions<'_>,
 ) -> Result<(LockResponse, Option<AccessDenied>), Status> {
-    let (mut last_poll, began) = (LockRequest { answer_ms: 1, ..request.clone() }, Instant::now());
+    let mut last_poll = LockRequest { answer_ms: 1, ..request.clone() };
+    let began = Instant::now();
 
     // The first call stays open until this function returns.
     let mut waiting = pin!(send(edge, request, options));
