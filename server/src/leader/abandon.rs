@@ -82,7 +82,7 @@ impl OpenWaits {
         calls.open -= 1;
 
         if calls.open == 0 {
-            let deferred = calls.deferred.filter(|_| interrupted.is_some());
+            let deferred = if interrupted.is_some() { calls.deferred } else { None };
             all.remove(key);
             return [interrupted, deferred.map(|(_, call)| call)];
         }
@@ -191,12 +191,13 @@ impl Drop for Abandon<'_> {
 
         let grace = if self.kind == Some(WaitKind::LongPoll) { ABANDON_GRACE } else { self.grace };
         for call in calls.into_iter().flatten() {
-            let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
+            let owner = owner.clone();
+            let name = name.clone();
+            let request_id = request_id.clone();
+            let command = Command::UnaryAbandon { owner, name, request_id, call };
             // This fails if the server is no longer the leader. The lock or queue position is then
             // freed when its lease expires.
-            let _ = self
-                .proposer
-                .follow_up_after(grace, Command::UnaryAbandon { owner, name, request_id, call });
+            let _ = self.proposer.follow_up_after(grace, command);
         }
     }
 }

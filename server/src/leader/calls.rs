@@ -48,7 +48,8 @@ impl LocalLeader {
         request: v1::UnlockRequest,
         limit: Option<Duration>,
     ) -> Result<v1::UnlockResponse, Status> {
-        let (me, is_done) = (request.client_id.clone(), request.keep_ms != 0);
+        let me = request.client_id.clone();
+        let is_done = request.keep_ms != 0;
         let command = convert::unlock_command(request).map_err(status::rejected)?;
         let (success, message) = match self.propose(command, limit).await? {
             CallResult::Outcome(Outcome::Unlocked { .. }) if is_done => {
@@ -157,7 +158,8 @@ impl LocalLeader {
         let name = convert::name(&request.resource_id).map_err(status::rejected)?;
         self.read_point().await?;
 
-        let (machine, token) = (self.raft.machine(), Token::new(request.fencing_token));
+        let machine = self.raft.machine();
+        let token = Token::new(request.fencing_token);
         let read = |table: &LockTable, max| {
             let view = match request.fencing_token {
                 0 => table.get_after(
@@ -246,8 +248,11 @@ impl LocalLeader {
         let summaries = page.into_iter().map(summary);
         let locks = convert::that_fit(summaries, convert::RESPONSE_BYTES_MAX);
         let more = found == size as usize || locks.len() < found;
-        let next_page_token = locks.last().filter(|_| more).map(|last| last.resource_id.clone());
-        Ok(v1::ListLocksResponse { locks, next_page_token: next_page_token.unwrap_or_default() })
+        let next_page_token = match locks.last() {
+            Some(last) if more => last.resource_id.clone(),
+            _ => String::new(),
+        };
+        Ok(v1::ListLocksResponse { locks, next_page_token })
     }
 
     async fn list_waited_for(

@@ -261,7 +261,8 @@ impl Ledger {
         let adds_receipt = self.adds_receipt(table, command);
         let receipt = Growth { locks: 0, bytes: if adds_receipt { RECEIPT_BYTES } else { 0 } };
 
-        let (policy, growth) = (operation(command)?.policy(), record + receipt);
+        let policy = operation(command)?.policy();
+        let growth = record + receipt;
         let growth = Growth {
             locks: if policy.counts_toward(Quota::Locks) { growth.locks } else { 0 },
             bytes: if policy.counts_toward(Quota::Memory) { growth.bytes } else { 0 },
@@ -335,12 +336,15 @@ impl Ledger {
     fn note_receipts(&mut self, table: MidBatchView<'_>, principal: &Principal, command: &Command) {
         let is_new = self.adds_receipt(table, command);
         match tickets_of(command) {
-            None => self.stray_ids.extend(is_new.then(Instant::now)),
+            None if is_new => self.stray_ids.push_back(Instant::now()),
+            None => {}
             Some(_) if principal.table().memory.is_none() => {}
             Some((session, ticket, acked)) => {
                 let tickets = self.tickets.entry(session).or_default();
                 self.ticket_count -= tickets.len();
-                tickets.extend(is_new.then_some(ticket));
+                if is_new {
+                    tickets.insert(ticket);
+                }
                 while tickets.first().is_some_and(|first| *first < acked) {
                     tickets.pop_first();
                 }
@@ -350,9 +354,8 @@ impl Ledger {
     }
 
     fn reserve(&mut self, table: MidBatchView<'_>, command: &Command, origin: Origin) -> Origin {
-        let (Some(size), Some(key)) = (self.size(table, command), RecordKey::of(command)) else {
-            return origin;
-        };
+        let Some(size) = self.size(table, command) else { return origin };
+        let Some(key) = RecordKey::of(command) else { return origin };
 
         let own = self
             .requests
@@ -415,12 +418,12 @@ fn over(principal: &Principal, used: Growth, pending: Growth, growth: Growth) ->
     }
 
     let max = table.memory.map(|memory| memory.0)?;
-    let in_words = || {
-        format!(
-            "{principal} has reached its memory quota in the lock table: {} in use, limit {}",
-            brief_bytes(used.bytes),
-            brief_bytes(max)
-        )
-    };
-    (used.bytes + pending.bytes > max).then(in_words)
+    if used.bytes + pending.bytes <= max {
+        return None;
+    }
+    Some(format!(
+        "{principal} has reached its memory quota in the lock table: {} in use, limit {}",
+        brief_bytes(used.bytes),
+        brief_bytes(max)
+    ))
 }

@@ -73,7 +73,8 @@ impl LocalLeader {
         let started = Instant::now();
         let call = CallId::new(random_u64());
         let poll = (request.answer_ms > 0).then(|| Duration::from_millis(request.answer_ms as u64));
-        let (mut wait_ms, mut waited) = (request.wait_ms, Duration::ZERO);
+        let mut wait_ms = request.wait_ms;
+        let mut waited = Duration::ZERO;
 
         loop {
             let schedule = schedule::after(request.schedule, waited);
@@ -84,17 +85,9 @@ impl LocalLeader {
             let (sender, outcome) = oneshot::channel();
             let (queued, session) = (wait_ms > 0).then(oneshot::channel).unzip();
             let is_first = !abandon.has_proposed();
-            let class = is_first.then(|| self.admit_lock(request, &command)).transpose()?;
-            if let Some(blocked) = self
-                .submit_lock(
-                    command,
-                    Caller { result_sender: sender, queued },
-                    class,
-                    call,
-                    abandon,
-                )
-                .await?
-            {
+            let class = if is_first { Some(self.admit_lock(request, &command)?) } else { None };
+            let caller = Caller { result_sender: sender, queued };
+            if let Some(blocked) = self.submit_lock(command, caller, class, call, abandon).await? {
                 return Ok(blocked);
             }
 
@@ -157,7 +150,9 @@ impl LocalLeader {
         let Command::UnaryLock { owner, name, request_id, .. } = &command else {
             unreachable!("a Lock call proposes only UnaryLock commands")
         };
-        let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
+        let owner = owner.clone();
+        let name = name.clone();
+        let request_id = request_id.clone();
 
         // Check quotas even when proposing again: if the table has dropped the waiter, the command
         // is a new request.
@@ -242,7 +237,8 @@ async fn queued_at(
     end: Option<Instant>,
     queued: Option<oneshot::Receiver<SessionId>>,
 ) -> Option<SessionId> {
-    let (end, session) = (end?, queued?.await.ok()?);
+    let end = end?;
+    let session = queued?.await.ok()?;
     tokio::time::sleep_until(end).await;
     Some(session)
 }

@@ -272,20 +272,25 @@ pub fn take_op(
         },
         Op::Renew(renew) => take_renewal(leader, stream, &renew),
         Op::Acquire(mut acquire) => {
-            let (session, ticket) = (acquire.session, acquire.ticket);
+            let session = acquire.session;
+            let ticket = acquire.ticket;
             let deferred = acquire.unless_repeated.take();
             let is_job = acquire.marks_done;
             let command = unless_rejected(leader, convert::acquire_command(acquire), deferred)
                 .and_then(|command| {
-                    if is_job { leader.admit_job(&command).map(|()| command) } else { Ok(command) }
+                    if is_job {
+                        leader.admit_job(&command)?;
+                    }
+                    Ok(command)
                 });
             submit(leader, stream, session, ticket, command);
         }
         Op::Cancel(cancel) => {
-            let (session, command) =
-                (SessionId::new(cancel.session), convert::cancel_command(&cancel));
+            let session = SessionId::new(cancel.session);
+            let command = convert::cancel_command(&cancel);
             let is_noted = leader.streams().note_cancel(stream, session, cancel.ticket);
-            if !submit(leader, stream, cancel.session, cancel.ticket, Ok(command)) && is_noted {
+            let is_accepted = submit(leader, stream, cancel.session, cancel.ticket, Ok(command));
+            if is_noted && !is_accepted {
                 leader.streams().forget_cancel(session, cancel.ticket);
             }
         }
@@ -294,7 +299,8 @@ pub fn take_op(
             submit(leader, stream, release.session, release.ticket, command);
         }
         Op::Annotate(annotate) => {
-            let (session, ticket) = (annotate.session, annotate.ticket);
+            let session = annotate.session;
+            let ticket = annotate.ticket;
             let command = unless_rejected(leader, convert::annotate_command(annotate), None);
             submit(leader, stream, session, ticket, command);
         }
@@ -368,11 +374,11 @@ fn submit(
         true => leader.submit(command, Origin::Session { session: id, ticket }),
         false => Err(not_attached()),
     });
-    taken
-        .map_err(|error| {
-            leader.streams().push(stream, convert::ticket_error(session, ticket, error))
-        })
-        .is_ok()
+    if let Err(error) = taken {
+        leader.streams().push(stream, convert::ticket_error(session, ticket, error));
+        return false;
+    }
+    true
 }
 
 /// Responds to a resume with the session's state. The caller must keep the table locked, so that

@@ -39,15 +39,14 @@ impl LocalLeader {
         command: &mut Command,
         origin: Origin,
     ) -> Result<Origin, OverQuota> {
-        match ledger::operation(command).and_then(|_| self.file_with_limits()) {
-            None => Ok(origin),
-            Some(file) => {
-                let machine = self.raft.machine();
-                machine.name_principals(&file.names);
-                machine
-                    .read_unsynchronized(|table| self.ledgers.admit(table, &file, command, origin))
-            }
+        if ledger::operation(command).is_none() {
+            return Ok(origin);
         }
+        let Some(file) = self.file_with_limits() else { return Ok(origin) };
+
+        let machine = self.raft.machine();
+        machine.name_principals(&file.names);
+        machine.read_unsynchronized(|table| self.ledgers.admit(table, &file, command, origin))
     }
 
     /// Takes acquires that exceed a quota. For each one that would fail anyway because its lock is
