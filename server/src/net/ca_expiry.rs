@@ -22,8 +22,8 @@ pub fn ca_expiry(
     name: &ServerName<'_>,
 ) -> Option<u64> {
     let (own, intermediates) = chain.split_first()?;
-    let (own, algorithms) =
-        (EndEntityCert::try_from(own).ok()?, tls::provider().signature_verification_algorithms.all);
+    let own = EndEntityCert::try_from(own).ok()?;
+    let algorithms = tls::provider().signature_verification_algorithms.all;
 
     let has_signed = |ca: &CertificateDer<'_>| {
         webpki::anchor_from_trusted_cert(ca).is_ok_and(|anchor| {

@@ -53,7 +53,8 @@ pub fn expiry<T>(verify: impl Fn(UnixTime) -> Result<T, Error>) -> Option<u64> {
     // rustls reveals an expiry time only in the error for an expired certificate. So verify far in
     // the future, and then again at each reported time, because an intermediate certificate may
     // expire even earlier.
-    let (mut expiry, mut at) = (None, FAR_FUTURE);
+    let mut expiry = None;
+    let mut at = FAR_FUTURE;
     while let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
         verify(UnixTime::since_unix_epoch(at))
         && expiry.is_none_or(|expiry| not_after.as_secs() < expiry)

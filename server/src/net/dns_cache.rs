@@ -73,7 +73,8 @@ impl DnsCache {
     }
 
     fn look_up(&self, name: String) -> DnsLookup {
-        let (net, slow_lookups) = (self.net.clone(), self.slow_lookups.clone());
+        let net = self.net.clone();
+        let slow_lookups = self.slow_lookups.clone();
         Box::pin(async move {
             let started = Instant::now();
             let found = match timeout(LOOKUP_LIMIT, net.resolve(&name)).await {

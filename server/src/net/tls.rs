@@ -109,8 +109,9 @@ impl NodeTls {
                     .to_owned(),
         })?;
 
-        let (path, expected, has_tokens) =
-            (directory.clone(), peer_name.clone(), config.auth.is_some());
+        let path = directory.clone();
+        let expected = peer_name.clone();
+        let has_tokens = config.auth.is_some();
         let seen = Arc::<SeenCertificates>::default();
         let recorded = seen.clone();
         let load = move |files: &TlsFiles| {
@@ -161,7 +162,8 @@ impl NodeTls {
             address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let current = self.directory.current().await;
         let own = webpki::EndEntityCert::try_from(&current.own);
-        if let (Ok(own), Ok(name)) = (own, ServerName::try_from(host))
+        if let Ok(own) = own
+            && let Ok(name) = ServerName::try_from(host)
             && own.verify_is_valid_for_subject_name(&name).is_err()
         {
             tracing::warn!(
@@ -266,7 +268,9 @@ impl NodeTls {
 
         let presented =
             stream.get_ref().1.peer_certificates().and_then(<[CertificateDer<'_>]>::split_first);
-        if let Some((own, intermediates)) = presented.filter(|_| callers == Callers::Clients) {
+        if callers == Callers::Clients
+            && let Some((own, intermediates)) = presented
+        {
             let verify = |at| configs.clients.verify_client_cert(own, intermediates, at);
             self.seen.note(own, || client_certificates::expiry(verify));
         }
@@ -339,18 +343,17 @@ impl NodeTlsConfigs {
         let (chain, key) = files.identity()?.ok_or_else(missing)?;
         let (own, intermediates) = chain.split_first().ok_or_else(missing)?;
 
-        let (clients, now) = (files.client_verifier(true)?, UnixTime::now());
+        let clients = files.client_verifier(true)?;
+        let now = UnixTime::now();
         let servers = files.server_verifier()?;
         let as_server = servers.verify_server_cert(own, intermediates, peer_name, &[], now);
         as_server.map_err(|error| tls::wrong_certificate(&error))?;
 
-        let certificate_end = client_certificates::expiry(|at| {
+        let own_end = client_certificates::expiry(|at| {
             servers.verify_server_cert(own, intermediates, peer_name, &[], at)
         });
-        let certificate_end = certificate_end
-            .into_iter()
-            .chain(ca_expiry(directory, &chain, &*servers, peer_name))
-            .min();
+        let ca_end = ca_expiry(directory, &chain, &*servers, peer_name);
+        let certificate_end = [own_end, ca_end].into_iter().flatten().min();
 
         let as_client = clients.verify_client_cert(own, intermediates, now);
         as_client.map_err(|error| tls::wrong_certificate(&error))?;
@@ -424,7 +427,9 @@ impl Listen for TlsPort {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Connection, RemoteEnd)>> {
         Box::pin(async move {
             let (stream, remote) = self.port.accept().await?;
-            let (tls, callers, from) = (self.tls.clone(), self.callers, remote.clone());
+            let tls = self.tls.clone();
+            let callers = self.callers;
+            let from = remote.clone();
             let accepted = tls.clone().accept(stream, callers, remote.clone());
 
             let queued = self.queue.join();
