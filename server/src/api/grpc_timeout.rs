@@ -13,8 +13,11 @@ const GRPC_TIMEOUT_DIGITS_MAX: usize = 8;
 pub fn deadline(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = value.split_at_checked(value.len().checked_sub(1)?)?;
-    let count: u64 =
-        Some(digits).filter(|digits| digits.len() <= GRPC_TIMEOUT_DIGITS_MAX)?.parse().ok()?;
+    if digits.len() > GRPC_TIMEOUT_DIGITS_MAX {
+        return None;
+    }
+
+    let count: u64 = digits.parse().ok()?;
     match unit {
         "H" => Some(Duration::from_secs(count.saturating_mul(3600))),
         "M" => Some(Duration::from_secs(count.saturating_mul(60))),

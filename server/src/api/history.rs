@@ -29,7 +29,8 @@ pub async fn read(
     };
 
     let machine = raft.ok_or_else(|| NoRouteReason::Starting.status())?.machine();
-    let (past, applied) = (machine.past(), machine.applied().borrow().map_or(0, |id| id.index));
+    let past = machine.past();
+    let applied = machine.applied().borrow().map_or(0, |id| id.index);
     let lag = past.lag(applied);
 
     let until_ms = if request.until_ms == 0 { i64::MAX } else { request.until_ms };

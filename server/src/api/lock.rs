@@ -95,12 +95,11 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::LockRequest>,
     ) -> Result<Response<v1::LockResponse>, Status> {
-        CallSubject::set(
-            request.extensions().get(),
-            &request.get_ref().resource_id,
-            &request.get_ref().client_id,
-        );
-        let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
+        let message = request.get_ref();
+        CallSubject::set(request.extensions().get(), &message.resource_id, &message.client_id);
+
+        let requester = requester(&request)?;
+        let options = CallOptions::of(request.metadata());
         self.respond(self.unary().lock(&requester, request.into_inner(), options).await)
     }
 
@@ -108,12 +107,11 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::UnlockRequest>,
     ) -> Result<Response<v1::UnlockResponse>, Status> {
-        CallSubject::set(
-            request.extensions().get(),
-            &request.get_ref().resource_id,
-            &request.get_ref().client_id,
-        );
-        let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
+        let message = request.get_ref();
+        CallSubject::set(request.extensions().get(), &message.resource_id, &message.client_id);
+
+        let requester = requester(&request)?;
+        let options = CallOptions::of(request.metadata());
         self.respond(self.unary().unlock(&requester, request.into_inner(), options).await)
     }
 
@@ -121,12 +119,11 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::RenewRequest>,
     ) -> Result<Response<v1::RenewResponse>, Status> {
-        CallSubject::set(
-            request.extensions().get(),
-            &request.get_ref().resource_id,
-            &request.get_ref().client_id,
-        );
-        let (requester, options) = (requester(&request)?, CallOptions::of(request.metadata()));
+        let message = request.get_ref();
+        CallSubject::set(request.extensions().get(), &message.resource_id, &message.client_id);
+
+        let requester = requester(&request)?;
+        let options = CallOptions::of(request.metadata());
         self.respond(self.unary().renew(&requester, request.into_inner(), options).await)
     }
 
@@ -134,11 +131,8 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::AnnotateRequest>,
     ) -> Result<Response<v1::AnnotateResponse>, Status> {
-        CallSubject::set(
-            request.extensions().get(),
-            &request.get_ref().resource_id,
-            &request.get_ref().client_id,
-        );
+        let message = request.get_ref();
+        CallSubject::set(request.extensions().get(), &message.resource_id, &message.client_id);
 
         // Check that the cluster's state machine version supports this method before forwarding. If
         // it does not, the leader may run an older release and respond with UNIMPLEMENTED, which
@@ -173,11 +167,9 @@ impl RaftLock for LockService {
         &self,
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::RevokeResponse>, Status> {
-        CallSubject::set(
-            request.extensions().get(),
-            &request.get_ref().resource_id,
-            &request.get_ref().client_id,
-        );
+        let message = request.get_ref();
+        CallSubject::set(request.extensions().get(), &message.resource_id, &message.client_id);
+
         let remote = async |leader, request| RaftLockClient::new(leader).revoke(request).await;
         execute(&self.edge, CallKind::Write, request, LocalLeader::revoke, remote).await
     }
@@ -239,8 +231,8 @@ fn open_session(
     raft: Option<RaftHandle>,
     request: Request<Streaming<SessionRequest>>,
 ) -> Result<Response<Responses<SessionResponse>>, Status> {
-    let (requester, forwards) =
-        (requester(&request)?, !request.metadata().contains_key(NO_FORWARD_KEY));
+    let requester = requester(&request)?;
+    let forwards = !request.metadata().contains_key(NO_FORWARD_KEY);
 
     let leader = match edge.route() {
         Route::Here(_) => None,

@@ -202,7 +202,8 @@ async fn append_replies(
     let envelope = member.envelope(first.envelope.as_ref());
     let leader = first.envelope.as_ref().map_or(0, |envelope| envelope.sender);
 
-    let (raft, links) = (member.raft.clone(), member.links.links.clone());
+    let raft = member.raft.clone();
+    let links = member.links.links.clone();
     let (open, closed) = oneshot::channel::<()>();
     tokio::spawn(async move {
         let _ = closed.await;
@@ -252,8 +253,8 @@ impl Peer for PeerService {
         request: Request<peer::VoteRequest>,
     ) -> Result<Response<peer::VoteReply>, Status> {
         let request = request.into_inner();
-        let (member, is_pre_vote) =
-            (self.0.member(request.envelope.as_ref()).await?, request.pre_vote);
+        let member = self.0.member(request.envelope.as_ref()).await?;
+        let is_pre_vote = request.pre_vote;
         let envelope = member.envelope(request.envelope.as_ref());
         let reply = member.raft.handle_vote(request).await?;
 
@@ -261,7 +262,8 @@ impl Peer for PeerService {
             // The pre-vote shows that a peer has lost the leader. The leader may have crashed
             // without this server noticing yet, so check whether its port still accepts
             // connections. Only one such check runs at a time.
-            let (raft, links) = (member.raft.clone(), member.links.links.clone());
+            let raft = member.raft.clone();
+            let links = member.links.links.clone();
             tokio::spawn(async move { raft.on_leader_suspected(&links).await });
         }
         Ok(Response::new(peer::VoteReply { envelope, ..reply }))
@@ -314,7 +316,8 @@ impl Peer for PeerService {
             ));
         }
 
-        let (mut route, mut leadership) = (member.edge.watch_route(), member.raft.leadership());
+        let mut route = member.edge.watch_route();
+        let mut leadership = member.raft.leadership();
         let me = member.raft.me();
         let is_elected =
             |now: &Leadership| now.leader.as_ref().is_some_and(|(leader, _)| *leader == me);
@@ -355,7 +358,8 @@ impl Peer for PeerService {
         &self,
         request: Request<peer::HelloRequest>,
     ) -> Result<Response<peer::HelloReply>, Status> {
-        let (mut members, mut serves) = (Vec::new(), false);
+        let mut members = Vec::new();
+        let mut serves = false;
         if let Some(member) = self.0.membership.get() {
             let listed = member.raft.positions().members.into_iter();
             members = listed.map(|at| peer::Member { id: at.id, node: Some(at.node) }).collect();

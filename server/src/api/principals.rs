@@ -76,7 +76,9 @@ fn usage(
         ..Default::default()
     };
 
-    if let (Some(principal), Some(acl)) = (principal, acl) {
+    if let Some(principal) = principal
+        && let Some(acl) = acl
+    {
         let table = principal.table();
         usage.locks_max = table.locks.map_or(0, NonZeroU64::get);
         usage.bytes_max = table.memory.map_or(0, |memory| memory.0);

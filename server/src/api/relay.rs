@@ -118,10 +118,11 @@ impl RelayLink {
         leader: (u64, Member),
         shared: Arc<Relays>,
     ) -> Result<(Arc<RelayLink>, Leading), ConnectError> {
-        let (target, address) = (leader.0, &leader.1.peer_address);
+        let target = leader.0;
+        let address = &leader.1.peer_address;
         let links = &shared.links;
-        let (envelope, has_acl_file) = (links.identity().envelope(target), shared.has_acl_file);
-        let request = peer::LeadRequest { envelope, checks_rights: has_acl_file };
+        let envelope = links.identity().envelope(target);
+        let request = peer::LeadRequest { envelope, checks_rights: shared.has_acl_file };
         let lead = async |mut peer: crate::peers::links::Peer| peer.client.lead(request).await;
 
         // Unary calls use a separate connection (`Lane::Forward`), so open it now. Otherwise the
@@ -149,11 +150,10 @@ impl RelayLink {
             .await
             .map_err(|_| ConnectError::Unconfirmed)?;
 
-        let (broken, abandoned) = (CancellationToken::new(), CancellationToken::new());
-        Ok((
-            Arc::new(RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() }),
-            leading,
-        ))
+        let broken = CancellationToken::new();
+        let abandoned = CancellationToken::new();
+        let link = RelayLink { leader, shared, broken, abandoned, takes_batches: true.into() };
+        Ok((Arc::new(link), leading))
     }
 
     /// Waits until the leader steps down or the connection breaks.
@@ -194,7 +194,8 @@ impl RelayLink {
         let no_response =
             if kind == CallKind::Read { status::no_leader } else { status::outcome_unknown };
 
-        let (links, address) = (&self.shared.links.links, &self.leader.1.peer_address);
+        let links = &self.shared.links.links;
+        let address = &self.leader.1.peer_address;
         let dialled = self.abandoned.run_until_cancelled(links.peer(Lane::Forward, address)).await;
         let peer = dialled.and_then(Result::ok).ok_or_else(status::no_leader)?;
 

@@ -197,8 +197,8 @@ fn list(
     };
 
     let states = states(table, &names);
-    let (complete, last) =
-        (states.len() == names.len(), names.get(states.len().saturating_sub(1)).cloned());
+    let complete = states.len() == names.len();
+    let last = names.get(states.len().saturating_sub(1)).cloned();
     (WatchResponse { revision, locks: states, complete }, last)
 }
 
@@ -211,16 +211,16 @@ fn changes(
 ) -> WatchResponse {
     let (numbers, names): (Vec<u64>, Vec<Name>) = changed.into_iter().unzip();
     let states = states(table, &names);
-    numbers
-        .get(states.len().saturating_sub(1))
-        .into_iter()
-        .for_each(|last| watcher.delivered(*last));
+    if let Some(last) = numbers.get(states.len().saturating_sub(1)) {
+        watcher.delivered(*last);
+    }
     WatchResponse { revision, locks: states, complete: false }
 }
 
 /// The states of these locks, as many as fit into a message.
 fn states(table: &LockTable, names: &[Name]) -> Vec<GetLockResponse> {
-    let (mut states, mut bytes) = (Vec::new(), 0);
+    let mut states = Vec::new();
+    let mut bytes = 0;
     for name in names.iter().take(LOCKS_MAX) {
         if bytes >= RESPONSE_BYTES_MAX {
             break;
