@@ -117,7 +117,9 @@ async fn with_other_holders(
     count: u32,
     target: &Target,
 ) -> Result<Vec<LockHolder>, Failure> {
-    while let Some(last) = holders.last().filter(|_| holders.len() < count as usize) {
+    while holders.len() < count as usize
+        && let Some(last) = holders.last()
+    {
         let page = ask(holders_after(name, last.fencing_token), target).await?.holders;
         if page.is_empty() {
             break;
@@ -130,8 +132,9 @@ async fn with_other_holders(
 /// Reads the queue from its tail to its head. Waiters only move toward the head, so none can slip
 /// between two pages.
 async fn waiters(first: &GetLockResponse, target: &Target) -> Result<Vec<LockWaiter>, Failure> {
-    let (mut end, mut step, mut reversed) =
-        (first.queue_length, first.waiters.len() as u32, Vec::new());
+    let mut end = first.queue_length;
+    let mut step = first.waiters.len() as u32;
+    let mut reversed = Vec::new();
     while end > 0 {
         let start = end.saturating_sub(step.max(1));
         let request =
@@ -169,7 +172,8 @@ pub fn print_lock(lock: &GetLockResponse) -> Result<(), Failure> {
     if let [done] = &lock.holders[..]
         && done.done
     {
-        let (ago, left) = (print::brief_ms(done.held_ms), print::brief_ms(done.remaining_ms));
+        let ago = print::brief_ms(done.held_ms);
+        let left = print::brief_ms(done.remaining_ms);
         let metadata = if done.metadata.is_empty() {
             String::new()
         } else {

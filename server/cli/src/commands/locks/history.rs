@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use raftlock_proto::v1::past_hold::End;
 use raftlock_proto::v1::raft_lock_client::RaftLockClient;
 use raftlock_proto::v1::{
-    HistoryRequest, HistoryResponse, ListLocksRequest, LockHolder, PastHold, TimeSpan,
+    HistoryRequest, HistoryResponse, ListLocksRequest, LockHolder, LockSummary, PastHold, TimeSpan,
 };
 use serde_json::{Value, json};
 
@@ -115,7 +115,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
     // Past and current holds share --limit. If the user named a lock, its current holds take
     // priority. Otherwise current holds get only the room that the past holds leave.
-    let room = args.limit as usize - if args.resource.is_some() { 0 } else { holds.len() };
+    let limit = args.limit as usize;
+    let room = if args.resource.is_some() { limit } else { limit - holds.len() };
     // Reading the current holds needs a leader. Without one, still print the past holds, which
     // matter most during an outage.
     let (now, outcome) = match current_holds(&args, room, target).await {
@@ -126,9 +127,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     };
     let current_unknown = outcome.is_err();
 
-    holds.drain(..(holds.len() + now.len()).saturating_sub(args.limit as usize));
+    let excess = (holds.len() + now.len()).saturating_sub(limit);
+    holds.drain(..excess);
     holds.extend(now);
-    let limit_reached = holds.len() >= args.limit as usize;
+    let limit_reached = holds.len() >= limit;
 
     let unseen = unseen(&responses, request.since_ms, request.until_ms);
     let since = responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
@@ -227,12 +229,14 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             "{left_out} grants were not recorded because of high load, most of them shorter than a second."
         ))?;
     }
-    for span in unseen.iter().filter(|_| !timed_out) {
-        print::line(format_args!(
-            "None of these servers has history from {} to {}.",
-            utc(span.from_ms),
-            utc(span.to_ms)
-        ))?;
+    if !timed_out {
+        for span in &unseen {
+            print::line(format_args!(
+                "None of these servers has history from {} to {}.",
+                utc(span.from_ms),
+                utc(span.to_ms)
+            ))?;
+        }
     }
     if !missing.is_empty() {
         print::line(format_args!("No response from {}.", missing.join(", ")))?;
@@ -298,7 +302,10 @@ pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Ve
     let reaches_back =
         responses.iter().map(|response| response.reaches_back_ms).min().unwrap_or_default();
     let asked = TimeSpan { from_ms: since_ms.max(reaches_back), to_ms: i64::MAX };
-    let mut unseen = responses.iter().fold(vec![asked], |unseen, response| {
+
+    // Intersect the requested period with each server's gaps.
+    let mut unseen = vec![asked];
+    for response in responses {
         let gaps = of(response);
         let both = unseen.iter().flat_map(|one| {
             gaps.iter().map(|other| TimeSpan {
@@ -306,8 +313,8 @@ pub fn unseen(responses: &[HistoryResponse], since_ms: i64, until_ms: i64) -> Ve
                 to_ms: one.to_ms.min(other.to_ms),
             })
         });
-        both.filter(|span| span.from_ms < span.to_ms).collect()
-    });
+        unseen = both.filter(|span| span.from_ms < span.to_ms).collect();
+    }
 
     unseen.sort_by_key(|span| span.from_ms);
     if let Some(last) = unseen.iter().position(|span| until_ms != 0 && span.to_ms > until_ms) {
@@ -341,13 +348,17 @@ async fn current_holds(
         return Ok(holders.take(most).map(|holder| hold(name, holder)).collect());
     }
 
-    let (prefix, holder) = (args.prefix.clone(), args.holder.clone());
-    let mut next = ListLocksRequest { prefix, holder, page_size: 1_000, ..Default::default() };
+    let mut next = ListLocksRequest {
+        prefix: args.prefix.clone(),
+        holder: args.holder.clone(),
+        page_size: 1_000,
+        ..Default::default()
+    };
     let mut found = Vec::new();
     while found.len() < most {
         let page = list::page(&next, target).await?;
         for lock in page.locks.into_iter().filter(|lock| lock.holder_count > 0 && !lock.done) {
-            let (owner, fencing_token, held_ms) = (lock.owner, lock.fencing_token, lock.held_ms);
+            let LockSummary { owner, fencing_token, held_ms, .. } = lock;
             let holders = match lock.holder_count > 1 && found.len() < most {
                 true => get::holders(&lock.resource_id, target).await?,
                 false => vec![LockHolder { owner, fencing_token, held_ms, ..Default::default() }],
@@ -370,7 +381,8 @@ async fn current_holds(
 fn row(hold: &PastHold) -> [String; 7] {
     let TimeSpan { from_ms, to_ms } = span(hold);
     let is_over = to_ms > 0;
-    let held = print::brief_ms(if is_over { to_ms } else { print::unix_ms() } - from_ms);
+    let end_ms = if is_over { to_ms } else { print::unix_ms() };
+    let held = print::brief_ms(end_ms - from_ms);
     let time =
         |unix_ms, is_estimated| format!("{}{}", if is_estimated { "~" } else { "" }, utc(unix_ms));
 
@@ -402,11 +414,10 @@ pub fn ending(hold: &PastHold) -> String {
 fn utc(unix_ms: i64) -> String {
     let since = Duration::from_millis(unix_ms.try_into().unwrap_or_default());
     let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string().replace('T', " ");
-    let today = humantime::format_rfc3339_seconds(
-        UNIX_EPOCH + Duration::from_millis(print::unix_ms().unsigned_abs()),
-    )
-    .to_string();
     let text = text.trim_end_matches('Z');
+
+    let now = UNIX_EPOCH + Duration::from_millis(print::unix_ms().unsigned_abs());
+    let today = humantime::format_rfc3339_seconds(now).to_string();
     text.strip_prefix(&format!("{} ", &today[..10])).unwrap_or(text).to_owned()
 }
 

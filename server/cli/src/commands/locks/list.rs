@@ -101,9 +101,13 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
         None => Source::Servers(Box::new(target?)),
     };
 
-    let (mut rows, mut array) = (Rows::new(HEADINGS), JsonArray::default());
+    // Only one of these is used, depending on the flags.
+    let mut rows = Rows::new(HEADINGS);
     let mut waited_for = Rows::new(WAITING_HEADINGS);
-    let (mut left, mut any) = (args.limit.unwrap_or(u64::MAX), false);
+    let mut array = JsonArray::default();
+
+    let mut left = args.limit.unwrap_or(u64::MAX);
+    let mut any = false;
 
     let Args { prefix, waiting, holder, .. } = args;
     let mut next = ListLocksRequest { prefix, waited_for: waiting, holder, ..Default::default() };
@@ -119,7 +123,9 @@ pub async fn execute(mut args: Args, target: Result<Target, Failure>) -> Result<
 
         let locks = page.locks.iter().take(usize::try_from(left).unwrap_or(usize::MAX));
         left -= locks.len() as u64;
-        any |= locks.len() > 0;
+        if locks.len() > 0 {
+            any = true;
+        }
         let reader = match args.json {
             true => array.print(locks.map(|lock| json::as_json("LockSummary", lock)))?,
             false if locks.len() > 0 && waiting => waited_for.print(locks.map(waited_for_row))?,
@@ -175,7 +181,7 @@ async fn longest_queues(
         // A server of an older release ignores `waited_for`, and returns all locks in name order. A
         // lock without waiters reveals such a server, and all pages must then be read.
         let is_ordered = page.locks.iter().all(|lock| lock.queue_length > 0);
-        let last = page.locks.last().filter(|_| is_ordered);
+        let last = if is_ordered { page.locks.last() } else { None };
         // An unread lock is at most in the last lock's group, such as 4 to 7 waiters.
         let later_max = last.map_or(u32::MAX, |last| u32::MAX >> last.queue_length.leading_zeros());
 
@@ -187,9 +193,8 @@ async fn longest_queues(
 
         locks.sort_by_key(|lock| Reverse((lock.queue_length, lock.waiting_ms)));
         locks.truncate(limit);
-        if next.page_token.is_empty()
-            || locks.last().is_some_and(|last| last.queue_length >= later_max)
-        {
+        let is_top_final = locks.last().is_some_and(|last| last.queue_length >= later_max);
+        if next.page_token.is_empty() || is_top_final {
             return Ok(ListLocksResponse { locks, next_page_token: String::new() });
         }
     }
@@ -205,12 +210,18 @@ pub async fn page(
     let mut page = ask(request, target).await?;
 
     let is_match = |owner: &str| owner.starts_with(&request.holder);
-    for lock in page.locks.iter_mut().filter(|lock| lock.holder_count > 1 && !is_match(&lock.owner))
-    {
+    for lock in &mut page.locks {
+        let other_holder_may_match = lock.holder_count > 1 && !is_match(&lock.owner);
+        if !other_holder_may_match {
+            continue;
+        }
+
         let holders = get::holders(&lock.resource_id, target).await?;
         if let Some(matching) = holders.into_iter().find(|holder| is_match(&holder.owner)) {
-            (lock.owner, lock.fencing_token) = (matching.owner, matching.fencing_token);
-            (lock.remaining_ms, lock.held_ms) = (matching.remaining_ms, matching.held_ms);
+            lock.owner = matching.owner;
+            lock.fencing_token = matching.fencing_token;
+            lock.remaining_ms = matching.remaining_ms;
+            lock.held_ms = matching.held_ms;
         }
     }
 

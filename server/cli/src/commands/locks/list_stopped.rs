@@ -38,9 +38,10 @@ impl StoppedServer {
 
     /// Returns the response that a running server would give to `request`.
     pub fn page(&self, request: &ListLocksRequest) -> ListLocksResponse {
-        let (after, size) = (request.page_token.as_str(), request.page_size as usize);
-        let locks =
-            self.0.locks(&request.prefix, Some(after).filter(|after| !after.is_empty()), size);
+        let after = Some(request.page_token.as_str()).filter(|after| !after.is_empty());
+        let size = request.page_size as usize;
+        let locks = self.0.locks(&request.prefix, after, size);
+
         let last = locks.get(size - 1).map(|last| last.resource_id.clone());
         ListLocksResponse { locks, next_page_token: last.unwrap_or_default() }
     }

@@ -56,7 +56,8 @@ pub struct Args {
 
 /// Acquires the lock, or reports who holds it.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let (LeaseArgs { resource, ttl }, wait) = (args.lease, args.wait);
+    let LeaseArgs { resource, ttl } = args.lease;
+    let wait = args.wait;
     let (mode, (permits, capacity)) = match args.hold.permits {
         Some(of) => (Mode::Permits, of),
         None if args.hold.shared => (Mode::Shared, (0, 0)),
@@ -100,16 +101,20 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         result,
         Ok(LockResponse { success: false, .. }) | Err(calls::NoResponse::Rejected(_))
     );
-    if is_denied && is_retry.get() && !cancel(&request, target).await && result.is_ok() {
-        return Err(Failure::NoLeader(format!(
-            "an attempt got no response and could not be canceled: {unknown}"
-        )));
+    if is_denied && is_retry.get() {
+        let is_canceled = cancel(&request, target).await;
+        if !is_canceled && result.is_ok() {
+            return Err(Failure::NoLeader(format!(
+                "an attempt got no response and could not be canceled: {unknown}"
+            )));
+        }
     }
 
     if let Err(calls::NoResponse::Rejected(status)) = &result
         && let Some(limit) = wait_limit_ms(status.message())
     {
-        let (limit, wait) = (print::brief_ms(limit), print::brief(wait));
+        let limit = print::brief_ms(limit);
+        let wait = print::brief(wait);
         return Err(Failure::Usage(format!(
             "--wait must be at most {limit}, got {wait}; `raftlock run` can wait longer"
         )));
@@ -171,7 +176,8 @@ fn not_acquired(name: &str, id: &str, response: &LockResponse) -> String {
             );
         }
         (holder, count) => {
-            let (token, left) = (response.fencing_token, print::brief_ms(response.remaining_ms));
+            let token = response.fencing_token;
+            let left = print::brief_ms(response.remaining_ms);
             let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
             format!(
                 "Lock not acquired: {name} is held by {holder}{others} for another {left} (token {token})"

@@ -63,8 +63,9 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         false => set_ttl(hold, ttl_ms, async |request| renew(target, request).await).await?,
     };
 
-    let (name, message, left) =
-        (&resource, &response.message, print::brief_ms(response.remaining_ms));
+    let name = &resource;
+    let message = &response.message;
+    let left = print::brief_ms(response.remaining_ms);
     if response.success && args.extend_only && response.remaining_ms < ttl_ms {
         return Err(Failure::Other(format!(
             "{name} was renewed for only {left}: --extend-only requires state machine version 3 (`rules` in \

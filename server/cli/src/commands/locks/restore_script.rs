@@ -50,23 +50,19 @@ pub fn commands<'a>(state: &'a LastState, prefix: &'a str) -> impl Iterator<Item
 /// start time of its last run, so that its next run is due on schedule however long the
 /// recovery takes.
 fn retention(state: &LastState, lock: &LockSummary) -> String {
-    match state
-        .periodic_run(&lock.resource_id)
-        .filter(|(schedule, _)| schedule.period() >= EVERY_MIN)
-    {
-        Some((schedule, started)) => {
+    match state.periodic_run(&lock.resource_id) {
+        Some((schedule, started)) if schedule.period() >= EVERY_MIN => {
             let exact = |time| humantime::format_duration(time).to_string().replace(' ', "");
-            let (period, gap) = (exact(schedule.period()), exact(schedule.gap().max(KEEP_MIN)));
+            let period = exact(schedule.period());
+            let gap = exact(schedule.gap().max(KEEP_MIN));
             format!(
                 "--every {period} --min-gap {gap} --started-at {}",
                 humantime::format_rfc3339_millis(UNIX_EPOCH + started)
             )
         }
-        None => {
-            format!(
-                "--keep {}",
-                brief_word(Duration::from_millis(lock.remaining_ms.max(0).cast_unsigned()))
-            )
+        _ => {
+            let remaining = Duration::from_millis(lock.remaining_ms.max(0).cast_unsigned());
+            format!("--keep {}", brief_word(remaining))
         }
     }
 }

@@ -83,21 +83,18 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let unknown = format!("{} may have been released; check with `raftlock get`", args.resource);
     let mut response = result.map_err(|reason| reason.into_failure(&unknown))?;
 
-    if is_retry.get()
-        && !response.success
-        && args.keep.is_zero()
-        && !get::holders(&args.resource, target)
-            .await?
-            .iter()
-            .any(|held| Some(held.fencing_token) == token)
-    {
-        // The retry failed, but this fencing token no longer holds the lock. An earlier attempt
-        // released it, or its lease has expired, so report success. This is unnecessary
-        // with --keep: the first attempt leaves a done mark, from which the server recognizes
-        // the retry.
-        //
-        // Do not reword this message: scripts match it.
-        response = UnlockResponse { success: true, message: "Lock released".to_owned() };
+    if is_retry.get() && !response.success && args.keep.is_zero() {
+        let holders = get::holders(&args.resource, target).await?;
+        let is_still_held = holders.iter().any(|held| Some(held.fencing_token) == token);
+        if !is_still_held {
+            // The retry failed, but this fencing token no longer holds the lock. An earlier attempt
+            // released it, or its lease has expired, so report success. This is unnecessary
+            // with --keep: the first attempt leaves a done mark, from which the server recognizes
+            // the retry.
+            //
+            // Do not reword this message: scripts match it.
+            response = UnlockResponse { success: true, message: "Lock released".to_owned() };
+        }
     }
 
     if args.json {
@@ -128,5 +125,9 @@ async fn token_held(resource: &str, target: &Target) -> Result<Option<u64>, Fail
         Err(failure) => return Err(failure),
     };
 
-    Ok(held.next().filter(|_| held.next().is_none()).map(|only| only.fencing_token))
+    let Some(first) = held.next() else { return Ok(None) };
+    if held.next().is_some() {
+        return Ok(None);
+    }
+    Ok(Some(first.fencing_token))
 }

@@ -103,7 +103,8 @@ impl WaitGraph {
     /// process share an owner name, and one task waiting for another is not a deadlock.
     pub fn links<'a>(&'a self, owner: &'a str) -> impl Iterator<Item = WaitLink<'a>> {
         self.waits.get(owner).into_iter().flatten().flat_map(move |(&at, &ahead)| {
-            let (lock, waiter) = (&self.locks[at], &self.locks[at].waiters[ahead]);
+            let lock = &self.locks[at];
+            let waiter = &lock.waiters[ahead];
             let others = blockers(lock).filter(move |blocker| blocker.owner() != owner);
             others.map(move |blocker| WaitLink { waiter, lock, blocker })
         })
@@ -140,14 +141,20 @@ impl WaitGraph {
     /// wait for each other. The search is depth first, with its own stack, because a cycle can have
     /// any length.
     fn cycles<'a>(&'a self, from: impl Iterator<Item = &'a str>) -> Vec<Vec<WaitLink<'a>>> {
-        let (mut cycles, mut visited) = (Vec::new(), BTreeSet::new());
+        let mut cycles = Vec::new();
+        let mut visited = BTreeSet::new();
         for start in from {
-            let mut stack =
-                Vec::from_iter(visited.insert(start).then(|| (start, self.links(start))));
-            // `path[n]` leads from `stack[n]` to `stack[n + 1]`.
-            let (mut path, mut depths) = (Vec::new(), BTreeMap::from([(start, 0)]));
+            if !visited.insert(start) {
+                continue;
+            }
 
-            while let Some((owner, links)) = stack.last_mut().filter(|_| cycles.len() < CYCLES_MAX)
+            let mut stack = vec![(start, self.links(start))];
+            // `path[n]` leads from `stack[n]` to `stack[n + 1]`.
+            let mut path = Vec::new();
+            let mut depths = BTreeMap::from([(start, 0)]);
+
+            while cycles.len() < CYCLES_MAX
+                && let Some((owner, links)) = stack.last_mut()
             {
                 let Some(link) = links.next() else {
                     depths.remove(*owner);
@@ -160,7 +167,9 @@ impl WaitGraph {
                 if let Some(&begins) = depths.get(next) {
                     let cycle: Vec<_> = path[begins..].iter().copied().chain([link]).collect();
                     // Waiters alone cannot deadlock, because the oldest is first in all its queues.
-                    cycles.extend(newest_hold(&cycle).is_some().then_some(cycle));
+                    if newest_hold(&cycle).is_some() {
+                        cycles.push(cycle);
+                    }
                 } else if visited.insert(next) {
                     path.push(link);
                     depths.insert(next, stack.len());
@@ -175,15 +184,16 @@ impl WaitGraph {
 /// Whom the waiters of a lock wait for. The first waiter decides, because no other can be granted
 /// the lock before it.
 pub fn blockers(lock: &GetLockResponse) -> impl Iterator<Item = Blocker<'_>> {
-    let (mode, head) = (lock.holders.first().map(LockHolder::mode), lock.waiters.first());
+    let mode = lock.holders.first().map(LockHolder::mode);
+    let head = lock.waiters.first();
     let fitting =
         head.filter(|head| mode.is_none_or(|mode| mode == head.mode() && mode != Mode::Exclusive));
 
     // A response does not show how many permits the first waiter needs, so a semaphore's holders
     // may block it too.
-    let holders =
-        lock.holders.iter().filter(move |_| fitting.is_none() || mode == Some(Mode::Permits));
-    holders.map(Blocker::Holder).chain(fitting.map(Blocker::Head))
+    let holders_may_block = fitting.is_none() || mode == Some(Mode::Permits);
+    let holders = if holders_may_block { lock.holders.as_slice() } else { &[] };
+    holders.iter().map(Blocker::Holder).chain(fitting.map(Blocker::Head))
 }
 
 /// The most recently acquired hold in a cycle. Revoking it loses the least work.

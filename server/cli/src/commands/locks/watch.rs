@@ -82,7 +82,9 @@ fn in_words(lock: &LockInfo) -> String {
     };
 
     if let Some(newest) = lock.holders.last() {
-        newest.metadata.iter().for_each(|(key, value)| words += &format!(", {key}={value}"));
+        for (key, value) in &newest.metadata {
+            words += &format!(", {key}={value}");
+        }
         if let Some(revocation) = &newest.revocation {
             words += &format!(", revoked by {revocation}");
         }

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, stream};
 use raftlock_proto::reason;
 use raftlock_proto::v1::{ListLocksRequest, RevokeRequest};
 use serde_json::json;
+use tonic::Status;
 use tonic_types::StatusExt;
 
 use super::call::Revoker;
@@ -112,9 +113,9 @@ async fn find(selector: &RevokeSelector, target: &Target) -> Result<Vec<HoldToRe
 
     loop {
         let page = list::page(&next, target).await?;
-        for lock in
-            page.locks.into_iter().filter(|lock| lock.holder_count > 0 && (*done || !lock.done))
-        {
+        let selected =
+            page.locks.into_iter().filter(|lock| lock.holder_count > 0 && (*done || !lock.done));
+        for lock in selected {
             if lock.holder_count == 1 {
                 holds.push(HoldToRevoke {
                     name: lock.resource_id,
@@ -160,8 +161,9 @@ async fn revoke_all(
     options: &RevokeOptions,
     target: &Target,
 ) -> Result<RevokeCounts, Failure> {
-    let (revoker, mut counts, mut has_explained) =
-        (Revoker::new(target), RevokeCounts::default(), false);
+    let revoker = Revoker::new(target);
+    let mut counts = RevokeCounts::default();
+    let mut has_explained = false;
 
     // The first round has a single call, which opens the connection that the concurrent calls of
     // later rounds share.
@@ -187,12 +189,9 @@ async fn revoke_all(
         while let Some((hold, response)) = responses.next().await {
             match response {
                 Some(Ok(response)) => counts.add(response.success.then_some(response.ends_in_ms)),
-                Some(Err(NoResponse::Rejected(status)))
-                    if status
-                        .get_details_error_info()
-                        .is_some_and(|info| info.reason == reason::LIMIT_REACHED) =>
-                {
-                    if !std::mem::replace(&mut has_explained, true) {
+                Some(Err(NoResponse::Rejected(status))) if is_limit_reached(&status) => {
+                    if !has_explained {
+                        has_explained = true;
                         print::aside(format_args!(
                             "{}; waiting for revoked leases to expire",
                             status.message()
@@ -218,6 +217,10 @@ async fn revoke_all(
     Ok(counts)
 }
 
+fn is_limit_reached(status: &Status) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.reason == reason::LIMIT_REACHED)
+}
+
 /// The principal (authenticated identity) in an owner name of the form `PRINCIPAL/ID`.
 fn principal(owner: &str) -> &str {
     owner.split_once('/').map_or(owner, |(principal, _)| principal)
@@ -227,7 +230,10 @@ impl RevokeCounts {
     /// Counts one hold. `ends_in_ms` is `None` if the hold had already ended.
     fn add(&mut self, ends_in_ms: Option<i64>) {
         match ends_in_ms {
-            Some(ms) => (self.revoked, self.longest) = (self.revoked + 1, self.longest.max(ms)),
+            Some(ms) => {
+                self.revoked += 1;
+                self.longest = self.longest.max(ms);
+            }
             None => self.gone += 1,
         }
 

@@ -66,11 +66,12 @@ impl Revoker<'_> {
                 is_retry.set(is_retry.get() || attempt.is_retry);
                 let request = attempt.request(request.clone());
                 let response = attempt.client.revoke(request).await;
-                if response
-                    .as_ref()
-                    .err()
-                    .is_none_or(|status| status.code() == tonic::Code::ResourceExhausted)
-                {
+
+                let may_reuse_connection = match &response {
+                    Ok(_) => true,
+                    Err(status) => status.code() == tonic::Code::ResourceExhausted,
+                };
+                if may_reuse_connection {
                     self.connection.replace(Some(attempt.client));
                 }
                 response

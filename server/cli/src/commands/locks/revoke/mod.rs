@@ -88,19 +88,19 @@ fn selector(text: &str) -> Result<String, &'static str> {
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let Some(name) = &args.resource else {
-        let (prefix, holder) = (args.prefix.unwrap_or_default(), args.holder.unwrap_or_default());
+        let selector = RevokeSelector {
+            prefix: args.prefix.unwrap_or_default(),
+            holder: args.holder.unwrap_or_default(),
+            exact: args.exact,
+            done: args.done,
+        };
         let options = RevokeOptions {
             reason: args.reason,
             immediately: args.now,
             yes: args.yes,
             json: args.json,
         };
-        return bulk::execute(
-            &RevokeSelector { prefix, holder, exact: args.exact, done: args.done },
-            options,
-            target,
-        )
-        .await;
+        return bulk::execute(&selector, options, target).await;
     };
 
     let holder = match args.token {
