@@ -56,9 +56,10 @@ pub async fn execute(args: Args, target: Result<Target, Failure>) -> Result<(), 
         |error: io::Error| Failure::Other(format!("cannot write {}: {error}", args.file.display()));
     // Write through a symbolic link, and never replace a device.
     let path = resolve(&args.file).map_err(failed)?;
-    let directory = path.parent().filter(|_| path.is_file() || !path.exists());
-    let directory = directory
-        .ok_or_else(|| failed(io::Error::other("not a regular file; for stdout, use -")))?;
+    let directory = match path.parent() {
+        Some(directory) if path.is_file() || !path.exists() => directory,
+        _ => return Err(failed(io::Error::other("not a regular file; for stdout, use -"))),
+    };
     check_destination(&path, directory).map_err(failed)?;
 
     let mut temporary =
@@ -118,8 +119,8 @@ async fn from_cluster(target: &Target, output: &mut dyn Write) -> Result<u64, Fa
     };
 
     let mut listing = MarkListing::new(target);
-    write(&header, async || Ok(listing.next_page().await?.map(|page| (page, unix_ms()))), output)
-        .await
+    let next_page = async || Ok(listing.next_page().await?.map(|page| (page, unix_ms())));
+    write(&header, next_page, output).await
 }
 
 async fn from_stopped(dir: &Path, output: &mut dyn Write) -> Result<u64, Failure> {
@@ -155,7 +156,8 @@ async fn write(
     output: &mut dyn Write,
 ) -> Result<u64, Failure> {
     let failed = |error| Failure::Other(format!("cannot write the backup: {error}"));
-    let (mut output, progress) = (BufWriter::new(output), super::progress(None));
+    let mut output = BufWriter::new(output);
+    let progress = super::progress(None);
 
     file::write_line(&mut output, header).map_err(failed)?;
     while let Some((page, time_ms)) = next_page().await? {

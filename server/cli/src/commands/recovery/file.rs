@@ -129,9 +129,10 @@ impl<R: BufRead> BackupReader<R> {
                     self.count
                 )));
             }
-            return self
-                .next_value()?
-                .map_or(Ok(None), |_| Err(self.at_line("data after the end of the backup")));
+            if self.next_value()?.is_some() {
+                return Err(self.at_line("data after the end of the backup"));
+            }
+            return Ok(None);
         }
 
         let mark: SavedMark = self.parse(value)?;

@@ -134,7 +134,8 @@ impl<'a> MarkWriter<'a> {
         let marks = std::mem::take(&mut self.pending);
         let outcomes = self.send(&marks, |mark| Operation::Lock(mark.lock(self.ttl_ms))).await?;
 
-        let (mut held, mut is_blocked) = (Vec::new(), false);
+        let mut held = Vec::new();
+        let mut is_blocked = false;
         for (mark, outcome) in marks.into_iter().zip(outcomes) {
             match outcome {
                 Outcome::Lock(lock) if lock.success => {
@@ -160,14 +161,19 @@ impl<'a> MarkWriter<'a> {
             }
         }
 
-        self.held_retries += u32::from(is_blocked);
+        if is_blocked {
+            self.held_retries += 1;
+        }
         Ok(held)
     }
 
     /// The servers prefix each owner with the caller's principal, unless the caller has a server
     /// certificate.
     async fn check_owner(&mut self, held: &[PendingMark]) -> Result<(), Failure> {
-        let Some(first) = held.first().filter(|_| !self.is_owner_checked) else { return Ok(()) };
+        if self.is_owner_checked {
+            return Ok(());
+        }
+        let Some(first) = held.first() else { return Ok(()) };
 
         let holders = get::holders(&first.saved.name, self.target).await?;
         match holders.iter().find(|holder| holder.fencing_token == first.token) {
@@ -233,15 +239,12 @@ impl<'a> MarkWriter<'a> {
                     marks.iter().map(|mark| BatchOperation { operation: Some(operation(mark)) });
                 let request = attempt.request(BatchRequest { operations: operations.collect() });
 
-                let (mut responses, mut outcomes) =
-                    (attempt.client.batch(request).await?.into_inner(), BTreeMap::new());
+                let mut responses = attempt.client.batch(request).await?.into_inner();
+                let mut outcomes = BTreeMap::new();
                 while let Some(response) = responses.message().await? {
-                    outcomes.extend(
-                        response
-                            .results
-                            .into_iter()
-                            .map(|result| (result.index as usize, result.outcome)),
-                    );
+                    for result in response.results {
+                        outcomes.insert(result.index as usize, result.outcome);
+                    }
                 }
 
                 let all: Option<Vec<Outcome>> =
@@ -271,10 +274,9 @@ impl PendingMark {
     }
 
     fn unlock(&self, keep_ms: i64) -> Operation {
-        let (resource_id, client_id) = (self.saved.name.clone(), self.saved.owner.clone());
         Operation::Unlock(UnlockRequest {
-            resource_id,
-            client_id,
+            resource_id: self.saved.name.clone(),
+            client_id: self.saved.owner.clone(),
             fencing_token: self.token,
             keep_ms,
             ..Default::default()

@@ -61,10 +61,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     while whole.next_mark().map_err(invalid)?.is_some() {}
 
     let advice = "Wait until `raftlock health` succeeds with the same endpoints.";
-    let (status, age_ms) = (
-        super::serving_status(target, advice).await?,
-        unix_ms().saturating_sub(header.time_ms).max(0),
-    );
+    let status = super::serving_status(target, advice).await?;
+    let age_ms = unix_ms().saturating_sub(header.time_ms).max(0);
     check_cluster(&header, &status, age_ms).map_err(invalid)?;
     print::line(format_args!(
         "The backup is {} old. Jobs that finished since then can run again, and marks cleared since then will reappear.",
@@ -79,13 +77,16 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
     // The marks may need the looser limits, and may not fit within the stricter ones.
     let changed = header.limits.iter().filter(|(name, value)| status.limits[*name] != **value);
-    let (looser, stricter): (Vec<_>, Vec<_>) = changed
-        .partition(|(name, value)| (**value > status.limits[*name]) != name.ends_with("_min"));
+    let (looser, stricter): (Vec<_>, Vec<_>) = changed.partition(|(name, value)| {
+        let is_raised = **value > status.limits[*name];
+        if name.ends_with("_min") { !is_raised } else { is_raised }
+    });
     set_limits(looser, target).await?;
 
-    let (mut marks, mut existing) = (open()?.1, MarkListing::new(target));
-    let (mut writer, progress) =
-        (MarkWriter::new(target, &status.limits), super::progress(Some(whole.count)));
+    let (_, mut marks) = open()?;
+    let mut existing = MarkListing::new(target);
+    let mut writer = MarkWriter::new(target, &status.limits);
+    let progress = super::progress(Some(whole.count));
 
     let copy = async {
         while let Some(mark) = marks.next_mark().map_err(invalid)? {
