@@ -68,7 +68,7 @@ pub fn warnings(view: &StatusResponse, statuses: &[ServerStatus]) -> Vec<String>
     let lacks_only_wal =
         |member: &MemberStatus| deletion(member, statuses).is_some_and(|why| why.contains("-wal "));
     let may_stop = |member: &MemberStatus| match lacks_only_wal(member) {
-        true => is_spare(member) || voters().count() < 3 && voters().all(is_up),
+        true => is_spare(member) || (voters().count() < 3 && voters().all(is_up)),
         false => has_copy && is_damaged(member) && is_spare(member),
     };
     let next = affected.iter().find(|member| may_stop(member)).map(|member| member.id);

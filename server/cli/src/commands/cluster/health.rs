@@ -71,7 +71,8 @@ pub struct Args {
 
 /// Requests the status of each server, and prints whether it is healthy.
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let (mut statuses, first) = (status::ask_all(target).await, args.restart_first.as_deref());
+    let mut statuses = status::ask_all(target).await;
+    let first = args.restart_first.as_deref();
     let may_recheck = args.before_restart && status::not_allowed(&statuses).is_none();
     if may_recheck && restart_check::objections(&statuses, first).is_empty() {
         statuses = restart_check::ask_again(target.clone(), &statuses).await;
@@ -79,9 +80,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
     if args.json {
         print::json(&Value::Array(statuses.iter().map(as_json).collect()))?;
-    }
-    for healthy in statuses.iter().filter(|server| is_healthy(server)) {
-        if !args.json {
+    } else {
+        for healthy in statuses.iter().filter(|server| is_healthy(server)) {
             print::line(in_words(healthy))?;
         }
     }
@@ -106,12 +106,11 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
             .filter_map(|(_, response)| response.as_ref().ok())
             .max_by_key(|status| status.term)
     };
-    for warning in view
-        .or_else(any_view)
-        .iter()
-        .flat_map(|view| disks::warnings(&disks::with_own_reports(view, &statuses), &statuses))
-        .chain(latency::warnings(&statuses))
-    {
+    let disk_warnings = match view.or_else(any_view) {
+        Some(view) => disks::warnings(&disks::with_own_reports(view, &statuses), &statuses),
+        None => Vec::new(),
+    };
+    for warning in disk_warnings.into_iter().chain(latency::warnings(&statuses)) {
         print::aside(format_args!("warning: {warning}"));
     }
 
@@ -121,11 +120,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
         }
     }
 
-    if let Some(percent) = statuses
-        .iter()
-        .filter_map(done_marks_percent)
-        .max()
-        .filter(|percent| *percent >= DONE_MARKS_WARNING_PERCENT)
+    if let Some(percent) = statuses.iter().filter_map(done_marks_percent).max()
+        && percent >= DONE_MARKS_WARNING_PERCENT
     {
         print::aside(format_args!(
             "warning: done marks use {percent}% of their limit, and new jobs are rejected at 100%; shorten their retention periods, \
@@ -169,7 +165,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 fn no_new_locks(status: &StatusResponse) -> Option<&str> {
     let leads = status.node.as_ref().is_some_and(|node| node.role == "leader");
     let yields = !status.ready && !status.other_cluster.is_empty();
-    status.no_new_locks.as_deref().filter(|why| leads && !yields && !why.is_empty())
+    if !leads || yields {
+        return None;
+    }
+    status.no_new_locks.as_deref().filter(|why| !why.is_empty())
 }
 
 /// The warnings about one server's own settings and files.

@@ -24,8 +24,11 @@ pub fn warnings(statuses: &[ServerStatus]) -> Vec<String> {
         .unwrap_or_default();
 
     let warning = |view: &StatusResponse| {
-        let own_us = quorum_round_trip_us(view, &views)
-            .filter(|us| *us > SLOW_FACTOR * best_us + MARGIN_US)?;
+        let own_us = quorum_round_trip_us(view, &views)?;
+        if own_us <= SLOW_FACTOR * best_us + MARGIN_US {
+            return None;
+        }
+
         let node = view.node.as_ref()?;
         let advice = match &*node.role {
             "leader" => {
@@ -37,7 +40,8 @@ pub fn warnings(statuses: &[ServerStatus]) -> Vec<String> {
             }
         };
 
-        let [own_ms, best_ms] = [own_us, best_us].map(|us| us as f64 / 1e3);
+        let own_ms = own_us as f64 / 1e3;
+        let best_ms = best_us as f64 / 1e3;
         Some(format!(
             "{} {} is slow: its round trip to a quorum takes {own_ms:.1}ms, and the fastest voter's takes {best_ms:.1}ms. {advice}",
             node.role, node.name
@@ -51,7 +55,9 @@ pub fn warnings(statuses: &[ServerStatus]) -> Vec<String> {
 fn quorum_round_trip_us(view: &StatusResponse, views: &[&StatusResponse]) -> Option<u64> {
     let voters = || view.members.iter().filter(|member| member.role == "voter");
     let id = view.node.as_ref()?.id;
-    voters().find(|voter| voter.id == id)?;
+    if !voters().any(|voter| voter.id == id) {
+        return None;
+    }
 
     // Use the longer of the two directions. A throttled server pings only while it runs, so its own
     // times can look normal.
@@ -63,7 +69,8 @@ fn quorum_round_trip_us(view: &StatusResponse, views: &[&StatusResponse]) -> Opt
     let mut round_trips =
         Vec::from_iter(voters().filter_map(|voter| voter.round_trip_us.max(inbound(voter.id))));
     round_trips.sort_unstable();
-    round_trips.get((voters().count() / 2).checked_sub(1)?).copied()
+    let peers_in_quorum = voters().count() / 2;
+    round_trips.get(peers_in_quorum.checked_sub(1)?).copied()
 }
 
 #[cfg(test)]

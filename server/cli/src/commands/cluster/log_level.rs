@@ -35,7 +35,12 @@ pub struct Args {
     #[arg(ignore_case = true)]
     level: LevelChoice,
     /// How long the level applies, from 1s to 24h.
-    #[arg(long = "for", value_name = "TIME", value_parser = values::duration, default_value = "15m")]
+    #[arg(
+        long = "for",
+        value_name = "TIME",
+        value_parser = values::duration,
+        default_value = "15m"
+    )]
     duration: Duration,
 }
 

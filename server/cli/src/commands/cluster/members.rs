@@ -122,8 +122,8 @@ fn awaited(change: &Change, view: &StatusResponse) -> String {
     }
 
     let is_new = |member: &&MemberStatus| {
-        matches!(change, Change::Replace(ReplaceMember { new, .. })
-            if [&member.name, &member.id.to_string()].contains(&new))
+        let Change::Replace(ReplaceMember { new, .. }) = change else { return false };
+        *new == member.name || *new == member.id.to_string()
     };
     match view.members.iter().filter(is_new).find(|member| member.role == "learner") {
         Some(MemberStatus { name, state, .. }) if state != "alive" => {

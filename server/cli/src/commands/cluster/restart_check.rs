@@ -30,7 +30,8 @@ pub async fn ask_again(mut target: Target, earlier: &[ServerStatus]) -> Vec<Serv
     let error = |(name, response): &ServerStatus| {
         Some((name.clone(), response.as_ref().err()?.to_string()))
     };
-    let (down, dial) = (Vec::from_iter(earlier.iter().filter_map(error)), target.environment.dial);
+    let down = Vec::from_iter(earlier.iter().filter_map(error));
+    let dial = target.environment.dial;
     target.environment.dial =
         Arc::new(move |to| match down.iter().find(|(name, _)| *name == endpoint(&to)) {
             Some((_, why)) => Box::pin(std::future::ready(Err(std::io::Error::other(why.clone())))),
@@ -144,7 +145,9 @@ fn objection(
 ) -> Option<String> {
     let MemberStatus { name, address, state, lag, .. } = voter;
     let own = own_status(voter, statuses);
-    if let (None, Some(guessed)) = (own, guessed) {
+    if own.is_none()
+        && let Some(guessed) = guessed
+    {
         let failure = in_words(guessed);
         return Some(format!(
             "voter {name} is not ready: {failure}; if that endpoint is another server, add {address} to --endpoints"
@@ -185,13 +188,15 @@ fn broken_links(
 
     let others: Vec<&str> =
         voters.iter().filter(|other| misses_voter(other)).map(|other| &*other.name).collect();
-    (!others.is_empty()).then(|| {
-        let MemberStatus { name, peer_address, .. } = voter;
-        format!(
-            "voter {name} is unreachable from {}; check the network path to {peer_address}",
-            others.join(", ")
-        )
-    })
+    if others.is_empty() {
+        return None;
+    }
+
+    let MemberStatus { name, peer_address, .. } = voter;
+    Some(format!(
+        "voter {name} is unreachable from {}; check the network path to {peer_address}",
+        others.join(", ")
+    ))
 }
 
 #[cfg(test)]

@@ -51,11 +51,10 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
 
     if !args.json {
         print::facts(facts(&responses))?;
-        for (address, why) in statuses
-            .iter()
-            .filter_map(|(address, response)| Some((address, response.as_ref().err()?)))
-        {
-            print::line(format_args!("{address}: unreachable: {why}"))?;
+        for (address, response) in &statuses {
+            if let Err(why) = response {
+                print::line(format_args!("{address}: unreachable: {why}"))?;
+            }
         }
     }
 
@@ -82,16 +81,17 @@ pub fn split_brain(statuses: &[ServerStatus]) -> Option<String> {
     // A server may be reachable at several endpoints, but it advertises only one peer address. So
     // two peer addresses for one ID mean that a data directory was copied.
     let mut servers = BTreeMap::new();
-    bootstrapped.iter().find_map(|(other, status)| {
-        let node = status.node.as_ref()?;
+    for (other, status) in &bootstrapped {
+        let Some(node) = &status.node else { continue };
         let (first, peer_address) = *servers.entry(node.id).or_insert((other, &node.peer_address));
-        (*peer_address != node.peer_address).then(|| {
-            format!(
+        if *peer_address != node.peer_address {
+            return Some(format!(
                 "--endpoints: {first} and {other} run on copies of the same data directory and can grant the same \
                  lock twice"
-            )
-        })
-    })
+            ));
+        }
+    }
+    None
 }
 
 /// Requests the status of all servers concurrently. One DNS name may resolve to several servers.

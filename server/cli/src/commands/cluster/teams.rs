@@ -38,10 +38,13 @@ pub struct Args {
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     let clock = SystemClock::shared();
-    let (began, before) = (clock.monotonic(), totals(&ask_each(target).await?));
+    let began = clock.monotonic();
+    let before = totals(&ask_each(target).await?);
+
     tokio::time::sleep(RATE_INTERVAL).await;
     let reports = ask_each(target).await?;
-    let (after, busiest) = (totals(&reports), most_streams(&reports));
+    let after = totals(&reports);
+    let busiest = most_streams(&reports);
     let seconds = (clock.monotonic() - began).as_secs_f64();
 
     let mut principals: Vec<TeamUsage> = after.into_values().collect();
@@ -54,11 +57,8 @@ pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
     }
 
     let rows = principals.iter().map(|principal| {
-        let requests = principal.requests
-            - before
-                .get(&principal.name)
-                .map_or(0, |principal| principal.requests)
-                .min(principal.requests);
+        let requests_before = before.get(&principal.name).map_or(0, |earlier| earlier.requests);
+        let requests = principal.requests.saturating_sub(requests_before);
         [
             if principal.name.is_empty() { "-".to_owned() } else { principal.name.clone() },
             of(principal.locks, principal.locks_max),
@@ -117,10 +117,8 @@ pub async fn ask_each(target: &Target) -> Result<Vec<TeamUsage>, Failure> {
 /// The STREAMS cell. The quota applies per server, so it is compared with the count on the busiest
 /// server, not with the total.
 fn streams(total: &TeamUsage, busiest: &BTreeMap<&str, u64>) -> String {
-    of(
-        if total.streams_max > 0 { busiest[total.name.as_str()] } else { total.streams },
-        total.streams_max,
-    )
+    let count = if total.streams_max > 0 { busiest[total.name.as_str()] } else { total.streams };
+    of(count, total.streams_max)
 }
 
 /// Each principal's highest stream count on any one server.
@@ -145,8 +143,8 @@ fn totals(reports: &[TeamUsage]) -> BTreeMap<String, TeamUsage> {
         sum.streams += principal.streams;
         sum.requests += principal.requests;
         sum.refused += principal.refused;
-        if sum.certificate_end == 0 || (1..sum.certificate_end).contains(&principal.certificate_end)
-        {
+        let ends_sooner = (1..sum.certificate_end).contains(&principal.certificate_end);
+        if sum.certificate_end == 0 || ends_sooner {
             sum.certificate_end = principal.certificate_end;
         }
     }

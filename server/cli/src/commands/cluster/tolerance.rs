@@ -25,8 +25,8 @@ pub fn note(view: &StatusResponse) -> Option<String> {
         counted(tolerated(voters.len()), "failure"),
         counted(voters.len(), "voter"),
     );
-    match RECOMMENDED_VOTERS.into_iter().find(|count| (voters.len() + 1..=servers).contains(count))
-    {
+    let possible_counts = voters.len() + 1..=servers;
+    match RECOMMENDED_VOTERS.into_iter().find(|count| possible_counts.contains(count)) {
         Some(count) => Some(format!(
             "{note}; to tolerate {}, run `raftlock members voters {count}`",
             tolerated(count)

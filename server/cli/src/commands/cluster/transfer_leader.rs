@@ -19,12 +19,14 @@ pub struct Args {
 }
 
 pub async fn execute(args: Args, target: &Target) -> Result<(), Failure> {
-    let (member, before) = (args.member.unwrap_or_default(), first_ready_status(target).await);
+    let member = args.member.unwrap_or_default();
+    let before = first_ready_status(target).await;
     let outcome = members::change(Change::TransferLeader(member.clone()), false, target).await;
 
     // A leader with a stalled disk cannot store the new term, so it reports a failure even if its
     // successor has taken over.
-    if let (Err(Failure::Other(_)), Some(before)) = (&outcome, before)
+    if let Err(Failure::Other(_)) = &outcome
+        && let Some(before) = before
         && let Some(after) = with_new_leader(&before, target).await
         && ["", &after.leader_name, &after.leader_id.to_string()].contains(&member.as_str())
     {
@@ -38,7 +40,9 @@ async fn first_ready_status(target: &Target) -> Option<StatusResponse> {
     let ask = async |address: &String| {
         calls::status(target, address).await.ok().filter(|status| status.ready).ok_or(())
     };
-    Some(select_ok(target.endpoints.iter().map(|address| Box::pin(ask(address)))).await.ok()?.0)
+    let requests = target.endpoints.iter().map(|address| Box::pin(ask(address)));
+    let (status, _) = select_ok(requests).await.ok()?;
+    Some(status)
 }
 
 /// The cluster's status, if its leader has changed since `before`. Also asks the members that
