@@ -61,8 +61,9 @@ impl From<raftlock::Error> for Failure {
         let text = match &error {
             raftlock::Error::WaitTimeout(timeout) => not_granted(timeout),
             raftlock::Error::Unavailable(reason) => {
-                let endpoints = reason.endpoints.iter().map(|failure| format!("\n  {failure}"));
-                let (waited, endpoints) = (brief(reason.waited), endpoints.collect::<String>());
+                let waited = brief(reason.waited);
+                let endpoints: String =
+                    reason.endpoints.iter().map(|failure| format!("\n  {failure}")).collect();
                 format!("could not reach a leader within {waited}{endpoints}")
             }
             raftlock::Error::Done(done) => {

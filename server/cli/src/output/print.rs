@@ -76,13 +76,13 @@ pub fn aside(text: impl Display) {
 /// token as a file name or as a fencing token (RAFTLOCK_TOKEN).
 pub fn without_tokens(text: &str) -> String {
     let mut parts = text.split(TOKEN_PREFIX);
-    let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |shown, part| {
-        shown
-            + TOKEN_PREFIX
-            + "…"
-            + part.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '…')
-    })
+    let mut shown = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        shown += TOKEN_PREFIX;
+        shown += "…";
+        shown += part.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '…');
+    }
+    shown
 }
 
 /// Formats a lock name for display. On a terminal, invisible characters are shown as code points,

@@ -6,8 +6,8 @@ use super::print;
 /// Quotes `text` as a single shell word. The result has no control characters except newlines,
 /// which the caller must print unescaped.
 pub fn word(text: &str) -> String {
-    if !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.:/@,+".contains(c))
-    {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.:/@,+".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
         return text.to_owned();
     }
 
