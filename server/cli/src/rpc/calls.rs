@@ -192,12 +192,14 @@ pub async fn statuses(
     target: &Target,
     name: &str,
 ) -> Vec<(String, Result<StatusResponse, Failure>)> {
-    let (mut responses, mut silent) = (BTreeMap::new(), Vec::new());
+    let mut responses = BTreeMap::new();
+    let mut silent = Vec::new();
     for (endpoint, response) in concurrently(target, &[name.to_owned()], ask_status).await {
         match response {
-            Ok(status) => drop(
-                responses.insert(status.node.as_ref().map(|node| node.id), (endpoint, Ok(status))),
-            ),
+            Ok(status) => {
+                let id = status.node.as_ref().map(|node| node.id);
+                responses.insert(id, (endpoint, Ok(status)));
+            }
             Err(why) => silent.push((endpoint, Err(why))),
         }
     }
@@ -230,7 +232,8 @@ async fn concurrently<A>(
     call: impl AsyncFn(ServerChannel) -> Result<A, Failure>,
 ) -> Vec<(String, Result<A, Failure>)> {
     let mut dials = Dials::new(&target.environment, names, RESPONSE_LIMIT);
-    let (mut pending, mut responses) = (FuturesOrdered::new(), Vec::new());
+    let mut pending = FuturesOrdered::new();
+    let mut responses = Vec::new();
     let ask = async |(endpoint, channel): Dialed| match channel {
         Ok(channel) => (endpoint, call(channel).await),
         Err(why) => (endpoint, Err(Failure::NoLeader(why.to_string()))),
@@ -250,7 +253,8 @@ async fn concurrently<A>(
 pub fn successful_responses<A>(
     results: Vec<(String, Result<A, Failure>)>,
 ) -> Result<Vec<A>, Failure> {
-    let (mut responses, mut silent) = (Vec::new(), String::new());
+    let mut responses = Vec::new();
+    let mut silent = String::new();
     for (endpoint, response) in results {
         match response {
             Ok(response) => responses.push(response),
@@ -317,11 +321,10 @@ struct Rounds<'a> {
 
 impl Rounds<'_> {
     fn of(target: &Target) -> Rounds<'_> {
-        let (wait, lasts) = (Duration::ZERO, Duration::ZERO);
         Rounds {
             target,
-            wait,
-            lasts,
+            wait: Duration::ZERO,
+            lasts: Duration::ZERO,
             is_idempotent: true,
             misses: BTreeMap::new(),
             any_unknown: false,
@@ -408,7 +411,8 @@ impl Rounds<'_> {
             }
 
             dials.start_round();
-            (self.may_change, self.next_round) = (false, Instant::now() + REDIAL_DELAY);
+            self.may_change = false;
+            self.next_round = Instant::now() + REDIAL_DELAY;
         }
     }
 
@@ -449,9 +453,8 @@ async fn until_unhealthy(channel: ServerChannel) {
         sleep(PROBE_DELAY).await;
         // Wait longer than the SDK's health check does, so that an attempt on a distant but healthy
         // server is not abandoned.
-        if timeout(PROBE_DELAY + PROBE_DELAY / 2, raftlock::is_serving(channel.clone())).await
-            != Ok(true)
-        {
+        let limit = PROBE_DELAY + PROBE_DELAY / 2;
+        if timeout(limit, raftlock::is_serving(channel.clone())).await != Ok(true) {
             return;
         }
     }

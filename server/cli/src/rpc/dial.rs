@@ -133,9 +133,8 @@ impl Dials {
             let started = self.dialed.get(&endpoint(&target)).copied().flatten();
             // Rounds start `REDIAL_DELAY` apart, or much sooner after a failure, and a dial starts
             // a little after its round.
-            if started.is_none_or(|at| at.elapsed() >= REDIAL_DELAY / 2)
-                && !self.waiting.contains(&target)
-            {
+            let is_due = started.is_none_or(|at| at.elapsed() >= REDIAL_DELAY / 2);
+            if is_due && !self.waiting.contains(&target) {
                 self.waiting.push_back(target);
             }
         }
@@ -143,7 +142,8 @@ impl Dials {
 
     fn dial_next(&mut self) {
         let Some(target) = self.waiting.pop_front() else { return };
-        let (now, endpoint) = (Instant::now(), endpoint(&target));
+        let now = Instant::now();
+        let endpoint = endpoint(&target);
         self.next_at = now + HEAD_START;
         let is_first = self.dialed.insert(endpoint.clone(), Some(now)).is_none();
 
