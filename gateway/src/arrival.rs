@@ -105,7 +105,8 @@ impl ArrivalClock {
 
     /// Notes that input may be left unread.
     pub fn pause(&mut self) {
-        (self.paused, self.resumed) = (self.earliest(), None);
+        self.paused = self.earliest();
+        self.resumed = None;
     }
 
     /// Notes that input is read as it arrives.

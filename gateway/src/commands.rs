@@ -57,9 +57,8 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
         }
         ("getrange", [key, first, last]) => {
             let (first, last) = (integer(first)?, integer(last)?);
-            Reply::Bulk(
-                range(draft.key(key)?.value.as_deref().unwrap_or_default(), first, last).to_vec(),
-            )
+            let value = draft.key(key)?.value.as_deref().unwrap_or_default();
+            Reply::Bulk(range(value, first, last).to_vec())
         }
         ("exists", [_, ..]) => Reply::Integer(existing(draft, arguments.iter())?),
         ("type", [key]) => Reply::Status(
@@ -103,7 +102,11 @@ pub fn run(draft: &mut Draft, command: &str, arguments: &[Word]) -> Result<Reply
 /// Returns the key if the command is a `SET NX` without `GET`. Its reply does not depend on the
 /// current value, so the gateway can call `Lock` without reading the lock first.
 pub fn blind_acquire<'a>(command: &str, arguments: &'a [Word]) -> Option<&'a Word> {
-    let ("set", [key, _, options @ ..]) = (command, arguments) else { return None };
+    if command != "set" {
+        return None;
+    }
+
+    let [key, _, options @ ..] = arguments else { return None };
     let options = SetOptions::parse(options).ok()?;
     (options.condition == Condition::Absent && !options.returns_old).then_some(key)
 }
@@ -134,9 +137,12 @@ impl<'a> SetOptions<'a> {
 
     /// As in Redis, an option may be repeated, but not combined with its alternatives.
     fn parse(words: &'a [Word]) -> Result<Self, Rejection> {
-        let (mut options, mut words) = (SetOptions::PLAIN, words.iter());
-        let (mut condition_name, mut expiry_name, mut ttl) = (None, None, None);
+        let mut options = SetOptions::PLAIN;
+        let mut condition_name = None;
+        let mut expiry_name = None;
+        let mut ttl = None;
 
+        let mut words = words.iter();
         while let Some(word) = words.next() {
             let name = keyword(word);
             let mut argument = || words.next().ok_or_else(Rejection::syntax);
@@ -248,7 +254,8 @@ fn invalid_ttl(command: &str) -> Rejection {
 }
 
 fn unsupported(command: &str, option: &[u8]) -> Rejection {
-    let (command, option) = (command.to_uppercase(), keyword(option).to_uppercase());
+    let command = command.to_uppercase();
+    let option = keyword(option).to_uppercase();
     Rejection::NotALock(format!(
         "{command} with {option} is not supported for locks; see `raftlock redis --help`"
     ))

@@ -23,7 +23,9 @@ impl ContendedLocks {
     pub fn is_polling(&self, name: &str) -> bool {
         let mut locks = self.locks();
         let tried = locks.get_mut(name).filter(|tried| tried.elapsed() < MEMORY);
-        tried.map(|tried| *tried = Instant::now()).is_some()
+        let Some(tried) = tried else { return false };
+        *tried = Instant::now();
+        true
     }
 
     pub fn insert(&self, name: String) {

@@ -63,14 +63,17 @@ pub enum Changes {
 
 impl Changes {
     pub fn is_release(&self) -> bool {
-        matches!(self, Changes::Update(holds)
-            if holds.iter().all(|(_, _, update)| *update == HoldUpdate::Release))
+        let Changes::Update(holds) = self else { return false };
+        holds.iter().all(|(_, _, update)| *update == HoldUpdate::Release)
     }
 
     /// Whether a lease could be shortened.
     pub fn is_shortening(&self) -> bool {
-        let shortens = |(_, hold, update): &(String, Hold, HoldUpdate)| matches!(update, HoldUpdate::SetTtl(ttl) if hold.outlasts(*ttl));
-        matches!(self, Changes::Update(holds) if holds.iter().any(shortens))
+        let Changes::Update(holds) = self else { return false };
+        holds.iter().any(|(_, hold, update)| match update {
+            HoldUpdate::SetTtl(ttl) => hold.outlasts(*ttl),
+            HoldUpdate::Release | HoldUpdate::Extend(_) => false,
+        })
     }
 }
 
@@ -149,13 +152,16 @@ impl Draft {
     /// halfway. Three kinds of runs tolerate that: those that acquire every key they used, renew
     /// every key they used, or only release. Any other mix of changes is rejected.
     pub fn into_changes(self, ttl_if_missing: Option<Duration>) -> Result<Changes, Rejection> {
-        let (used, mut acquisitions, mut updates) = (self.keys.len(), Vec::new(), Vec::new());
+        let used = self.keys.len();
+        let mut acquisitions = Vec::new();
+        let mut updates = Vec::new();
         for (name, key) in self.keys {
             let ttl = || lease(&name, key.expiry, ttl_if_missing);
             match (key.hold, key.value) {
                 (None, None) => {}
                 (None, Some(value)) => {
-                    let (ttl, is_default_ttl) = (ttl()?, !matches!(key.expiry, Expiry::After(_)));
+                    let ttl = ttl()?;
+                    let is_default_ttl = !matches!(key.expiry, Expiry::After(_));
                     acquisitions.push(Acquisition { name, value, ttl, is_default_ttl });
                 }
                 (Some(hold), Some(value))

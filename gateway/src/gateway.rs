@@ -74,14 +74,10 @@ impl Gateway {
         }
 
         if let Some(directory) = &settings.tls {
-            let certificates = TlsDirectory::open(
-                directory,
-                if is_public { ca_only_config } else { TlsFiles::client_config },
-            );
-            environment.dial = tls::over(
-                environment.dial,
-                certificates.map_err(|error| StartError::Tls("--tls", error))?,
-            );
+            let build_config = if is_public { ca_only_config } else { TlsFiles::client_config };
+            let certificates = TlsDirectory::open(directory, build_config)
+                .map_err(|error| StartError::Tls("--tls", error))?;
+            environment.dial = tls::over(environment.dial, certificates);
         }
         let dialer = Dialer { environment, has_tls: settings.tls.is_some(), is_public };
         let servers = Arc::new(Servers::new(settings.endpoints, dialer));
@@ -117,8 +113,9 @@ impl Gateway {
     /// held: their clients can renew and release them through any gateway. Dropping the future
     /// closes all connections immediately.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) {
-        let (mut shutdown, stop, mut connections) =
-            (pin!(shutdown), CancellationToken::new(), JoinSet::new());
+        let mut shutdown = pin!(shutdown);
+        let stop = CancellationToken::new();
+        let mut connections = JoinSet::new();
         let _advancing = AbortOnDropHandle::new(tokio::spawn(self.watermark.clone().advance()));
         let _resending = self.shared.releaser.stop_on_drop();
         let mut backlog = ArrivalClock::new(self.watermark.clone());

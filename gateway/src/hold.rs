@@ -150,7 +150,9 @@ impl Hold {
 
         let remaining = Duration::from_millis(holder.remaining_ms.max(0).cast_unsigned());
         let remaining = remaining.saturating_sub(CLOCK_LAG);
-        let (now, ages) = (Instant::now(), holder.ages.unwrap_or_default());
+
+        let now = Instant::now();
+        let ages = holder.ages.unwrap_or_default();
         let ago = |ms: i64| {
             now.checked_sub(Duration::from_millis(ms.max(0).cast_unsigned())).unwrap_or(now)
         };

@@ -46,11 +46,10 @@ pub struct Inbox {
 
 impl Inbox {
     pub fn new(stream: ReadHalf<Connection>, clock: ArrivalClock, order: Arc<Order>) -> Inbox {
-        let (input, framer) = (BytesMut::new(), Framer::default());
         Inbox {
             stream,
-            input,
-            framer,
+            input: BytesMut::new(),
+            framer: Framer::default(),
             clock,
             order,
             read_bytes: 0,
@@ -83,7 +82,8 @@ impl Inbox {
     /// Reads once. Never completes if the buffer is full, or after the end of the input.
     /// Cancel safe.
     pub async fn read(&mut self) {
-        if self.has_ended || self.input.len() >= REQUEST_BYTES_MAX && !self.is_incomplete {
+        let is_full = self.input.len() >= REQUEST_BYTES_MAX && !self.is_incomplete;
+        if self.has_ended || is_full {
             self.clock.pause();
             return pending().await;
         }

@@ -180,13 +180,17 @@ impl Place {
     /// reduce them.
     pub fn step_aside(&mut self) {
         let role = std::mem::replace(&mut self.role, CommandRole::Harmless);
-        for QueueEntry { queue, .. } in
-            self.entries.iter().filter(|_| role != CommandRole::Harmless)
-        {
+        if role == CommandRole::Harmless {
+            return;
+        }
+
+        for QueueEntry { queue, .. } in &self.entries {
             queue.send_if_modified(|queue| {
                 let was_first = queue.reducers.first() == Some(&self.number);
                 queue.reducers.remove(&self.number);
-                queue.reductions += u64::from(role == CommandRole::Reducing);
+                if role == CommandRole::Reducing {
+                    queue.reductions += 1;
+                }
                 was_first
             });
         }
@@ -195,8 +199,8 @@ impl Place {
     /// Moves the place in one lock's queue to a new [`Place`], which can outlive the command.
     pub fn split_off(&mut self, name: &str) -> Place {
         let mut place = Place::new(self.order.clone(), self.number);
-        (place.role, place.entries) =
-            (self.role, self.entries.extract_if(.., |entry| entry.name == name).collect());
+        place.role = self.role;
+        place.entries = self.entries.extract_if(.., |entry| entry.name == name).collect();
         place
     }
 
@@ -206,12 +210,16 @@ impl Place {
         let mut reduced = Vec::new();
         for QueueEntry { name, queue, reductions, .. } in &mut self.entries {
             let Some(before) = *reductions else { continue };
-            self.has_waited |= wait_for(queue, |queue| {
+            let has_no_earlier_reducer = |queue: &LockQueue| {
                 queue.reducers.first().is_none_or(|first| *first >= self.number)
-            })
-            .await;
-            reduced.extend((queue.borrow().reductions != before).then(|| name.clone()));
+            };
+            self.has_waited |= wait_for(queue, has_no_earlier_reducer).await;
             *reductions = None;
+
+            let queue = queue.borrow();
+            if queue.reductions != before {
+                reduced.push(name.clone());
+            }
         }
         reduced
     }
@@ -226,19 +234,22 @@ impl Place {
 
         let mut acquires = std::mem::take(&mut entry.acquires);
         acquires.retain(|_, origin| origin.has_hung_up());
-        let is_abandoned = |stamp: Stamp| acquires.contains_key(&stamp.sequence);
-        if acquires.is_empty()
-            || hold.is_some_and(|hold| {
-                !hold.claim.as_ref().and_then(Claim::stamp).is_some_and(is_abandoned)
-            })
-        {
+        if acquires.is_empty() {
             return true;
         }
 
-        self.has_waited |= wait_for(&entry.queue, |queue| {
+        if let Some(hold) = hold {
+            let stamp = hold.claim.as_ref().and_then(Claim::stamp);
+            let is_abandoned = stamp.is_some_and(|stamp| acquires.contains_key(&stamp.sequence));
+            if !is_abandoned {
+                return true;
+            }
+        }
+
+        let have_all_ended = |queue: &LockQueue| {
             !acquires.keys().any(|sequence| queue.acquires.contains_key(sequence))
-        })
-        .await;
+        };
+        self.has_waited |= wait_for(&entry.queue, have_all_ended).await;
         self.abandoned.append(&mut acquires);
         false
     }
@@ -246,8 +257,10 @@ impl Place {
     /// Notes that the command is about to send its `Lock` calls. Returns the stamp for
     /// their claims.
     pub fn begin_acquire(&mut self, origin: &Arc<CommandOrigin>) -> Stamp {
-        let sequence = *self.acquire.insert(self.number + self.attempts);
+        let sequence = self.number + self.attempts;
+        self.acquire = Some(sequence);
         self.attempts += 1;
+
         for QueueEntry { queue, .. } in &self.entries {
             change_silently(queue, |queue| queue.acquires.insert(sequence, origin.clone()));
         }

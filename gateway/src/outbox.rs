@@ -46,7 +46,9 @@ impl Outbox {
             self.stream.flush().await
         };
         let is_written = matches!(timeout_at(*deadline, write).await, Ok(Ok(())));
-        (self.pending, self.failed_at) = (None, (!is_written).then(Instant::now));
+
+        self.pending = None;
+        self.failed_at = (!is_written).then(Instant::now);
         is_written
     }
 

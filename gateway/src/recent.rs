@@ -39,13 +39,16 @@ struct Remembered {
 
 impl RecentGrants {
     pub fn insert(&self, lease: Lease, value: Vec<u8>, credentials: &Credentials) {
-        let (name, version) = (lease.name.clone(), lease.version);
+        let name = lease.name.clone();
+        let version = lease.version;
         let hold = lease.into_hold(value);
-        let (token, granted_by) = (hold.token, Some(hold.granted_by));
+        let token = hold.token;
+        let granted_by = Some(hold.granted_by);
+
         // Do not cache a lock whose TTL came from `--ttl-if-missing`: `TTL` replies -1 for it,
         // which becomes wrong when any gateway sets an explicit TTL.
-        let hold = (hold.value.len() <= VALUE_BYTES_MAX && !hold.has_default_ttl())
-            .then(|| (credentials.clone(), hold));
+        let is_cacheable = hold.value.len() <= VALUE_BYTES_MAX && !hold.has_default_ttl();
+        let hold = is_cacheable.then(|| (credentials.clone(), hold));
         insert(&mut self.grants(), name, Remembered { token, granted_by, version, hold });
     }
 

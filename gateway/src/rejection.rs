@@ -100,10 +100,11 @@ impl RejectionLog {
             return;
         }
 
-        let (mut period, now) =
-            (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let mut period = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
         if period.end.is_none_or(|end| end <= now) {
-            (period.end, period.logged) = (Some(now + LOG_PERIOD), 0);
+            period.end = Some(now + LOG_PERIOD);
+            period.logged = 0;
         }
         if period.logged == LOG_LINES_MAX {
             period.suppressed += 1;

@@ -119,9 +119,13 @@ fn append(
 /// Parses an integer as strictly as Redis does: no plus sign, spaces or leading zeros.
 pub fn integer(word: &[u8]) -> Result<i64, Rejection> {
     let is_canonical = matches!(word, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    let number =
-        str::from_utf8(word).ok().filter(|_| is_canonical).and_then(|text| text.parse().ok());
-    number.ok_or_else(|| Rejection::Malformed("value is not an integer or out of range".to_owned()))
+    if is_canonical
+        && let Ok(text) = str::from_utf8(word)
+        && let Ok(number) = text.parse()
+    {
+        return Ok(number);
+    }
+    Err(Rejection::Malformed("value is not an integer or out of range".to_owned()))
 }
 
 /// The name of a command or an option, in lowercase.
@@ -171,7 +175,8 @@ impl Framer {
                     );
                     return Err(Rejection::Refused(why));
                 }
-                (self.scanned, self.missing) = (header_bytes, Some(length));
+                self.scanned = header_bytes;
+                self.missing = Some(length);
                 continue;
             };
 
@@ -183,7 +188,10 @@ impl Framer {
             }
             match input.get(end - 2..end) {
                 None => return Ok(None),
-                Some(b"\r\n") => (self.scanned, self.missing) = (end, Some(missing - 1)),
+                Some(b"\r\n") => {
+                    self.scanned = end;
+                    self.missing = Some(missing - 1);
+                }
                 Some(_) => return Err(malformed()),
             }
         }

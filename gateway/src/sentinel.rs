@@ -22,16 +22,15 @@ pub struct Primary {
 
 impl Primary {
     pub fn look_up(&self, subcommand: &str, arguments: &[Word]) -> Result<Reply, Rejection> {
-        let (host, port) = (Reply::text(&self.host), Reply::text(self.port.to_string()));
+        let host = Reply::text(&self.host);
+        let port = Reply::text(self.port.to_string());
+        let flags = if self.is_down { "s_down,o_down,master" } else { "master" };
         let state = |name| {
             Reply::Map(vec![
                 ("name", name),
                 ("ip", host.clone()),
                 ("port", port.clone()),
-                (
-                    "flags",
-                    Reply::text(if self.is_down { "s_down,o_down,master" } else { "master" }),
-                ),
+                ("flags", Reply::text(flags)),
                 ("num-other-sentinels", Reply::text("2")),
             ])
         };

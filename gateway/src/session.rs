@@ -168,7 +168,8 @@ impl Session {
         RedisRequest { words, arrived }: &RedisRequest,
     ) -> Option<KeyCommand> {
         let (command, arguments) = words.split_first()?;
-        let (command, scripts) = (keyword(command), &self.shared.scripts);
+        let command = keyword(command);
+        let scripts = &self.shared.scripts;
         let program = match (command.as_str(), arguments) {
             ("eval" | "evalsha", _) if self.needs_password_check() => return None,
             ("eval", [source, count, rest @ ..]) => script_program(
@@ -181,26 +182,31 @@ impl Session {
             }
             _ => Program::Command(command, arguments.to_vec()),
         };
-        Some(self.prepare(program, self.credentials.clone()?, *arrived))
-            .filter(|it| !it.scope.names.is_empty())
+
+        let prepared = self.prepare(program, self.credentials.clone()?, *arrived);
+        if prepared.scope.names.is_empty() { None } else { Some(prepared) }
     }
 
     pub fn start(&self, command: KeyCommand, window: &mut Window, vacancy: Vacancy) {
         let KeyCommand { scope, work, credentials, arrived } = command;
-        let (shared, origin, client) =
-            (self.shared.clone(), self.origin.clone(), self.label.clone());
+        let shared = self.shared.clone();
+        let origin = self.origin.clone();
+        let client = self.label.clone();
         let caller = Caller {
             servers: shared.servers.clone(),
             credentials,
             deadline: self.deadline(arrived),
         };
-        let (place, names) =
-            (Place::new(self.order(), shared.order.next_number()), scope.names.clone());
+        let place = Place::new(self.order(), shared.order.next_number());
+        let names = scope.names.clone();
 
         window.start(vacancy, scope, move |position| async move {
             let admitted = shared.admission.admit(&work).await?;
-            let (releaser, grants, client, origin) =
-                (&shared.releaser, &shared.grants, &*client, &origin);
+
+            let releaser = &shared.releaser;
+            let grants = &shared.grants;
+            let client = &*client;
+            let origin = &origin;
             Transaction {
                 work,
                 caller,
@@ -224,7 +230,9 @@ impl Session {
         RedisRequest { words, arrived }: &RedisRequest,
     ) -> Result<Handled, Rejection> {
         let command = words.first().map(|word| keyword(word)).unwrap_or_default();
-        let (arguments, deadline) = (words.get(1..).unwrap_or_default(), self.deadline(*arrived));
+        let arguments = words.get(1..).unwrap_or_default();
+        let deadline = self.deadline(*arrived);
+
         let reply = match (command.as_str(), arguments) {
             ("quit", _) => {
                 self.is_over = true;
@@ -459,12 +467,19 @@ impl Session {
             Some(_) => return Err(Rejection::NoProto),
         };
 
-        let (mut options, mut password, mut name) =
-            (arguments.get(1..).unwrap_or_default(), None, None);
+        let mut options = arguments.get(1..).unwrap_or_default();
+        let mut password = None;
+        let mut name = None;
         while let [option, rest @ ..] = options {
             match (keyword(option).as_str(), rest) {
-                ("auth", [_, given, rest @ ..]) => (password, options) = (Some(given), rest),
-                ("setname", [given, rest @ ..]) => (name, options) = (Some(given), rest),
+                ("auth", [_, given, rest @ ..]) => {
+                    password = Some(given);
+                    options = rest;
+                }
+                ("setname", [given, rest @ ..]) => {
+                    name = Some(given);
+                    options = rest;
+                }
                 _ => return Err(Rejection::Malformed("Syntax error in HELLO option".to_owned())),
             }
         }
@@ -472,7 +487,9 @@ impl Session {
         if let Some(password) = password {
             self.authenticate(password, deadline).await?;
         }
-        name.map(|name| self.set_name(name)).transpose()?;
+        if let Some(name) = name {
+            self.set_name(name)?;
+        }
         self.protocol = protocol;
 
         Ok(Reply::Map(vec![

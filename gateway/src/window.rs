@@ -190,10 +190,10 @@ impl Position {
     pub fn widen(&self, names: &[String]) -> Result<(), Rejection> {
         let mut reserved = lock(&self.reserved);
         reserved.barrier = reserved.barrier.max(Some(self.number));
-        match names
-            .iter()
-            .find(|name| reserved.by_name.get(*name).is_some_and(|user| *user > self.number))
-        {
+
+        let is_used_later =
+            |name: &&String| reserved.by_name.get(*name).is_some_and(|user| *user > self.number);
+        match names.iter().find(is_used_later) {
             None => Ok(()),
             Some(name) => Err(Rejection::Refused(format!(
                 "the script uses {name:?}, which is not in KEYS, and a later command on that lock has started; add the key to KEYS, or retry"

@@ -60,11 +60,8 @@ impl ParsedRequest {
     pub fn declared_names(&self) -> Vec<String> {
         match &self.program {
             Program::Command(command, arguments) => {
-                match commands::run(
-                    &mut Draft::new(Arc::default(), self.database),
-                    command,
-                    arguments,
-                ) {
+                let mut draft = Draft::new(Arc::default(), self.database);
+                match commands::run(&mut draft, command, arguments) {
                     Err(Stop::NeedsLocks(names)) => names,
                     _ => Vec::new(),
                 }
