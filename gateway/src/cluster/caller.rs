@@ -94,7 +94,9 @@ impl Caller {
         message: Q,
         send: impl Fn(LockClient, Request<Q>) -> F + Copy,
     ) -> Called<A> {
-        let (servers, mut has_lost_attempt, mut is_running) = (&self.servers, false, false);
+        let servers = &self.servers;
+        let mut has_lost_attempt = false;
+        let mut is_running = false;
         // How many attempts in a row have found the leader busy.
         let mut busy_count = 0;
 

@@ -39,7 +39,8 @@ impl Health {
     /// Fails if no leader has responded for [`PATIENCE`]. If the caller's own command has just
     /// timed out, `waited` is how long it waited, which counts toward that limit.
     pub fn check(&self, credentials: &Credentials, waited: Duration) -> Result<(), Rejection> {
-        let (now, responded) = (Instant::now(), self.servers.last_response());
+        let now = Instant::now();
+        let responded = self.servers.last_response();
 
         let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
         probe.take_if(|probe| probe.task.is_finished() || responded > Some(probe.since));
@@ -62,7 +63,8 @@ impl Health {
     }
 
     fn spawn_probe(&self, credentials: &Credentials) -> AbortOnDropHandle<()> {
-        let (servers, credentials) = (self.servers.clone(), credentials.clone());
+        let servers = self.servers.clone();
+        let credentials = credentials.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             let mut caller = Caller { servers, credentials, deadline: Instant::now() + PATIENCE };
             while let Err(Rejection::NoLeader(_)) = caller.call((), greet).await.response {

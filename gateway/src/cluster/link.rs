@@ -187,7 +187,8 @@ impl Dialer {
             Ok(Err(status)) => classify(&status),
             Err(_) => Miss::Unknown(format!("no response within {ATTEMPT_LIMIT:?}")),
         };
-        if let (Miss::Rejected(Rejection::NoAuth(_)), Credentials::Gateway) = (&miss, credentials)
+        if matches!(miss, Miss::Rejected(Rejection::NoAuth(_)))
+            && matches!(credentials, Credentials::Gateway)
             && self.own_token(&link.target).await.is_ok_and(|token| token != link.own_token)
         {
             return Err(Miss::Unknown("the gateway's auth token was replaced".to_owned()));

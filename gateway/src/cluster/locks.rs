@@ -118,7 +118,8 @@ impl Caller {
         ttl: Duration,
         has_hung_up: &AtomicBool,
     ) -> Called<Acquired> {
-        let (sent, request) = (Instant::now(), lock_request(name, claim, ttl));
+        let sent = Instant::now();
+        let request = lock_request(name, claim, ttl);
         let Called { response, has_lost_attempt } =
             self.call_for(Purpose::Acquire { has_hung_up }, request, Batcher::lock).await;
         let response = match response {
@@ -216,8 +217,8 @@ impl Caller {
         lease: &mut Lease,
         version: Option<IssuedVersion>,
     ) -> Result<Updated, Rejection> {
-        let Lease { name, claim, token, ttl, .. } = &*lease;
-        let (token, ttl, sent) = (*token, *ttl, Instant::now());
+        let Lease { ref name, ref claim, token, ttl, .. } = *lease;
+        let sent = Instant::now();
         let mut request = RenewRequest {
             resource_id: name.clone(),
             client_id: claim.client_id.clone(),
@@ -226,7 +227,8 @@ impl Caller {
         };
         match version {
             Some(version) => {
-                (request.ttl_ms, request.lease_version) = (milliseconds(ttl), version.number)
+                request.ttl_ms = milliseconds(ttl);
+                request.lease_version = version.number;
             }
             None => request.at_least_ms = milliseconds(ttl),
         }
@@ -244,8 +246,8 @@ impl Caller {
             return Ok(Updated::Gone);
         }
 
-        (lease.confirmed, lease.version) =
-            (Some(sent), IssuedVersion::new(renewed.lease_version, Instant::now(), false));
+        lease.confirmed = Some(sent);
+        lease.version = IssuedVersion::new(renewed.lease_version, Instant::now(), false);
         lease.is_longer = renewed.remaining_ms > milliseconds(ttl + CLOCK_LAG);
         Ok(Updated::Done)
     }
@@ -272,13 +274,8 @@ impl Caller {
     /// response for another principal's hold as for a hold that has ended, so only a read tells the
     /// two apart.
     async fn check_gone(&self, name: &str, token: u64) -> Result<(), Rejection> {
-        match self
-            .get_lock(name, token)
-            .await?
-            .holders
-            .iter()
-            .find(|holder| holder.fencing_token == token)
-        {
+        let lock = self.get_lock(name, token).await?;
+        match lock.holders.iter().find(|holder| holder.fencing_token == token) {
             None => Ok(()),
             Some(holder) => Err(Rejection::NoPerm(format!(
                 "{name:?} is held by another principal ({}); use its password, or `raftlock revoke`",

@@ -47,7 +47,8 @@ impl Releaser {
         token: u64,
         guard: impl Send + 'static,
     ) {
-        let (mut caller, failed) = (caller.clone(), Instant::now());
+        let mut caller = caller.clone();
+        let failed = Instant::now();
         let is_unchanged = move |hold: Hold| {
             hold.token == token && hold.version.is_some_and(|version| version.issued_by <= failed)
         };

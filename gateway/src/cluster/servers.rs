@@ -142,14 +142,16 @@ impl Servers {
     pub(super) fn check_leader(self: &Arc<Self>, credentials: &Credentials) {
         let current = {
             let mut state = self.state();
-            let Some(current) = state.current.clone().filter(|_| !state.is_checking) else {
+            if state.is_checking {
                 return;
-            };
+            }
+            let Some(current) = state.current.clone() else { return };
             state.is_checking = true;
             current
         };
 
-        let (servers, credentials) = (self.clone(), credentials.clone());
+        let servers = self.clone();
+        let credentials = credentials.clone();
         tokio::spawn(async move {
             let found = match timeout(HEAD_START, servers.is_leader(&current, &credentials)).await {
                 Ok(Ok(true)) => Ok(Ok(current)),
@@ -161,8 +163,8 @@ impl Servers {
 
             let mut state = servers.state();
             state.is_checking = false;
-            state.next_check =
-                Some(Instant::now() + if found.is_ok() { CHECK_INTERVAL } else { CHECK_BACKOFF });
+            let interval = if found.is_ok() { CHECK_INTERVAL } else { CHECK_BACKOFF };
+            state.next_check = Some(Instant::now() + interval);
             if let Ok(Ok(leader)) = found {
                 state.current = Some(leader);
             }
@@ -189,8 +191,8 @@ impl Servers {
         };
 
         let mut state = self.state();
-        (state.current, state.next_check) =
-            (Some(link.clone()), Some(Instant::now() + CHECK_INTERVAL));
+        state.current = Some(link.clone());
+        state.next_check = Some(Instant::now() + CHECK_INTERVAL);
         state.problems.remove(&link.target.name);
         Ok(link)
     }
