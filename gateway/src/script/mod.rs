@@ -136,15 +136,13 @@ impl Scripts {
             return Ok(script);
         }
 
-        let (key, script) = (
-            digest.clone().into_bytes(),
-            Arc::new(Script {
-                digest,
-                source: source.to_vec(),
-                is_acquire: AtomicBool::new(false),
-                key_use: AtomicU8::new(0),
-            }),
-        );
+        let key = digest.clone().into_bytes();
+        let script = Arc::new(Script {
+            digest,
+            source: source.to_vec(),
+            is_acquire: AtomicBool::new(false),
+            key_use: AtomicU8::new(0),
+        });
         let compile = Arc::new(Invocation { script: script.clone(), input: None });
         if let Err(Stop::Rejected(rejection)) =
             self.run(&compile, Draft::new(Arc::default(), 0)).await
@@ -214,7 +212,8 @@ fn run_inline(invocation: &Invocation, draft: Draft) -> Result<Ran, OverBudget> 
     }
     let sandbox = INLINE_STATE.take().unwrap_or_else(Sandbox::new);
     let ran = sandbox.run(invocation, draft, INLINE);
-    INLINE_STATE
-        .set(Some(sandbox).filter(|sandbox| sandbox.memory_bytes() <= INLINE_STATE_BYTES_MAX));
+    if sandbox.memory_bytes() <= INLINE_STATE_BYTES_MAX {
+        INLINE_STATE.set(Some(sandbox));
+    }
     ran
 }

@@ -75,7 +75,8 @@ impl Sandbox {
         drop((0..REFERENCES_MAX).map(|_| lua.create_table()).collect::<mlua::Result<Vec<_>>>()?);
 
         let run = Rc::new(RefCell::new(None::<Run>));
-        let (called, metered) = (run.clone(), run.clone());
+        let called = run.clone();
+        let metered = run.clone();
         let call =
             lua.create_function(move |lua, (words, count, is_protected): (Table, usize, bool)| {
                 let words = command_words(&words, count)?;
@@ -106,14 +107,13 @@ impl Sandbox {
         draft: Draft,
         budget: Budget,
     ) -> Result<Ran, OverBudget> {
-        let (checked, longest_interval) = (Instant::now(), Duration::ZERO);
         self.run.replace(Some(Run {
             draft,
             stop: None,
             left: budget,
             is_over_budget: false,
-            checked,
-            longest_interval,
+            checked: Instant::now(),
+            longest_interval: Duration::ZERO,
         }));
 
         let returned = self

@@ -22,7 +22,8 @@ pub fn command_words(arguments: &Table, count: usize) -> Result<Vec<Word>> {
         )));
     }
 
-    let (mut words, mut bytes) = (Vec::with_capacity(count), 0);
+    let mut words = Vec::with_capacity(count);
+    let mut bytes = 0;
     for index in 1..=count {
         let word = match arguments.raw_get(index)? {
             Value::String(text) => text.as_bytes().to_vec(),
