@@ -21,8 +21,10 @@ impl Transaction<'_> {
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
         let stamp = self.place.begin_acquire(self.origin);
+        let mut leases = Vec::new();
         // A lock is doubtful if a call for it got no response.
-        let (mut leases, mut doubtful, mut obstacle) = (Vec::new(), None, Ok(None));
+        let mut doubtful = None;
+        let mut obstacle = Ok(None);
         for Acquisition { name, value, ttl, is_default_ttl } in locks {
             let claim = Claim::new(self.client, stamp, value, is_default_ttl.then_some(*ttl));
             let called = self.caller.acquire(name, &claim, *ttl, &self.origin.has_hung_up).await;

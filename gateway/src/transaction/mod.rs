@@ -94,11 +94,10 @@ impl Knowledge {
 
     /// Records that an acquire conflicted with `hold`.
     fn conflict(&mut self, name: &str, hold: Hold) {
-        match self.settled.contains(name) {
-            true => self.learn(name.to_owned(), Some(hold)),
-            false => {
-                Arc::make_mut(&mut self.snapshot).retain(|name, _| self.settled.contains(name))
-            }
+        if self.settled.contains(name) {
+            self.learn(name.to_owned(), Some(hold));
+        } else {
+            Arc::make_mut(&mut self.snapshot).retain(|name, _| self.settled.contains(name));
         }
     }
 }
@@ -187,12 +186,9 @@ impl Transaction<'_> {
 
         let holds = try_join_all(names.iter().map(|name| self.caller.read(name))).await?;
         for (name, hold) in names.into_iter().zip(holds) {
-            if in_order(
-                self.caller.deadline,
-                self.place.follow_abandoned_acquires(&name, hold.as_ref()),
-            )
-            .await?
-            {
+            let wait = self.place.follow_abandoned_acquires(&name, hold.as_ref());
+            let is_current = in_order(self.caller.deadline, wait).await?;
+            if is_current {
                 known.learn(name, hold);
             }
         }
@@ -260,7 +256,9 @@ impl Transaction<'_> {
     /// lease must not have expired during any wait. A `PTTL` (`has_shown_lease`) must be reduced by
     /// the wait. Returns false if the command must run again.
     async fn confirm_reads(&mut self, has_shown_lease: bool, known: &mut Knowledge) -> bool {
-        if !(self.turn().await | self.place.take_has_waited()) {
+        let waited_for_replies = self.turn().await;
+        let waited_for_other_commands = self.place.take_has_waited();
+        if !waited_for_replies && !waited_for_other_commands {
             return true;
         }
 

@@ -68,14 +68,14 @@ impl Transaction<'_> {
         known: &mut Knowledge,
     ) -> Result<bool, Rejection> {
         holds.retain(|(_, hold, _)| !known.released.contains(&hold.token));
-        for (name, hold, _) in holds.iter().filter(|(_, _, update)| *update == HoldUpdate::Release)
-        {
-            if !self.may_release(name, hold, known) {
+        for (name, hold, update) in &holds {
+            if *update == HoldUpdate::Release && !self.may_release(name, hold, known) {
                 Box::pin(self.check_age_again(name, hold.token, known)).await?;
             }
         }
 
-        let (mut leases, mut gone) = (Vec::new(), Vec::new());
+        let mut leases = Vec::new();
+        let mut gone = Vec::new();
         for (name, mut hold, update) in holds {
             let Some(claim) = hold.claim.take() else { continue };
             let (HoldUpdate::Extend(ttl) | HoldUpdate::SetTtl(ttl)) = update else {
@@ -200,7 +200,7 @@ impl Transaction<'_> {
         let is_own =
             || self.place.provenance(Some(&lease.claim), self.origin) == Provenance::OwnConnection;
         let is_older = |version: &IssuedVersion| {
-            version.issued_by <= self.cutoff(known) || version.is_initial && is_own()
+            version.issued_by <= self.cutoff(known) || (version.is_initial && is_own())
         };
         version.filter(is_older)
     }
@@ -225,13 +225,11 @@ impl Transaction<'_> {
         token: u64,
         known: &Knowledge,
     ) -> Result<(), Rejection> {
-        if self
-            .read_again(name, token)
-            .await?
-            .is_none_or(|hold| self.may_release(name, &hold, known))
-        {
+        let hold = self.read_again(name, token).await?;
+        if hold.is_none_or(|hold| self.may_release(name, &hold, known)) {
             return Ok(());
         }
+
         // Other replies would mislead. 0 would tell the client that it no longer holds the lock.
         // TRYAGAIN could make a library resend the stale release, which would then arrive after the
         // grant and pass this check.
@@ -249,8 +247,8 @@ impl Transaction<'_> {
 
     /// A grant or renewal up to this time counts as older than the command.
     fn cutoff(&self, known: &Knowledge) -> Instant {
-        let cutoff = self.arrived.earliest
-            + if self.origin.has_hung_up() { Duration::ZERO } else { TOLERANCE };
+        let tolerance = if self.origin.has_hung_up() { Duration::ZERO } else { TOLERANCE };
+        let cutoff = self.arrived.earliest + tolerance;
         known.missed_at.map_or(cutoff, |missed_at| cutoff.min(certainly_before(missed_at)))
     }
 }
