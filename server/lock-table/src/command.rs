@@ -369,7 +369,8 @@ fn read_batch(body: &[u8]) -> Result<Batch, DecodeError> {
 
 /// The number of fields with this tag.
 fn count(body: &[u8], tag: u32) -> Result<usize, DecodeError> {
-    let (mut count, mut fields) = (0, Fields(body));
+    let mut count = 0;
+    let mut fields = Fields(body);
     while let Some(value) = fields.next()? {
         count += usize::from(value.tag == tag);
     }

@@ -334,7 +334,9 @@ impl Field for Secret {
 
 impl<T: Field> Field for Option<T> {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
-        self.iter().for_each(|value| value.write(out, tag));
+        if let Some(value) = self {
+            value.write(out, tag);
+        }
     }
 
     fn absent() -> Option<Self> {
@@ -378,10 +380,11 @@ impl Field for Metadata {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
         for (key, value) in self.iter() {
             message(out, tag, |out| {
-                for (tag, text) in
-                    [(1, key), (2, value)].into_iter().filter(|(_, text)| !text.is_empty())
-                {
-                    write_bytes(out, tag, text.as_bytes());
+                if !key.is_empty() {
+                    write_bytes(out, 1, key.as_bytes());
+                }
+                if !value.is_empty() {
+                    write_bytes(out, 2, value.as_bytes());
                 }
             });
         }
@@ -466,21 +469,22 @@ impl Field for Settings {
     fn write(&self, out: &mut Vec<u8>, tag: u32) {
         message(out, tag, |out| {
             self.voters.put(out, 1);
-            (2..)
-                .zip(self.limits.clone().by_name())
-                .for_each(|(tag, (_, limit))| limit.put(out, tag));
+            for (tag, (_, limit)) in (2..).zip(self.limits.clone().by_name()) {
+                limit.put(out, tag);
+            }
         });
     }
 
     fn read(value: Value<'_>, _: Option<Self>) -> Result<Self, DecodeError> {
-        let (mut voters, mut limits) = (0, Limits::default());
+        let mut voters = 0;
+        let mut limits = Limits::default();
         let mut fields = Fields(value.bytes()?);
         while let Some(value) = fields.next()? {
             match value.tag {
                 1 => voters = u32::read(value.named("voters", 1), None)?,
                 tag => {
-                    if let Some((name, limit)) = limits.by_name().into_iter().nth(tag as usize - 2)
-                    {
+                    let index = tag as usize - 2;
+                    if let Some((name, limit)) = limits.by_name().into_iter().nth(index) {
                         *limit = value.named(name, 2).number()?;
                     }
                 }

@@ -52,7 +52,8 @@ impl FinishedIds {
 
     /// Adds an ID. An existing ID keeps its original expiry time.
     pub(crate) fn finish(&mut self, id: IdHash, now: ClusterTime) {
-        if self.insert(id, now.after(KEPT_MS)) && self.len() > FINISHED_IDS_MAX {
+        let is_new = self.insert(id, now.after(KEPT_MS));
+        if is_new && self.len() > FINISHED_IDS_MAX {
             self.forget_first();
         }
     }

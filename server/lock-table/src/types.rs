@@ -155,10 +155,15 @@ impl MetadataEntries {
     fn push(&mut self, key: &str, value: &str) {
         self.text.reserve_exact(key.len() + value.len());
         self.bounds.reserve_exact(1);
-        self.bounds.push(["", key, value].map(|part| {
-            self.text.push_str(part);
-            u32::try_from(self.text.len()).expect("messages are limited to megabytes")
-        }));
+
+        let key_start = self.text.len();
+        self.text.push_str(key);
+        let value_start = self.text.len();
+        self.text.push_str(value);
+        let end = self.text.len();
+
+        let offset = |at: usize| u32::try_from(at).expect("messages are limited to megabytes");
+        self.bounds.push([key_start, value_start, end].map(offset));
     }
 
     fn entry(&self, bounds: &[u32; 3]) -> (&str, &str) {
