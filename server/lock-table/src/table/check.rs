@@ -44,8 +44,8 @@ impl LockTable {
         for (sequence, request) in self.requests.iter() {
             self.check_request(sequence, request)?;
         }
-        for (name, lock) in self.locks.iter().filter(|(_, lock)| matches!(lock, Lock::Expanded(_)))
-        {
+        let expanded = self.locks.iter().filter(|(_, lock)| matches!(lock, Lock::Expanded(_)));
+        for (name, lock) in expanded {
             self.check_lock(name, lock).map_err(|problem| format!("lock {name:?}: {problem}"))?;
         }
         self.check_finished()?;
@@ -227,7 +227,8 @@ impl LockTable {
         let mut others: Option<LockMode> = None;
         let mut token = None;
         // The permits of all holders must fit within the capacity that the newest holder specified.
-        let (mut permits_held, mut capacity) = (0, u64::MAX);
+        let mut permits_held = 0;
+        let mut capacity = u64::MAX;
         let mut last = None;
 
         let holders = lock.holders().map(|sequence| (sequence, true));
@@ -332,7 +333,10 @@ impl LockTable {
     /// Compares each index's size with the size that the records imply. The other checks verify
     /// that the expected entries exist, so equal sizes rule out stale entries.
     fn check_sizes(&self) -> Result<(), String> {
-        let (mut held_names, mut due, mut waiters, mut names) = (0, 0, 0, 0);
+        let mut held_names = 0;
+        let mut due = 0;
+        let mut waiters = 0;
+        let mut names = 0;
         for (_, request) in self.requests.iter() {
             let count = request.names.as_slice().len();
             names += count;

@@ -34,7 +34,8 @@ impl LockTable {
         };
         self.check_room_for_mark()?;
 
-        let (name, owner) = (name.clone(), self.session(request.session).owner.clone());
+        let name = name.clone();
+        let owner = self.session(request.session).owner.clone();
         let granted = request.state.since();
         let lease_end = self.header.now.after(keep.get());
         let session = self.create_session(SessionKind::Done, owner.clone(), keep, lease_end)?;
@@ -59,8 +60,10 @@ impl LockTable {
     }
 
     fn check_room_for_mark(&self) -> Result<(), Rejection> {
-        let reached = self.done_usage().find(|(used, max, _)| used >= max);
-        reached.map_or(Ok(()), |(_, max, what)| Err(Rejection::LimitReached { what, max }))
+        match self.done_usage().find(|(used, max, _)| used >= max) {
+            Some((_, max, what)) => Err(Rejection::LimitReached { what, max }),
+            None => Ok(()),
+        }
     }
 
     /// How much of their nearest limit the done marks use, in percent. Can be called in the middle
@@ -76,9 +79,9 @@ impl LockTable {
     /// needs no room: the job is skipped, or replaces the mark. Can be called in the middle of
     /// a batch.
     pub fn no_room_for_mark(&self, name: &Name) -> Option<Rejection> {
-        self.check_room_for_mark()
-            .err()
-            .filter(|_| !self.locks.get(name).is_some_and(|lock| self.is_done(lock)))
+        let rejection = self.check_room_for_mark().err()?;
+        let has_mark = self.locks.get(name).is_some_and(|lock| self.is_done(lock));
+        if has_mark { None } else { Some(rejection) }
     }
 
     /// Processes the next waiter of a lock that was just marked done. Normally this ends the wait,
@@ -98,12 +101,14 @@ impl LockTable {
         out: &mut Vec<Output>,
     ) {
         let Some(lock) = self.locks.get(&new_done_mark.name) else { return };
-        let Some(waiter) =
-            lock.queue().partition(|waiter| Some(waiter) <= new_done_mark.last_due).1
-        else {
-            if let Some(mark) = new_done_mark.last_due.and(lock.first_holder()) {
+        let (_, waiter) = lock.queue().partition(|waiter| Some(waiter) <= new_done_mark.last_due);
+        let Some(waiter) = waiter else {
+            if new_done_mark.last_due.is_some()
+                && let Some(mark) = lock.first_holder()
+            {
                 if let Some(next) = lock.queue().first().map(|next| self.request(next)) {
-                    let (owner, run) = (self.owner(next), next.run.as_deref().copied());
+                    let owner = self.owner(next);
+                    let run = next.run.as_deref().copied();
                     self.note_if_early(mark, owner, run);
                 }
                 self.remove_mark(mark);

@@ -110,7 +110,9 @@ impl Fingerprint {
             }
             Outcome::UnaryNotHolder { holder } => {
                 self.numbers([13, u64::from(holder.is_some())]);
-                holder.iter().for_each(|holder| self.contention(holder));
+                if let Some(holder) = holder {
+                    self.contention(holder);
+                }
             }
             Outcome::Rejected(rejection) => self.numbers([14, kind_of(rejection)]),
             Outcome::SessionUnknown { session } => self.numbers([15, session.get()]),
@@ -146,7 +148,9 @@ impl Fingerprint {
             Event::WaitEnded { session, ticket, place, contention } => {
                 let is_some = u64::from(contention.is_some());
                 self.numbers([5, session.get(), ticket.get(), u64::from(*place), is_some]);
-                contention.iter().for_each(|contention| self.contention(contention));
+                if let Some(contention) = contention {
+                    self.contention(contention);
+                }
             }
             Event::SessionEnded { session, cause } => {
                 let cause = match cause {

@@ -109,8 +109,10 @@ impl LockTable {
 
         let first = obstacles.next()?;
         // A done mark takes precedence, because it makes waiting for the other locks pointless.
-        let done = obstacles.find(|obstacle| obstacle.kind == ContentionKind::Done);
-        Some(done.filter(|_| first.kind != ContentionKind::Done).unwrap_or(first))
+        match obstacles.find(|obstacle| obstacle.kind == ContentionKind::Done) {
+            Some(done) if first.kind != ContentionKind::Done => Some(done),
+            _ => Some(first),
+        }
     }
 
     /// Whether a request with this mode is compatible with the current holders.
@@ -306,7 +308,7 @@ impl LockTable {
     /// Removes one more request or finished ticket of a removed session. When none is left, reports
     /// the end of the session.
     fn free_next(&mut self, session: EndingSession, out: &mut Vec<Output>) -> usize {
-        let (id, cause) = (session.id, session.cause);
+        let EndingSession { id, cause, .. } = session;
         let first = self.live.of(id).next();
         if let Some((_, sequence)) = first {
             let how = match cause {
@@ -370,8 +372,9 @@ impl LockTable {
     fn grant(&mut self, sequence: Sequence, token: Token, out: &mut Vec<Output>) {
         self.header.token_last = token;
 
-        let Request { session, ticket, mode, names, state, .. } = self.request(sequence);
-        let (session, ticket, mode, names) = (*session, *ticket, *mode, names.clone());
+        let request = self.request(sequence);
+        let Request { session, ticket, mode, state, .. } = *request;
+        let names = request.names.clone();
         let now = self.header.now;
         let waited_ms = now.since(state.since());
 

@@ -192,7 +192,8 @@ impl LockTable {
     /// Fails without effect if the batch's state machine version is unsupported or lower than that
     /// of an earlier batch, or if the previous batch is not finished.
     pub fn begin(&mut self, batch: Batch) -> Result<(), BeginError> {
-        let (found, seen) = (batch.rules, self.rules());
+        let found = batch.rules;
+        let seen = self.rules();
         if !(RULES_OLDEST..=RULES_NEWEST).contains(&found) {
             return Err(BeginError::UnknownRules { found });
         }
@@ -224,7 +225,9 @@ impl LockTable {
     ///
     /// Outputs are appended in execution order, which is the same on all servers.
     pub fn step(&mut self, budget: usize, out: &mut Vec<Output>) -> bool {
-        let (ran, before) = (self.in_batch(), out.len());
+        let ran = self.in_batch();
+        let before = out.len();
+
         let mut spent = 0;
         while let Some(cost) = self.unit(out) {
             spent += cost;
@@ -381,19 +384,14 @@ impl LockTable {
             Command::UnaryUnlock { owner, name, request_id, token, keep } => {
                 self.unary_unlock(UnaryKey { name, owner, request_id }, token, keep)
             }
-            Command::UnaryRenew { owner, name, token, ttl, at_least, version } => self.unary_renew(
-                &UnaryKey { name, owner, request_id: None },
-                token,
-                ttl,
-                at_least,
-                version,
-            ),
-            Command::UnaryAnnotate { owner, name, token, metadata, number } => self.unary_annotate(
-                &UnaryKey { name, owner, request_id: None },
-                token,
-                metadata,
-                number,
-            ),
+            Command::UnaryRenew { owner, name, token, ttl, at_least, version } => {
+                let key = UnaryKey { name, owner, request_id: None };
+                self.unary_renew(&key, token, ttl, at_least, version)
+            }
+            Command::UnaryAnnotate { owner, name, token, metadata, number } => {
+                let key = UnaryKey { name, owner, request_id: None };
+                self.unary_annotate(&key, token, metadata, number)
+            }
             Command::RaiseTokenFloor { floor } => self.raise_token_floor(floor),
             Command::Revoke { name, token, at_once, by, reason } => {
                 self.revoke(&name, token, at_once, RevocationCause { by, reason }, out)

@@ -107,9 +107,8 @@ impl PrincipalIndex {
         let id = match self.ids.get(name) {
             Some(id) => *id,
             None => {
-                let id = PrincipalId::new(
-                    self.counts.insert((TeamCounts::default(), self.names.contains(name))),
-                );
+                let is_named = self.names.contains(name);
+                let id = PrincipalId::new(self.counts.insert((TeamCounts::default(), is_named)));
                 self.ids.insert(name.into(), id);
                 id
             }
@@ -232,11 +231,13 @@ impl LockTable {
             return;
         }
 
-        (index.names, index.named) = (names.clone(), TeamCounts::default());
+        index.names = names.clone();
+        index.named = TeamCounts::default();
         index.counts.iter_mut().for_each(|(_, (_, is_named))| *is_named = false);
         for id in names.iter().filter_map(|name| index.ids.get(name.as_str())) {
             let (counts, is_named) = &mut index.counts[id.at()];
-            (index.named, *is_named) = (index.named.combine(*counts, u64::saturating_add), true);
+            index.named = index.named.combine(*counts, u64::saturating_add);
+            *is_named = true;
         }
     }
 
@@ -287,13 +288,13 @@ impl LockTable {
             Command::Annotate { session, ticket, .. } => {
                 self.request(self.live.get(*session, *ticket)?).metadata.clone()
             }
-            Command::UnaryAnnotate { token, .. } => self
-                .unary_request(self.unary_holder(&unary_key(command)?, *token)?)
-                .1
-                .metadata
-                .clone(),
+            Command::UnaryAnnotate { token, .. } => {
+                let session = self.unary_holder(&unary_key(command)?, *token)?;
+                self.unary_request(session).1.metadata.clone()
+            }
             Command::UnaryLock { .. } => {
-                self.unary_request(self.unary.get(&unary_key(command)?)?).1.metadata.clone()
+                let session = self.unary.get(&unary_key(command)?)?;
+                self.unary_request(session).1.metadata.clone()
             }
             _ => return None,
         };
@@ -306,16 +307,14 @@ impl LockTable {
         &'a self,
         command: &'a Command,
     ) -> Option<(&'a Name, &'a Owner, Growth)> {
-        let name =
-            AcquireArguments::of(command).filter(|acquire| acquire.is_periodic)?.names.first()?;
-        let mark =
-            self.request(self.locks.get(name).filter(|lock| self.is_done(lock))?.first_holder()?);
+        let acquire = AcquireArguments::of(command).filter(|acquire| acquire.is_periodic)?;
+        let name = acquire.names.first()?;
+        let lock = self.locks.get(name).filter(|lock| self.is_done(lock))?;
+
+        let mark = self.request(lock.first_holder()?);
         let session = self.sessions.get(mark.session)?;
-        Some((
-            name,
-            &session.owner,
-            Growth { locks: 1, bytes: session.memory_bytes() + mark.memory_bytes() },
-        ))
+        let size = Growth { locks: 1, bytes: session.memory_bytes() + mark.memory_bytes() };
+        Some((name, &session.owner, size))
     }
 
     /// Whether a command can add a *receipt*: a record that the table keeps for a while to
@@ -364,9 +363,8 @@ impl LockTable {
 
     /// Whether a `Lock` call would have to wait now.
     pub fn would_wait(&self, command: &Command) -> bool {
-        let (Some(acquire), Some(key)) = (AcquireArguments::of(command), unary_key(command)) else {
-            return false;
-        };
+        let Some(acquire) = AcquireArguments::of(command) else { return false };
+        let Some(key) = unary_key(command) else { return false };
         let obstacle = self.obstacle(acquire.names, acquire.mode, None);
         !self.unary.held.contains_key(&key)
             && obstacle.is_some_and(|it| it.kind != ContentionKind::Done)
@@ -375,7 +373,11 @@ impl LockTable {
     /// Returns what blocks a new request, if it would be neither granted nor queued. Must be called
     /// between batches.
     pub fn refusal(&self, command: &Command) -> Option<Contention> {
-        let acquire = AcquireArguments::of(command).filter(|_| !self.is_repeat(command))?;
+        let acquire = AcquireArguments::of(command)?;
+        if self.is_repeat(command) {
+            return None;
+        }
+
         let obstacle = self.obstacle(acquire.names, acquire.mode, None)?;
         let is_denied = match obstacle.kind {
             // A periodic job that is due replaces the mark. Whether it is due depends on the wall

@@ -57,7 +57,7 @@ impl LockTable {
         mut request: Request,
         entered: Entered,
     ) {
-        let (mode, state) = (request.mode, request.state);
+        let Request { mode, state, .. } = request;
         if entered == Entered::NotYet {
             for name in request.names.as_mut_slice() {
                 self.enter_lock(name, sequence, mode, state);
@@ -72,8 +72,8 @@ impl LockTable {
         let session = self.session_mut(request.session);
         session.lock_count += request.names.as_slice().len() as u32;
         session.highest.raise(request.ticket);
-        let (principal, is_done) = (session.principal, matches!(session.kind, SessionKind::Done));
-        if is_done {
+        let principal = session.principal;
+        if matches!(session.kind, SessionKind::Done) {
             self.done_bytes += request.memory_bytes();
         }
 
@@ -148,7 +148,9 @@ impl LockTable {
         let request = self.requests.get_mut(sequence).expect("the caller found it");
         let now = metadata.memory_bytes();
         let before = std::mem::replace(&mut request.metadata, metadata).memory_bytes();
-        let (names, session) = (request.names.clone(), request.session);
+        let names = request.names.clone();
+        let session = request.session;
+
         self.records_bytes = self.records_bytes + now - before;
         self.principals.resized(self.session(session).principal, before, now);
         names.as_slice().iter().for_each(|name| self.note_change(name));
@@ -156,7 +158,9 @@ impl LockTable {
 
     fn enter_state(&mut self, sequence: Sequence, state: RequestState) {
         self.waiters += u64::from(state.is_queued());
-        self.deadlines.requests.extend(state.due().map(|at| (at, sequence)));
+        if let Some(at) = state.due() {
+            self.deadlines.requests.insert((at, sequence));
+        }
     }
 
     fn leave_state(&mut self, sequence: Sequence, state: RequestState) {
@@ -349,7 +353,9 @@ impl SessionTickets {
             Self::One(only, _) => *only == ticket,
             Self::Many(row) => {
                 row.remove(ticket);
-                if let (1, Some((last, sequence))) = (row.len(), row.entries.front()) {
+                if row.len() == 1
+                    && let Some((last, sequence)) = row.entries.front()
+                {
                     *self = Self::One(*last, *sequence);
                 }
                 false

@@ -33,7 +33,8 @@ impl Restore {
         let mut field = fields.next()?;
 
         // A chunk begins with its index (omitted if 0) and, in the first chunk, the table header.
-        let (mut index, mut header) = (0, None);
+        let mut index = 0;
+        let mut header = None;
         while let Some(value) = field.take_if(|value| value.tag <= chunk::HEADER) {
             match value.tag {
                 chunk::INDEX => index = value.number()?,
@@ -157,8 +158,8 @@ impl Restore {
         }
 
         let session = table.sessions.get(request.session).ok_or("belongs to no session")?;
-        let (is_unary, highest) =
-            (matches!(session.kind, SessionKind::Unary { .. }), session.highest);
+        let is_unary = matches!(session.kind, SessionKind::Unary { .. });
+        let highest = session.highest;
         // A session's tickets usually appear in ascending order. One that is the highest so far
         // cannot be a duplicate, so skip the lookup.
         if !highest.is_below(request.ticket)

@@ -107,7 +107,8 @@ impl LockTable {
     /// Counts one more revocation against [`REVOCATIONS_MAX`], or fails at the limit. The caller
     /// then inserts the revocation.
     fn count_revocation(&mut self, sequence: Sequence) -> Result<(), Rejection> {
-        let (pending, max) = (self.revocations.len(), REVOCATIONS_MAX);
+        let pending = self.revocations.len();
+        let max = REVOCATIONS_MAX;
         if self.rules() < RULES_OF_REVOCATIONS_BY_HOLDER {
             let full = Rejection::LimitReached { what: "revoked locks", max };
             return if pending as u64 >= max { Err(full) } else { Ok(()) };
@@ -130,9 +131,11 @@ impl LockTable {
             index.insert(holder, sequence);
         }
         self.principals.revoked = index;
-        has_room
-            .then_some(())
-            .ok_or(Rejection::LimitReached { what: "revoked locks of one holder", max })
+
+        if !has_room {
+            return Err(Rejection::LimitReached { what: "revoked locks of one holder", max });
+        }
+        Ok(())
     }
 
     /// The principal in a request's owner name (`principal/…`), or the whole owner name if it has
@@ -148,7 +151,9 @@ impl LockTable {
         let names = request.names.clone();
         // A stream session can still be renewed, so the revoked hold needs a deadline of its own. A
         // unary lock does not: its lease already expires at `ends`, and can no longer be renewed.
-        if let Some(token) = request.token().filter(|_| self.stream(request.session).is_some()) {
+        if let Some(token) = request.token()
+            && self.stream(request.session).is_some()
+        {
             let ends = request.state.due().map_or(ends, |before| before.min(ends));
             self.set_state(sequence, RequestState::held(token, request.state.since(), Some(ends)));
         }
@@ -157,7 +162,8 @@ impl LockTable {
 
     /// Describes a revoked hold for an outcome or event.
     pub(crate) fn revoked_hold(&self, name: &Name, sequence: Sequence) -> RevokedHold {
-        let (request, revoked) = (self.request(sequence), self.revocations.get(sequence));
+        let request = self.request(sequence);
+        let revoked = self.revocations.get(sequence);
         let EndingHold { ends, revocation } = revoked.expect("the caller found it");
         RevokedHold {
             name: name.clone(),

@@ -77,8 +77,10 @@ impl LockTable {
         run: Option<ScheduledRun>,
     ) {
         let marked = self.request(mark);
-        if let (Some(owner), Some(run)) = (owner, run)
-            && let (Some(&mark_run), Some(token)) = (marked.run.as_deref(), marked.token())
+        if let Some(owner) = owner
+            && let Some(run) = run
+            && let Some(&mark_run) = marked.run.as_deref()
+            && let Some(token) = marked.token()
             && run.started_ms.saturating_sub(mark_run.started_ms) < mark_run.min_gap_ms
             && self.early_runs.len() < EARLY_RUNS_MAX
         {
@@ -99,12 +101,10 @@ impl LockTable {
     /// The time from the start of the run that set this lock's done mark to the start of `run`; 0
     /// if there is no mark or no `run`.
     pub(crate) fn last_run_ms(&self, name: &Name, run: Option<&ScheduledRun>) -> u64 {
-        let Some((run, mark)) =
-            run.and_then(|run| Some((run, self.request(self.done_mark(name)?))))
-        else {
-            return 0;
-        };
+        let Some(run) = run else { return 0 };
+        let Some(mark) = self.done_mark(name) else { return 0 };
 
+        let mark = self.request(mark);
         let started_ms = match &mark.run {
             Some(last) => last.started_ms,
             // A mark without a schedule has no start time, so use the time when the mark was set.

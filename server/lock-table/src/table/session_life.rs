@@ -120,13 +120,15 @@ impl LockTable {
 
         let event = match found.map(|session| &session.kind) {
             None => Event::RenewalUnknown { session },
-            Some(SessionKind::Stream(_)) => match new_ttl.map_or(Ok(()), |ttl| self.check_ttl(ttl))
-            {
-                Ok(()) => {
-                    Event::Renewed { session, number: self.renew_stream(session, number, ttl) }
+            Some(SessionKind::Stream(_)) => {
+                let checked = new_ttl.map_or(Ok(()), |ttl| self.check_ttl(ttl));
+                match checked {
+                    Ok(()) => {
+                        Event::Renewed { session, number: self.renew_stream(session, number, ttl) }
+                    }
+                    Err(rejection) => Event::RenewalRejected { session, rejection },
                 }
-                Err(rejection) => Event::RenewalRejected { session, rejection },
-            },
+            }
             // While a unary call waits, the server that executes it renews its lease. After the
             // grant, only the caller can.
             Some(SessionKind::Unary { .. }) if self.unary_request(session).1.is_queued() => {
@@ -143,10 +145,8 @@ impl LockTable {
         match due {
             Due::Session(session) => {
                 let is_done = matches!(self.session(session).kind, SessionKind::Done);
-                self.end_session(
-                    session,
-                    if is_done { EndCause::Reopened } else { EndCause::Expired },
-                );
+                let cause = if is_done { EndCause::Reopened } else { EndCause::Expired };
+                self.end_session(session, cause);
             }
             Due::Request(sequence) if self.request(sequence).is_queued() => {
                 self.end_wait(sequence, out)
@@ -301,8 +301,10 @@ impl LockTable {
     /// How long a request keeps its locks or its queue position if its client sends nothing more.
     pub(crate) fn held_for_ms(&self, request: &Request) -> u64 {
         let left = self.remaining_ms(request.session);
-        let ends = request.state.due().filter(|_| !request.is_queued());
-        ends.map_or(left, |at| left.min(at.since(self.header.now)))
+        if request.is_queued() {
+            return left;
+        }
+        request.state.due().map_or(left, |at| left.min(at.since(self.header.now)))
     }
 
     pub(crate) fn limits(&self) -> &Limits {

@@ -76,6 +76,7 @@ impl LockTable {
             }
         };
 
+        // A scan returns `true` when the chunk is full, so `||` skips the remaining scans.
         self.sessions.scan_next(|id, session| {
             records::write_session(out, id, session);
             is_enough(out.len())

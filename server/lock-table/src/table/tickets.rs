@@ -107,7 +107,8 @@ impl LockTable {
         }
 
         // Fast path: most locks are free, and granting one takes a single map access.
-        if let (Ok(token), Ok(())) = (self.next_token(), &room)
+        if let Ok(token) = self.next_token()
+            && room.is_ok()
             && self.take_free(sequence, &request.names) == Entered::Already
         {
             request.state = self.held_from_now(token);
@@ -248,7 +249,7 @@ impl LockTable {
     /// Ends a wait without a grant. A waiting unary call has a session of its own, which ends too.
     pub(crate) fn end_wait(&mut self, sequence: Sequence, out: &mut Vec<Output>) {
         let request = self.request(sequence);
-        let (session, ticket) = (request.session, request.ticket);
+        let Request { session, ticket, .. } = *request;
 
         let obstacle = self.obstacle(request.names.as_slice(), request.mode, Some(sequence));
         let contention = obstacle.map(|obstacle| {
@@ -300,7 +301,9 @@ impl LockTable {
     /// that the request keeps its locks for as long as the session lives, unless it was revoked.
     fn confirm_grant(&mut self, sequence: Sequence) {
         let state = self.request(sequence).state;
-        if let (Some(token), Some(_)) = (state.token(), state.due()) {
+        if let Some(token) = state.token()
+            && state.due().is_some()
+        {
             let ends = self.revocations.get(sequence).map(|revoked| revoked.ends);
             self.set_state(sequence, RequestState::held(token, state.since(), ends));
         }
@@ -314,7 +317,7 @@ impl LockTable {
     /// The state of a request: granted or queued.
     pub(crate) fn current_outcome(&self, sequence: Sequence) -> Outcome {
         let request = self.request(sequence);
-        let (session, ticket) = (request.session, request.ticket);
+        let Request { session, ticket, .. } = *request;
         match request.token() {
             Some(token) => {
                 let remaining_ms = self.remaining_ms(session);
@@ -334,11 +337,10 @@ impl LockTable {
     fn session_info(&self, session: SessionId) -> Option<SessionInfo> {
         let record = self.sessions.get(session)?;
         let SessionKind::Stream(stream) = &record.kind else { return None };
-        let (deadline, lock_count) = (record.deadline, u64::from(record.lock_count));
         Some(SessionInfo {
             session,
-            deadline,
-            lock_count,
+            deadline: record.deadline,
+            lock_count: u64::from(record.lock_count),
             highest: record.highest,
             acked: stream.acked,
         })

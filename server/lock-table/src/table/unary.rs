@@ -204,10 +204,9 @@ impl LockTable {
         };
         self.check_room(0, names)?;
 
-        let (name, request_id) = (key.name.clone(), key.request_id.clone());
         let kind = SessionKind::Unary {
-            name,
-            request_id,
+            name: key.name.clone(),
+            request_id: key.request_id.clone(),
             call,
             version: LeaseVersion::NONE,
             annotation: 0,
@@ -253,8 +252,9 @@ impl LockTable {
         let Some((session, token)) = self.unary_held(&key, token)? else {
             // This may be a retry of an `Unlock` that marked the lock done, but whose response
             // was lost.
-            if let Some(token) =
-                token.filter(|token| keep.is_some() && self.is_done_by(&key, *token))
+            if let Some(token) = token
+                && keep.is_some()
+                && self.is_done_by(&key, token)
             {
                 return Ok(Outcome::Unlocked { token });
             }
@@ -264,7 +264,7 @@ impl LockTable {
             // so a token refers to an earlier hold.
             let names_a_wait =
                 key.request_id.is_some() && token.is_none() && self.rules() >= RULES_OF_WAITS;
-            if let Some(session) = self.unary.queued.get(&key).copied().filter(|_| names_a_wait) {
+            if names_a_wait && let Some(session) = self.unary.queued.get(&key).copied() {
                 self.end_session(session, EndCause::Closed);
             }
 

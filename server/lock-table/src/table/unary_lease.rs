@@ -24,8 +24,10 @@ impl LockTable {
         version: LeaseVersion,
     ) -> Result<Outcome, Rejection> {
         let has_versions = self.rules() >= RULES_OF_LEASE_VERSIONS;
-        let requested = ttl.or(at_least.filter(|_| has_versions));
-        requested.map_or(Ok(()), |ttl| self.check_ttl(ttl))?;
+        let requested = if has_versions { ttl.or(at_least) } else { ttl };
+        if let Some(requested) = requested {
+            self.check_ttl(requested)?;
+        }
 
         let Some((session, token)) = self.unary_held(key, token)? else {
             return Ok(Outcome::UnaryNotHolder { holder: self.holder_contention(&key.name) });
@@ -69,8 +71,11 @@ impl LockTable {
     pub fn unary_lease(&self, owner: &Owner, name: &Name) -> Option<(Ttl, u64)> {
         let first = UnaryKey { name: name.clone(), owner: owner.clone(), request_id: None };
         let (key, session) = self.unary.held.range(first..).next()?;
-        let lease =
-            self.sessions.get(*session).filter(|_| key.name == *name && key.owner == *owner)?;
+        if key.name != *name || key.owner != *owner {
+            return None;
+        }
+
+        let lease = self.sessions.get(*session)?;
         Some((lease.ttl, lease.deadline.since(self.header.now)))
     }
 

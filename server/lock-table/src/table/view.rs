@@ -180,7 +180,8 @@ impl LockTable {
     ) -> (Vec<LockLine>, Option<Name>) {
         let mut locks = self.with_prefix(prefix, after);
         let looked_at: Vec<_> = locks.by_ref().take(max).collect();
-        let last = locks.next().and_then(|_| looked_at.last()).map(|(name, _)| (*name).clone());
+        let has_more = locks.next().is_some();
+        let last = if has_more { looked_at.last().map(|(name, _)| (*name).clone()) } else { None };
 
         let matches_owner = |sequence| {
             let session = self.sessions.get(self.request(sequence).session);
@@ -188,10 +189,11 @@ impl LockTable {
         };
         let held = looked_at.into_iter().filter_map(|(name, lock)| {
             let line = self.summary(name, lock)?;
-            match lock.holders().rev().take(HOLDERS_COMPARED).find(|holder| matches_owner(*holder))
-            {
+            let mut newest = lock.holders().rev().take(HOLDERS_COMPARED);
+            match newest.find(|holder| matches_owner(*holder)) {
                 Some(matching) => Some(LockLine { holder: self.holder_view(matching), ..line }),
-                None => Some(line).filter(|line| line.holder_count as usize > HOLDERS_COMPARED),
+                None if line.holder_count as usize > HOLDERS_COMPARED => Some(line),
+                None => None,
             }
         });
         (held.collect(), last)
@@ -238,8 +240,12 @@ impl LockTable {
             Command::Open { secret, .. } => self.secrets.contains_key(secret),
             Command::Acquire { session, ticket, .. } => !self.is_new(*session, *ticket),
             Command::UnaryLock { owner, name, request_id, .. } => {
-                let (owner, name, request_id) = (owner.clone(), name.clone(), request_id.clone());
-                self.unary.get(&UnaryKey { name, owner, request_id }).is_some()
+                let key = UnaryKey {
+                    name: name.clone(),
+                    owner: owner.clone(),
+                    request_id: request_id.clone(),
+                };
+                self.unary.get(&key).is_some()
             }
             _ => false,
         }
@@ -289,11 +295,13 @@ impl LockTable {
     pub fn resume(&self, session: SessionId) -> Option<SessionView> {
         let stream = self.stream(session)?;
 
-        let (mut held, mut revoked, mut queued) = (Vec::new(), Vec::new(), Vec::new());
+        let mut held = Vec::new();
+        let mut revoked = Vec::new();
+        let mut queued = Vec::new();
         for (ticket, sequence) in self.live.of(session) {
             if self.revocations.get(sequence).is_some() {
-                revoked
-                    .push(self.revoked_hold(&self.request(sequence).names.as_slice()[0], sequence));
+                let name = &self.request(sequence).names.as_slice()[0];
+                revoked.push(self.revoked_hold(name, sequence));
             }
             match self.request(sequence).token() {
                 Some(token) => held.push((ticket, token)),

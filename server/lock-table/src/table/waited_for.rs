@@ -62,23 +62,24 @@ impl LockTable {
         entries_max: usize,
     ) -> (Vec<(WaitedForPlace, LockView)>, Option<WaitedForPlace>) {
         let longest = after.as_ref().map_or(u32::MAX, |cursor| cursor.digits);
-        let names =
-            self.waited_for.0.range(Reverse(longest)..).flat_map(|(Reverse(digits), names)| {
-                let last = after
-                    .as_ref()
-                    .filter(|cursor| cursor.digits == *digits && cursor.name.as_str() >= prefix);
-                let from = last.map_or(Bound::Included(prefix), |cursor| {
-                    Bound::Excluded(cursor.name.as_str())
-                });
-                let names = names.range::<str, _>((from, Bound::Unbounded));
-                let names = names.take_while(|name| name.as_str().starts_with(prefix));
-                names.map(|name| WaitedForPlace { digits: *digits, name: name.clone() })
-            });
+        let buckets = self.waited_for.0.range(Reverse(longest)..);
+        let names = buckets.flat_map(|(Reverse(digits), names)| {
+            let last = after
+                .as_ref()
+                .filter(|cursor| cursor.digits == *digits && cursor.name.as_str() >= prefix);
+            let from = match last {
+                Some(cursor) => Bound::Excluded(cursor.name.as_str()),
+                None => Bound::Included(prefix),
+            };
+            let names = names.range::<str, _>((from, Bound::Unbounded));
+            let names = names.take_while(|name| name.as_str().starts_with(prefix));
+            names.map(|name| WaitedForPlace { digits: *digits, name: name.clone() })
+        });
 
         let mut cursors: Vec<WaitedForPlace> = names.take(locks_max + 1).collect();
         let has_more = cursors.len() > locks_max;
         cursors.truncate(locks_max);
-        let next = cursors.last().filter(|_| has_more).cloned();
+        let next = if has_more { cursors.last().cloned() } else { None };
 
         let found = cursors.into_iter().map(|cursor| {
             let lock = self.get(cursor.name.as_str(), entries_max);
